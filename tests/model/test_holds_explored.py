@@ -34,8 +34,8 @@ def test_the_shop_the_reports_and_the_preview_are_those_of_the_model(exploration
 def each_release_is_the_last():
     release = holds.build_release
 
-    def mutant(now, holder, plan_id):
-        entry = release(now, holder, plan_id)
+    def mutant(now, holder, rollback_id):
+        entry = release(now, holder, rollback_id)
         return entry and replace(entry, is_last=True)
 
     return mock.patch.object(holds, "build_release", mutant)

@@ -11,7 +11,7 @@ from dataclasses import replace
 
 from epochfence.agents.attempt_runner import BeforeFailedError
 from epochfence.agents.event_loop_bridge import RuntimeBridge
-from epochfence.agents.scope.call_sites import CallSite
+from epochfence.agents.scope.call_sites import CallScope
 from epochfence.agents.scope.transaction_member import TransactionMember
 from epochfence.calls import BusyError, Identity, OuterCallEndedError, Request
 from epochfence.calls.advice.rules import AdviceInputs
@@ -56,7 +56,7 @@ class CallWaiter:
     def __init__(
         self,
         bridge: RuntimeBridge,
-        scope: CallSite | None,
+        scope: CallScope | None,
         transaction: Transaction | None,
         identity: Identity,
         *,

@@ -19,7 +19,7 @@ from epochfence.agents.identity.key_option import KeyOption, suggest_parameters,
 from epochfence.agents.legacy.whole_runs import PENDING_EXECUTION, AnsweredWithError, StartedTwiceError
 from epochfence.agents.option_hints import OPTION_EXAMPLES, format_example
 from epochfence.agents.scope.accessors import this_call
-from epochfence.agents.scope.call_sites import IS_IN_UNDO, CallIdentity, ErrorAnswer, get_current_site
+from epochfence.agents.scope.call_sites import IS_IN_UNDO, CallIdentity, ErrorAnswer, get_current_scope
 from epochfence.agents.tool_options import (
     FENCE_OVERRIDES,
     OPEN_FENCES,
@@ -394,7 +394,7 @@ def _find_fence(tool: FencedTool) -> FenceInterface | RecordedResult:
     """Return the call's handler: a result being replayed, the enclosing fence, a test override or the newest fence."""
     if (recorded := RECORDED_RESULT.get()) is not None and recorded.has(tool):
         return recorded
-    scope = get_current_site()
+    scope = get_current_scope()
     enclosing_fences = () if scope is None else (scope.fence,)
     for fence in (*enclosing_fences, *reversed(FENCE_OVERRIDES), *reversed(tool.fences), *reversed(OPEN_FENCES)):
         if fence.has(tool):

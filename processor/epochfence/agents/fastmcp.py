@@ -33,7 +33,7 @@ from epochfence.agents.adapter_hints import describe_adapter, warn_if_not_fence
 from epochfence.agents.fence import Fence
 from epochfence.agents.history.model_messages import NotDone
 from epochfence.agents.identity.fastmcp_nesting import ACTIVE_CALL, ActiveCall, find_parent_call
-from epochfence.agents.scope.call_sites import SITE_FINDERS
+from epochfence.agents.scope.call_sites import SCOPE_FINDERS
 from epochfence.errors import extra
 from epochfence.system.usage_hints import explain_arguments, explain_attributes
 
@@ -50,14 +50,14 @@ with extra("fastmcp"):
     from fastmcp.tools import ToolResult
     from mcp.types import CallToolRequestParams
 
-    from epochfence.agents.scope.fastmcp_background import find_task_call_site, reject_key_for_background_task
+    from epochfence.agents.scope.fastmcp_background import find_task_call_scope, reject_key_for_background_task
 
 if TYPE_CHECKING or not IS_VERSION_1:  # the version of the `mcp` package
     from fastmcp.tools.base import InputRequiredToolResult
 else:
     InputRequiredToolResult = InputRequiredResult
 
-SITE_FINDERS.append(find_task_call_site)  # identifies calls in background workers, where no middleware runs
+SCOPE_FINDERS.append(find_task_call_scope)  # identifies calls in background workers, where no middleware runs
 
 
 @explain_attributes(lambda: describe_adapter("fastmcp"))

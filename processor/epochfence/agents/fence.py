@@ -9,7 +9,7 @@ call in a log, and undoes the calls whose results did not arrive in time.
 3. The tool's `@fenced` wrapper calls `call_function` or `call_plain_function`, which logs and runs the call.
 4. Before the next model request, `missed` finds what happened without the model's knowledge, such as a `rollback`.
 
-Step 2 passes the ids to step 3 in a context variable, whose `CallSite` describes what encloses the running code.
+Step 2 passes the ids to step 3 in a context variable, whose `CallScope` describes what encloses the running code.
 The work is done by the call runtime on one event loop. `RuntimeBridge` hands it over from any other thread.
 A *turn* is a user message and everything up to the model's final reply.
 """
@@ -52,13 +52,13 @@ from epochfence.agents.runtime_tools import build_runtime_tools, to_runtime_tool
 from epochfence.agents.scope.accessors import list_enclosing_call_ids
 from epochfence.agents.scope.call_sites import (
     CallIdentity,
-    CallSite,
+    CallScope,
     ModelCall,
-    create_model_call_site,
-    enter_fallback_site,
-    enter_site,
+    create_model_call_scope,
+    enter_fallback_scope,
+    enter_scope,
     enter_step,
-    get_current_site,
+    get_current_scope,
 )
 from epochfence.agents.scope.model_calls import find_undelivered_calls, get_result_or_raise
 from epochfence.agents.scope.transactions import TransactionBlock
@@ -492,7 +492,7 @@ class Fence(LegacyRunMixin):
         result = None
         error = None
         try:
-            with enter_site(scope):
+            with enter_scope(scope):
                 result = await handler()
         except Exception as raised:  # noqa: BLE001 - raised again by get_result_or_raise
             error = raised
@@ -516,7 +516,7 @@ class Fence(LegacyRunMixin):
         result = None
         error = None
         try:
-            with enter_site(scope):
+            with enter_scope(scope):
                 result = handler()
         except Exception as raised:  # noqa: BLE001 - raised again by get_result_or_raise
             error = raised
@@ -532,17 +532,17 @@ class Fence(LegacyRunMixin):
             describe_effects = partial(describe_nested_effects, self._create_missed_reader(), scope, not_done)
             raise self._bridge.run_blocking(describe_effects, call.name) from not_done.__cause__
 
-    def _create_scope(self, call: ModelCall) -> tuple[CallSite, bool]:
+    def _create_scope(self, call: ModelCall) -> tuple[CallScope, bool]:
         """Return the scope of a model's tool call, and whether it belongs to an exclusive run."""
         self._is_used = True
         try:
-            scope = create_model_call_site(self, call)
+            scope = create_model_call_scope(self, call)
             return scope, scope.exclusive_run is not None
         except AttributeError as error:
             error.add_note(fence_hints.MODEL_CALL_HINT)
             raise
 
-    async def _enter_exclusive_run(self, scope: CallSite) -> None:
+    async def _enter_exclusive_run(self, scope: CallScope) -> None:
         """Enforce the adapters' `exclusive=True` option: only a conversation's newest agent run may start tools.
 
         A run normally registers as the newest at its first model request. One that resumes after a user's approval
@@ -594,7 +594,7 @@ class Fence(LegacyRunMixin):
     def _create_missed_reader(self) -> missed_reader.MissedCallsReader:
         self._is_used = True
         tools = self._index_tools_by_log_name()
-        scope = get_current_site()
+        scope = get_current_scope()
         return missed_reader.MissedCallsReader(self._bridge.runtime, tools, scope, self._agent_prefix)
 
     # ---- FenceInterface, used by the @fenced wrapper -----------------------------------------------------------------
@@ -630,7 +630,7 @@ class Fence(LegacyRunMixin):
         instance = arguments.pop("self", UNSET)
         registered = self._instance_by_tool.get(tool.name, UNSET)
         # A tool that runs outside its adapter's hooks, as in a FastMCP task, has no scope. The adapter may supply one.
-        with enter_fallback_site(self):
+        with enter_fallback_scope(self):
             runtime_tool = self._runtime_tools[tool.name]
             return FencedCall(
                 self, self._bridge, tool, runtime_tool, arguments, instance=instance, registered_instance=registered

@@ -29,7 +29,7 @@ from epochfence.agents.identity.call_identity import resolve_identity
 from epochfence.agents.identity.key_text import format_key
 from epochfence.agents.option_hints import format_example
 from epochfence.agents.result_conversion import ResultConverter
-from epochfence.agents.scope.call_sites import ModelCall, get_current_site
+from epochfence.agents.scope.call_sites import ModelCall, get_current_scope
 from epochfence.agents.scope.host_warnings import warn_if_scope_ambiguous
 from epochfence.agents.scope.request_links import link_to_enclosing_calls
 from epochfence.agents.tool_invocation import ToolInvocation
@@ -83,7 +83,7 @@ class FencedCall:
         self._runtime_tool = runtime_tool
 
         # What the call inherits from the enclosing `with` blocks and tool calls, if there are any.
-        self._scope = scope = get_current_site()
+        self._scope = scope = get_current_scope()
         self._handler = scope.model_calls[-1] if scope is not None and scope.is_model_call else None
         """The framework's progress in handling a model's tool call, if that is what invoked the function."""
         model_call = None if self._handler is None else self._handler.call

@@ -18,7 +18,7 @@ from epochfence.agents.history import langchain_turns, langgraph_runs
 from epochfence.agents.history.langchain_messages import NO_FENCED_CALL_KEY, PASSED_MIDDLEWARE_KEY, get_messages
 from epochfence.agents.history.langchain_tool_replay import has_artifact
 from epochfence.agents.history.model_messages import NotDone
-from epochfence.agents.scope.call_sites import ModelCall, get_current_site
+from epochfence.agents.scope.call_sites import ModelCall, get_current_scope
 from epochfence.errors import UsageError, extra
 
 with extra("langchain"):
@@ -92,9 +92,9 @@ async def ainvoke_tool(request: Any) -> Any:
 
 def classify_output(output: ToolOutput, request: ToolCallRequest) -> ToolOutput | ErrorAnswer:
     """Tag output that involved no fenced call, and wrap an error message so that `Fence.around` sees the failure."""
-    call_site = get_current_site()
+    scope = get_current_scope()
     # The innermost entry of `model_calls` is this tool call. It counts the calls to `@fenced` functions within it.
-    made_no_fenced_call = call_site is not None and not call_site.model_calls[-1].request_count
+    made_no_fenced_call = scope is not None and not scope.model_calls[-1].request_count
     if made_no_fenced_call:  # e.g. the tool asked for approval first, and the user denied it
         for message in _list_tool_messages(output, request):
             message.response_metadata[NO_FENCED_CALL_KEY] = True

@@ -25,7 +25,7 @@ from typing import Any
 
 from epochfence.agents.event_loop_bridge import RuntimeBridge
 from epochfence.agents.option_hints import warn_of_failed_callback
-from epochfence.agents.scope.call_sites import CallSite, create_tool_site, enter_site
+from epochfence.agents.scope.call_sites import CallScope, create_tool_scope, enter_scope
 from epochfence.agents.tool_errors.masking import Mask, collect_secret_fragments, is_client
 from epochfence.agents.tool_errors.stored_errors import serialize_error
 from epochfence.agents.tool_options import UNSET, FencedTool, FenceInterface
@@ -60,7 +60,7 @@ class ToolInvocation:
         bridge: RuntimeBridge,
         tool: FencedTool,
         arguments: CallArguments,
-        scope: CallSite | None,
+        scope: CallScope | None,
         on_attempt_start: Callable[[], object] | None,
     ) -> None:
         self._fence = fence
@@ -96,8 +96,8 @@ class ToolInvocation:
                 value = self._drain_if_lazy(await await_fully(bound()))
             return self._record_and_serialize(value)
 
-        async def finish_awaitable(awaitable: Awaitable[Any], scope: CallSite) -> bytes:
-            with self._classify_tool_errors(), enter_site(scope):
+        async def finish_awaitable(awaitable: Awaitable[Any], scope: CallScope) -> bytes:
+            with self._classify_tool_errors(), enter_scope(scope):
                 value = self._drain_if_lazy(await await_fully(awaitable))
             return self._record_and_serialize(value, was_awaitable=True)
 
@@ -105,7 +105,7 @@ class ToolInvocation:
             _require_not_aborted(context)
             bound = self._bind_arguments(args, kwargs)
             scope = self._start_attempt(context)
-            with self._classify_tool_errors(), enter_site(scope):
+            with self._classify_tool_errors(), enter_scope(scope):
                 value = self._drain_if_lazy(bound())
             return finish_awaitable(value, scope) if inspect.isawaitable(value) else self._record_and_serialize(value)
 
@@ -113,9 +113,9 @@ class ToolInvocation:
 
     def enter_tool_scope(self, context: ExecutionContext) -> AbstractContextManager[None]:
         """Return a context manager in which other fenced calls become nested calls of this one."""
-        return enter_site(self._start_attempt(context))
+        return enter_scope(self._start_attempt(context))
 
-    def _start_attempt(self, context: ExecutionContext) -> CallSite:
+    def _start_attempt(self, context: ExecutionContext) -> CallScope:
         """Record the start of an attempt, and return the scope for its nested calls."""
         if self._on_attempt_start is not None:
             self._on_attempt_start()
@@ -124,7 +124,7 @@ class ToolInvocation:
         for value in self.arguments.unlogged_values:
             for call in execution.chain:
                 call.unlogged_arguments[id(value)] = value
-        return create_tool_site(self._fence, context, self.tool.name, self.scope, is_rerun=execution.is_rerun)
+        return create_tool_scope(self._fence, context, self.tool.name, self.scope, is_rerun=execution.is_rerun)
 
     def _drain_if_lazy(self, value: Any) -> Any:
         """Drain an unannotated tool's generator into a list, so that its code runs within the attempt."""

@@ -72,7 +72,7 @@ def create_decision_reader(log: LogSource, partition: int) -> DecisionReader:
     return DecisionReader(log.partition(partition), log.facts.decisions_topic, OutputDecoder(log.lookup))
 
 
-def read_sealed(log: LogSource, partition: int, bounds: Bounds) -> SealedRange:
+def read_checkpointed_records(log: LogSource, partition: int, bounds: Bounds) -> SealedRange:
     """Return the sealed records of `decisions` within `bounds`. Undecodable records are included."""
     return SealedRange(log.partition(partition), log.facts.decisions_topic, OutputDecoder(log.lookup), bounds)
 
@@ -157,7 +157,7 @@ def read_decisions_in(log: LogSource, partition: int, bounds: Bounds) -> Iterato
     expected_seqs = fetch_expected_seqs(log, partition, bounds)
     previous_seq = None if expected_seqs.first is None else expected_seqs.first - 1
     decoder = OutputDecoder(log.lookup)
-    sealed = read_sealed(log, partition, bounds)
+    sealed = read_checkpointed_records(log, partition, bounds)
     for record in sealed:
         logged = decode_logged_decision(record, decoder)
         decision = require_decision(logged, topic, partition)

@@ -8,7 +8,13 @@ expires, `call_seq` starts again for that new incarnation. It is 0 if the proces
 from collections.abc import Container, Iterable, Iterator, Sequence
 from itertools import pairwise
 
-from epochfence.audit.archive import LogSource, MissingDecision, read_records_at, read_sealed, require_decision
+from epochfence.audit.archive import (
+    LogSource,
+    MissingDecision,
+    read_checkpointed_records,
+    read_records_at,
+    require_decision,
+)
 from epochfence.audit.missing_data import GapDetector
 from epochfence.audit.time_ranges import TimeRange, fetch_offset_bounds
 from epochfence.log.interface import LogRecord
@@ -28,7 +34,7 @@ def read_call_decisions(
     decoder = OutputDecoder(log.lookup)
     gap_detector = GapDetector(log, partition, bounds)
     # This omits the decisions of incomplete transactions, which no checkpoint follows.
-    records = read_sealed(log, partition, bounds)
+    records = read_checkpointed_records(log, partition, bounds)
     decisions = []
     for record in records:
         gap_detector.add(record)

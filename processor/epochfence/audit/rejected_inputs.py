@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, NamedTuple
 
-from epochfence.audit.archive import LogSource, read_records_at, read_sealed
+from epochfence.audit.archive import LogSource, read_checkpointed_records, read_records_at
 from epochfence.audit.export_reading import get_live_log
 from epochfence.audit.live_sources import ClusterSource
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange, fetch_offset_bounds
@@ -82,7 +82,7 @@ def read_rejected(log: LogSource, ranges: OffsetRanges) -> Iterator[RejectedInpu
 
 def _read_sender_faults(log: LogSource, partition: int, bounds: Bounds) -> Iterator[Decision]:
     decoder = OutputDecoder(log.lookup)
-    for record in read_sealed(log, partition, bounds):
+    for record in read_checkpointed_records(log, partition, bounds):
         try:
             if _may_be_rejection(record) and is_sender_fault(decision := decoder.decode_decision(record.value)):
                 yield decision

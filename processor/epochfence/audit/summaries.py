@@ -19,7 +19,7 @@ from itertools import chain
 from math import inf
 from urllib.parse import quote
 
-from epochfence.audit.archive import LogSource, read_records_at, read_sealed, require_decision
+from epochfence.audit.archive import LogSource, read_checkpointed_records, read_records_at, require_decision
 from epochfence.audit.time_ranges import TimeRange, fetch_offset_bounds
 from epochfence.errors import AccessError
 from epochfence.log.interface import SearchableHistory
@@ -210,7 +210,7 @@ def read_decisions_by_key(log: LogSource, partition: int, keys: set[bytes], sinc
     if isinstance(history, SearchableHistory):
         records = history.read_by_keys(topic, *bounds, keys)
     else:
-        records = iter(read_sealed(log, partition, bounds))  # only complete transactions
+        records = iter(read_checkpointed_records(log, partition, bounds))  # only complete transactions
     for record in records:
         if record.key in keys:
             yield require_decision(decode_logged_decision(record, decoder), topic, partition)

@@ -19,7 +19,7 @@ from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState, OpenedState, is_settled
 from epochfence.calls.conversations import LoggedCall
 from epochfence.calls.rollback import to_listed_call
-from epochfence.calls.rollback.reused_ids import read_opening_records
+from epochfence.calls.rollback.reused_ids import read_original_requests
 from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Cancelled, Committed, Kept, Running
@@ -53,7 +53,7 @@ async def load_call(
     if state is None or isinstance(state, Cancelled):
         return None
     call = await call_log.fetch_tool_call(state.call_id, state.incarnation)
-    was_created_by_conversation = to_listed_call(request, conversation).was_opened_here(call)
+    was_created_by_conversation = to_listed_call(request, conversation).is_original_request(call)
     if not was_created_by_conversation:
         return None  # the request only shared a call, by using the same deduplication key
     return LoggedCall(request.entry.to_fields(), call, state, undo_state, request.number)
@@ -75,7 +75,7 @@ async def _read_creating_requests(
     """Return the request that created each call. Raise if the log is too old to support ledgers."""
     ledger = call_log.ledger(ledgers.conversation(conversation))
     head = await ledger.require_head(feature_in_error)
-    requests = await read_opening_records(call_log, await ledger.read_records(head), agent, head.now_ms)
+    requests = await read_original_requests(call_log, await ledger.read_records(head), agent, head.now_ms)
     return head, requests.current  # without those of expired calls whose id has since been reused
 
 

@@ -19,7 +19,7 @@ from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import is_settled
 from epochfence.calls.conversation_scan import ConversationRecord, ConversationScan, IsMissing
 from epochfence.calls.conversations import ConversationUpdates, LoggedCall
-from epochfence.calls.exclusive_runs import ExclusiveRun, read_valid_records
+from epochfence.calls.exclusive_runs import ExclusiveRun, read_unsuperseded_records
 from epochfence.calls.interim_results import collect_outcomes, find_delivered_ids, mark_calls_made_again
 from epochfence.calls.lost_calls import LostCallCollector, LostCalls
 from epochfence.calls.rollback import find_first_requests
@@ -94,7 +94,7 @@ async def read_pending_records(
     ledger = call_log.ledger(ledgers.conversation(conversation))
     return [
         record
-        for record in await read_valid_records(ledger, head, max(first_number - 1, 0), agent, exclusive_run)
+        for record in await read_unsuperseded_records(ledger, head, max(first_number - 1, 0), agent, exclusive_run)
         if record.entry.agent == agent and (record.number > old_bookmark.seen_count or record.number in pending)
     ]
 

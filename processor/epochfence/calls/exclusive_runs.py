@@ -6,7 +6,7 @@ entries in the conversation's *ledger* (an append-only list in the log) decides 
 1. `ExclusiveRun.begin` appends a `TurnMark` with the run's random id. The run now owns the conversation.
 2. Before each tool starts, the call runtime appends a `CallRequested`, and passes the resulting *head* (the ledger's
    name and length) to `check`. That raises if a newer owner's entry came first. Calls that passed it continue.
-3. A rejected request stays in the ledger, so readers filter it out with `read_valid_records`.
+3. A rejected request stays in the ledger, so readers filter it out with `read_unsuperseded_records`.
 """
 
 import asyncio
@@ -64,7 +64,7 @@ def _get_requesting_run_id(entry: ConversationEntry, agent: str) -> str | None:
     return entry.run_id if isinstance(entry, CallRequested) and entry.agent == agent else None
 
 
-async def read_valid_records(
+async def read_unsuperseded_records(
     ledger: TypedLedger[ConversationEntry],
     head: LedgerHead,
     after: int,

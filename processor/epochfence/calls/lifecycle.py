@@ -142,7 +142,7 @@ class Call:
         runner = self._create_runner(state, event)
         if self._parent is not None:
             self._parent.nested_call_ids.append(state.call_id)
-        runner.start_first_attempt(self._admission.resources_to_lock, is_delayed=response.is_delayed)
+        runner.start_first_attempt(self._admission.resources_to_lock, is_start_delayed=response.is_start_delayed)
         return runner
 
     async def _join(self, state: CallState) -> _Runner | None:

@@ -37,7 +37,7 @@ async def _fetch_heartbeat_deadline_ms(call_log: CallLog, call: UnfinishedCall) 
 
 async def _fetch_retry_deadline_ms(call_log: CallLog, call: UnfinishedCall) -> int:
     """Return the deadline of an idempotent tool that a repeated request has started again, or 0."""
-    ledger = AttemptLedger(call_log, call.ref, Attempts(), finishes=False)
+    ledger = AttemptLedger(call_log, call.ref, Attempts(), uses_forward_recovery=False)
     return deadline_ms((await ledger.read()).attempts, call.tool.settle_ms)
 
 

@@ -63,7 +63,7 @@ async def poll_lookup(
     return None
 
 
-def build_lookup_effect(call: ToolRun, before: bytes | None, labels: Mapping[str, str]) -> Effect:
+def build_lookup_argument(call: ToolRun, before: bytes | None, labels: Mapping[str, str]) -> Effect:
     """Build the argument of `lookup`. `before` is the state of the call's data before the tool started."""
     key = call.idempotency_key
     arguments = call.arguments or b""

@@ -14,7 +14,7 @@ from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import to_call_ref
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger
 from epochfence.calls.large_results import replace_if_oversized
-from epochfence.calls.lookup_polling import build_lookup_effect, poll_lookup
+from epochfence.calls.lookup_polling import build_lookup_argument, poll_lookup
 from epochfence.calls.request import Request
 from epochfence.calls.run_state import ExecutionContext, ExecutionEvent
 from epochfence.calls.takeover import try_rule_out_second_attempt
@@ -38,7 +38,7 @@ async def execute_with_lookup(request: Request, context: ExecutionContext, old_v
         execution.apply(ExecutionEvent.RESULT_LOST)
         result = await poll_lookup(
             request.tool,
-            build_lookup_effect(context, old_value, request.labels),
+            build_lookup_argument(context, old_value, request.labels),
             deadline_s=execution.deadline_s,
             may_appear_later=may_appear_later(error, earlier_in_doubt=is_retry),
             should_continue=lambda: not execution.is_late,
@@ -65,7 +65,7 @@ async def complete_by_lookup(
             tool_call.call_id, tool_call.tool, tool_call.arguments, open_state.token, key, "", deadline_s, 1
         )
         old_value = None if start is None else start.before
-        lookup_argument = build_lookup_effect(attempt_info, old_value, request.labels)
+        lookup_argument = build_lookup_argument(attempt_info, old_value, request.labels)
         try:
             result = await poll_lookup(
                 request.tool,

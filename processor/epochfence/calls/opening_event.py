@@ -9,7 +9,7 @@ from epochfence.calls.run_state import Lineage
 from epochfence.clients import tracing
 from epochfence.clients.start_rights import new_opening_id
 from epochfence.protocol.conventions import relations
-from epochfence.protocol.conventions.finishing import FinishLabel
+from epochfence.protocol.conventions.finishing import UndoAvailability
 from epochfence.protocol.conventions.ledgers import fit_into_label
 from epochfence.protocol.events import ToolCall
 from epochfence.protocol.vocabulary import Orphans, Policy
@@ -77,5 +77,7 @@ def _build_labels(request: Request, identity: Identity, run_number: int, lineage
         labels[relations.KEY_LABEL] = identity.first_id
         labels[relations.KEY_RUN_LABEL] = str(run_number)
     if request.tool.finishes:
-        labels[relations.FINISH_LABEL] = (FinishLabel.NO_UNDO if request.tool.undo is None else FinishLabel.UNDO).value
+        labels[relations.FORWARD_RECOVERY_LABEL] = (
+            UndoAvailability.NO_UNDO if request.tool.undo is None else UndoAvailability.UNDO
+        ).value
     return labels

@@ -7,7 +7,7 @@ records that the final one is still owed. If a repeated request delivers it, `Ou
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from epochfence.calls.advice.rules import NOT_DONE, AbortedState, AdviceInputs, ReportedEffect, classify_effect
+from epochfence.calls.advice.rules import NOT_DONE_EFFECTS, AbortedState, AdviceInputs, ReportedEffect, classify_effect
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import parse_call_kind
 from epochfence.calls.conversations import LoggedCall
@@ -56,7 +56,7 @@ class OutcomeRecorder:
             parent_id,
             request.note,
             expects_escalation=effect in (ReportedEffect.UNKNOWN, ReportedEffect.ESCALATED),
-            says_not_done=effect in NOT_DONE and not self.is_caller_cancelled,
+            says_not_done=effect in NOT_DONE_EFFECTS and not self.is_caller_cancelled,
         )
 
     async def append(self, entry: InterimReported | OutcomeReported) -> None:
@@ -95,4 +95,6 @@ def _build_interim_entry_for_lost_call(agent: str, conversation: str, reported: 
     interim = InterimReported(request.call_id, request.tool, agent, request.parent_id, request.metadata)
     state, advice_inputs = reported.state, reported.facts  # e.g. whether the tool has an undo
     effect = classify_effect(state, advice_inputs) if isinstance(state, AbortedState) else None
-    return replace(interim, expects_escalation=effect is ReportedEffect.ESCALATED, says_not_done=effect in NOT_DONE)
+    return replace(
+        interim, expects_escalation=effect is ReportedEffect.ESCALATED, says_not_done=effect in NOT_DONE_EFFECTS
+    )

@@ -53,7 +53,7 @@ class OutcomeReuse:
             return True
         # The request that opened the run has a hold already. A delayed start can mean that another request opened it,
         # but never started the tool.
-        is_known_opener = response.may_start_tool and not response.is_delayed
+        is_known_opener = response.may_start_tool and not response.is_start_delayed
         if is_known_opener or not self._runs.identity.is_key:
             return True
         return await self._try_acquire_hold(outcome)

@@ -38,7 +38,9 @@ class Prerequisites:
         self.error_for_caller: BaseException | None = None
         """Why the tool did not start. It cannot be raised directly, because the writes run in the tool's own task."""
 
-    async def complete(self, execution: ToolExecution, resources_to_lock: list[FreeResource]) -> bytes | None:
+    async def prepare_first_attempt(
+        self, execution: ToolExecution, resources_to_lock: list[FreeResource]
+    ) -> bytes | None:
         """Make all writes, and return the old value, if any. Raise NoEffect if the tool must not start."""
         start_entry = None
         try:

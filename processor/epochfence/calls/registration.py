@@ -168,7 +168,7 @@ class Registration:
             await self._find_original(request_entry, head)
         return self.duplicate_of_id is not None
 
-    async def infer_opener_redirect(self, call_id: str) -> NoEffect | None:
+    async def build_error_if_abandoned_duplicate(self, call_id: str) -> NoEffect | None:
         """Return the error with which to close a duplicate that another process opened, or None if that is unsafe.
 
         Process A opens a second `book_seat(12)`, and dies before closing it. Process B may do so instead, but only if

@@ -32,7 +32,7 @@ class OpenResponse(NamedTuple):
     accepted_event: ToolCall | None = None
     """The event that this request sent. None if it sent none, or if the log has a different one for the call_id."""
     may_start_tool: bool = False
-    is_delayed: bool = False
+    is_start_delayed: bool = False
     """Whether the tool may be starting well after the call opened, so that other replicas cannot infer when."""
 
     @property
@@ -151,8 +151,8 @@ class RunOpener:
         if not isinstance(state, Running) or not may_start_tool:
             return OpenResponse(state, event)
         was_opened_by_other_request = not state.opened_here
-        is_delayed = was_opened_by_other_request or (loop.time() - sent_s) * 1000 > MAX_START_DELAY_MS
-        return OpenResponse(state, event, may_start_tool=True, is_delayed=is_delayed)
+        is_start_delayed = was_opened_by_other_request or (loop.time() - sent_s) * 1000 > MAX_START_DELAY_MS
+        return OpenResponse(state, event, may_start_tool=True, is_start_delayed=is_start_delayed)
 
     async def _wait_for_admission(self, call_id: str) -> bool:
         """Wait for conflicting calls. Return False if admission must be tried again."""

@@ -70,15 +70,15 @@ class SingleAttempt:
             self._attempt_ledger = create_attempt_ledger(services, execution.tool.timeout_ms, to_call_ref(open_state))
         self._driver = services.create_driver(subscription)  # sends the result, or the timeout at the deadline
 
-    def start_first_attempt(self, resources_to_lock: list[FreeResource], *, is_delayed: bool) -> None:
+    def start_first_attempt(self, resources_to_lock: list[FreeResource], *, is_start_delayed: bool) -> None:
         """Start the tool in the background, after locking `resources_to_lock` for it.
 
-        Other processes assume that the first lease began when the call opened, which saves a write. Pass `is_delayed`
-        if the tool starts later than that, so that the lease is written to the log.
+        Other processes assume that the first lease began when the call opened, which saves a write. Pass
+        `is_start_delayed` if the tool starts later than that, so that the lease is written to the log.
         """
         thread_slot = self._prerequisites.admission.hand_over_slot()
         self.execution.assign_slot(thread_slot)
-        self._start_attempt(attempt_number=1, resources_to_lock=resources_to_lock, is_delayed=is_delayed)
+        self._start_attempt(attempt_number=1, resources_to_lock=resources_to_lock, is_start_delayed=is_start_delayed)
 
     async def wait(self, state: CallState) -> RunOutcome:
         """Wait until the log accepts a result or aborts the call, and return that outcome."""
@@ -146,7 +146,7 @@ class SingleAttempt:
         acquired = await self._takeover.acquire_lease()
         if acquired is None:
             return
-        self._start_attempt(acquired.attempts.started_count, resources_to_lock=[], is_delayed=False)
+        self._start_attempt(acquired.attempts.started_count, resources_to_lock=[], is_start_delayed=False)
         # This process's background recovery times out calls that no local task follows. The new attempt has a later
         # deadline, so follow the call until `join` cancels this task.
         self._services.open_calls.add_local_task(self.execution.call_id)
@@ -155,14 +155,16 @@ class SingleAttempt:
         finally:
             self._services.open_calls.remove_local_task(self.execution.call_id)
 
-    def _start_attempt(self, attempt_number: int, resources_to_lock: list[FreeResource], *, is_delayed: bool) -> None:
+    def _start_attempt(
+        self, attempt_number: int, resources_to_lock: list[FreeResource], *, is_start_delayed: bool
+    ) -> None:
         self._has_own_attempt = True
         self._services.open_calls.executions[self.execution.call_id] = self.execution
-        run_attempt = partial(self._run_attempt, resources_to_lock, is_delayed)
+        run_attempt = partial(self._run_attempt, resources_to_lock, is_start_delayed)
         self._driver.start(self._tool_call, run_attempt, self._open_state, attempt_number)
 
     async def _run_attempt(
-        self, resources_to_lock: list[FreeResource], is_delayed: bool, attempt_info: ToolRun
+        self, resources_to_lock: list[FreeResource], is_start_delayed: bool, attempt_info: ToolRun
     ) -> bytes:
         """Run `_execute` while renewing the lease. `_driver` sends the log whatever this returns or raises."""
         execution = self.execution
@@ -174,7 +176,7 @@ class SingleAttempt:
         )
         lease = None if self._attempt_ledger is None else AttemptLease(self._call_log, self._attempt_ledger, execution)
         try:
-            if lease is not None and is_delayed and not await lease.acquire_first():
+            if lease is not None and is_start_delayed and not await lease.acquire_first():
                 # Another process has taken over. A refused execution never starts its tool: `_execute` gets NoEffect.
                 execution.apply(ExecutionEvent.REFUSED)
             async with lease or nullcontext():
@@ -196,7 +198,7 @@ class SingleAttempt:
         which is safe only if there was no other attempt. Otherwise it becomes OtherTryInDoubtError.
         """
         try:
-            old_value = await self._prerequisites.complete(self.execution, resources_to_lock)
+            old_value = await self._prerequisites.prepare_first_attempt(self.execution, resources_to_lock)
             result = await execute_with_lookup(self._request, context, old_value)
         except NoEffect as no_effect:
             is_only_attempt = context.attempt <= 1 and await try_rule_out_second_attempt(self._attempt_ledger)

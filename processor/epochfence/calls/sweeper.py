@@ -7,7 +7,7 @@ processor raises on a Timeout event: it then rejects the tool's result and order
 2. Overdue. Replica A dies during a booking with a 30 s timeout. At 32 s, replica B finds no heartbeat and sends the
    Timeout. The processor's own watchdog would do so too, but too late for a short-lived program.
 3. Out of epochs. A late success needs an undo, but the call has reached `max_epochs`, so the processor cannot order one
-   (`call.has_unhandled_result`). If the tool can undo or accept that result, the sweep requests an extra epoch.
+   (`call.needs_epoch_for_undo`). If the tool can undo or accept that result, the sweep requests an extra epoch.
 """
 
 import asyncio
@@ -87,7 +87,7 @@ class CallSweeper:
         return call.runner == self._call_log.source  # all replicas of a program share this name
 
     def _needs_new_epoch(self, call: UnfinishedCall) -> bool:
-        return call.wants_extra_epoch if call.has_unhandled_result else self._is_overdue(call)
+        return call.has_pending_late_result if call.needs_epoch_for_undo else self._is_overdue(call)
 
     def _is_overdue(self, call: UnfinishedCall) -> bool:
         has_local_task = call.call_id in self._open_calls.local_task_counts  # that task enforces the timeout itself
@@ -101,19 +101,19 @@ class CallSweeper:
         return self._call_log.now_ms() >= max(overdue_at_ms, call.next_check_ms)
 
     async def _request_new_epoch(self, call: UnfinishedCall) -> None:
-        await (self._request_extra_epoch(call) if call.has_unhandled_result else self._time_out_unless_alive(call))
+        await (self._request_extra_epoch(call) if call.needs_epoch_for_undo else self._time_out_unless_alive(call))
 
     async def _time_out_unless_alive(self, call: UnfinishedCall) -> None:
         # Fetching also syncs the log's clock, so local clock skew cannot abort another process's call.
         call.next_check_ms = await fetch_alive_until_ms(self._call_log, call) + OVERDUE_GRACE_MS
         # Check again: the deadline may have moved, and decisions may have arrived during the fetch.
-        if not call.has_unhandled_result and self._is_overdue(call):
+        if not call.needs_epoch_for_undo and self._is_overdue(call):
             await self._send_timeout(call, Cause.WATCHDOG)
 
     async def _request_extra_epoch(self, call: UnfinishedCall) -> None:
         """Send a Timeout with cause OPERATOR, the only event that can raise the epoch beyond `max_epochs`."""
         must_not_undo = await self._may_be_kept_by_operator(call)
-        if not call.has_unhandled_result or self._open_calls.calls.get(call.call_id) is not call:
+        if not call.needs_epoch_for_undo or self._open_calls.calls.get(call.call_id) is not call:
             return  # another replica or an operator was first
         if must_not_undo:
             self._open_calls.drop(call)
@@ -124,7 +124,7 @@ class CallSweeper:
         reason_code = ReasonCode.LATE_RESULT.value if call.recovers_forward else ""
         await self._send_timeout(call, Cause.OPERATOR, reason_code)
         if call.token == epoch_token:  # the new epoch has not been read yet, so the next sweep would ask again
-            call.has_unhandled_result = False  # only now, so that an outage merely delays the request
+            call.needs_epoch_for_undo = False  # only now, so that an outage merely delays the request
 
     async def _may_be_kept_by_operator(self, call: UnfinishedCall) -> bool:
         """Whether an operator may have closed the call to keep the effect that its late result now reports."""

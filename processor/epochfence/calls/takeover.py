@@ -100,9 +100,9 @@ class Takeover:
 
 def create_attempt_ledger(services: Services, timeout_ms: int, call: CallRef) -> AttemptLedger:
     """Return the ledger of a call without forward recovery. Attempt 1 holds a lease from when the call opened."""
-    duration_ms = lease_duration_ms(timeout_ms, finishes=False)
+    duration_ms = lease_duration_ms(timeout_ms, uses_forward_recovery=False)
     first_attempt = Attempts(lease_until_ms=services.get_opened_ms(call.call_id) + duration_ms)
-    return AttemptLedger(services.call_log, call, first_attempt, finishes=False)
+    return AttemptLedger(services.call_log, call, first_attempt, uses_forward_recovery=False)
 
 
 async def try_rule_out_second_attempt(ledger: AttemptLedger | None) -> bool:

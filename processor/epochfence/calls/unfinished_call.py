@@ -22,7 +22,7 @@ class UnfinishedCall(CallProgress):
     - `aborted_at_ms`, `last_result_at_ms`: None until the call is aborted, or until its tool reports a result.
     - `has_failed_late`: after the abort, the tool reported a failure without an effect.
     - `recovers_forward`: after a timeout, the call is completed instead of undone (*forward recovery*).
-    - `has_unhandled_result`: a late result needs an undo, but the call has used up its epochs.
+    - `needs_epoch_for_undo`: a late result needs an undo, but the call has used up its epochs.
     """
 
     call_id: str
@@ -58,9 +58,9 @@ class UnfinishedCall(CallProgress):
         return self.has_failed_late and (self.recovers_forward or not self.tool.idempotent)
 
     @property
-    def wants_extra_epoch(self) -> bool:
+    def has_pending_late_result(self) -> bool:
         """Whether recovery must request an extra epoch in which to undo or keep a late result."""
-        return self.has_unhandled_result and (self.tool.undo is not None or self.recovers_forward)
+        return self.needs_epoch_for_undo and (self.tool.undo is not None or self.recovers_forward)
 
     @property
     def timeouts_ms(self) -> tuple[int, int]:

@@ -12,7 +12,7 @@ import os
 from collections.abc import Iterable
 
 from epochfence.clients.round_trip import new_id
-from epochfence.protocol.conventions.finishing import FINISH_DETAIL
+from epochfence.protocol.conventions.finishing import FORWARD_RECOVERY_DETAIL
 from epochfence.protocol.conventions.start_election import START_CLAIM_CODE, format_start_window
 from epochfence.system.bounded_dict import BoundedDict
 
@@ -27,7 +27,7 @@ def new_opening_id(answer_timeout_ms: int, *, recovers_forward: bool = False) ->
     """
     reason = format_start_window(answer_timeout_ms)
     if recovers_forward:
-        reason += f"\n{FINISH_DETAIL}"
+        reason += f"\n{FORWARD_RECOVERY_DETAIL}"
     return new_id(reason)
 
 

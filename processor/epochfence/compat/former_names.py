@@ -16,17 +16,17 @@ FORMER_NAMES = {
         no_effect=build_no_effect_error read=parse_json_object""",
     "agents.identity.changed_tools": "Comparison=CallMatcher Likeness=CallMatch likeness_of=match_call",
     "agents.identity.key_text": "SECRET=SECRET_PREFIX key_text=format_key",
-    "agents.scope.call_sites": """CURRENT=CURRENT_SITE Step=CallNumbering around_new_block=get_parent_site
-        at=enter_site current=get_current_site found_for=enter_fallback_site in_step=enter_step
-        of_model_call=create_model_call_site of_tool=create_tool_site of_transaction=create_transaction_site
-        short=short_hash tools_around=list_enclosing_call_ids""",
+    "agents.scope.call_sites": """CURRENT=CURRENT_SCOPE Step=CallNumbering around_new_block=get_parent_scope
+        at=enter_scope current=get_current_scope found_for=enter_fallback_scope in_step=enter_step
+        of_model_call=create_model_call_scope of_tool=create_tool_scope of_transaction=create_transaction_scope
+        short=short_hash tools_around=list_enclosing_call_ids CallSite=CallScope SITE_FINDERS=SCOPE_FINDERS""",
     "agents.tool_options": "NOT_SAID=UNSET OfArguments=ArgumentsCallback tool_of=find_fenced_tool",
     "agents.values.arguments": """Given=CallArguments Values=CallbackArguments
         comparable=fingerprint_arguments json_of=to_json_value target_of=fingerprint_target""",
     "agents.values.serialization": """Form=ValueCodec annotation_of=resolve_annotation
         json_form=decode_bytes lacks_parts=has_omitted_fields parts_of=get_field_values secrets_in=iter_secrets""",
     "audit.archive": """Ends=SeqRange known_ends=fetch_expected_seqs all_partitions=default_extents
-        believed=require_decision""",
+        believed=require_decision read_sealed=read_checkpointed_records""",
     "audit.missing_data": """LastGap=GapDetector absent_partitions=format_missing_partitions
         lacking=describe_missing_data""",
     "audit.live_sources": "ClusterArchive=ClusterSource",
@@ -83,7 +83,7 @@ FORMER_NAMES = {
     "calls.rollback.rollbacks": "rollback_id=new_rollback_id Begun=StoredRollback",
     "calls.run_state": """HEARTBEATS_APART_MS=HEARTBEAT_INTERVAL_MS Phase=ExecutionPhase RunPhase=ExecutionPhase
         Run=ToolExecution RunEvent=ExecutionEvent""",
-    "calls.lookup_polling": "effect_of=build_lookup_effect",
+    "calls.lookup_polling": "effect_of=build_lookup_argument",
     "calls.sweeper": "OVERDUE_AFTER_MS=OVERDUE_GRACE_MS",
     "cli._log_options": """log_options=format_current_options
         log_options_for_any_folder=format_portable_options open_archive=open_log open_cluster=open_live_log
@@ -182,7 +182,7 @@ FORMER_NAMES = {
     "mcp_proxy.fence.accounts": "account_of=identify_account",
     "mcp_proxy.fence.bodies": """Bodies=BodyStore REMEMBER_S=UNREFERENCED_RETENTION_S
         as_canonical=try_encode_canonical""",
-    "mcp_proxy.fence.runtime_mapping": "target_of=compute_target undo_target=compute_undo_target",
+    "mcp_proxy.fence.runtime_mapping": "target_of=compute_target undo_target=compute_undo_digest",
     "mcp_proxy.fence.task_recovery": """EarlierTask=RecoveredTask earlier_task=recover_task
         enter_task=record_task""",
     "mcp_proxy.fence.model_messages": """EXCERPT_CHARACTERS=MAX_EXCERPT_CHARS

@@ -51,7 +51,7 @@ def build_noop_timeout(partition: int, partition_count: int, now_ms: int, cut: C
     return build_state_query_event(event_id, call_id, "archive", now_ms)
 
 
-def is_archive_query(decision: Decision) -> bool:
+def is_for_noop_timeout(decision: Decision) -> bool:
     changes_nothing = decision.is_question
     return changes_nothing and decision.call_id.startswith(_NOOP_CALL_ID_PREFIX)
 

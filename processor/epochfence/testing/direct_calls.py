@@ -12,7 +12,7 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any, cast
 
 from epochfence.agents.scope.call_numbering import CallNumbering
-from epochfence.agents.scope.call_sites import CallIdentity, CallSite, enter_site
+from epochfence.agents.scope.call_sites import CallIdentity, CallScope, enter_scope
 from epochfence.agents.tool_options import FENCE_OVERRIDES, FencedTool
 from epochfence.calls.run_state import ExecutionContext
 from epochfence.clients.lazy_results import await_fully
@@ -74,7 +74,7 @@ class PassThroughFence:
     def intercept_calls(self, call: ExecutionContext | None = None) -> AbstractContextManager[None]:
         """Route fenced calls in this block to this object, and make `this_call()` return `call`."""
         numbering = CallNumbering(lambda: CallIdentity("test", "direct", uuid.uuid4().hex), deduplicate=False)
-        return enter_site(CallSite(self, numbering, conversation=lambda: None, running_tool=call))
+        return enter_scope(CallScope(self, numbering, conversation=lambda: None, running_tool=call))
 
 
 @explain_arguments("`with unfenced():`, which applies to all tools")

@@ -4,9 +4,9 @@ from dataclasses import replace
 
 from epochfence.clients.round_trip import new_id
 from epochfence.clients.start_rights import new_opening_id
-from epochfence.protocol.conventions.finishing import ResultSource, format_finished_reason, format_kept_reason
+from epochfence.protocol.conventions.finishing import ResultSource, format_kept_reason, format_recovered_reason
 from epochfence.protocol.conventions.reason_codes import ReasonCode
-from epochfence.protocol.conventions.relations import FINISH_LABEL, to_undo_id
+from epochfence.protocol.conventions.relations import FORWARD_RECOVERY_LABEL, to_undo_id
 from epochfence.protocol.conventions.resolutions import KEPT_EXECUTION_ID
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome
 from tests.support.logs.builders import call, compensation, result, timeout
@@ -22,7 +22,7 @@ class Doubt:
         terms = {
             "max_epochs": max_epochs,
             "orphans": Orphans.COMPENSATE,
-            "labels": {FINISH_LABEL: "undo"} if finishes else {},
+            "labels": {FORWARD_RECOVERY_LABEL: "undo"} if finishes else {},
         }
         archive.say(
             call(call_id=call_id, event_id=new_opening_id(1_000, recovers_forward=finishes), tool="send_mail", **terms)
@@ -33,7 +33,7 @@ class Doubt:
         return self
 
     def succeeds(self, by=None):
-        event_id = new_id("" if by is None else format_finished_reason(by))
+        event_id = new_id("" if by is None else format_recovered_reason(by))
         self._archive.say(result(1, event_id=event_id, payload=b'{"returned":"mail 1"}', **self._names))
         return self
 

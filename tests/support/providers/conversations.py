@@ -13,7 +13,7 @@ from itertools import count
 from typing import Any
 
 from epochfence.agents import Fence, fenced
-from epochfence.agents.history.rules import FILLER_REPLY, NOTICE_HEADER
+from epochfence.agents.history.rules import FILLER_REPLY, NOTE_HEADER
 from epochfence.agents.take_back import take_back_tool
 from epochfence.calls import UnknownConversationError
 from epochfence.testing import MemoryCluster, run
@@ -172,9 +172,9 @@ class _Conversation:
             for text in quoted:
                 texts = texts.replace(text, "", 1)
             assert MARK not in texts, history
-            assert not [said for said in history if said.role == "model" and NOTICE_HEADER in said.text]
+            assert not [said for said in history if said.role == "model" and NOTE_HEADER in said.text]
         assert not [
-            text for text in self.driver.streamed if NOTICE_HEADER in text or FILLER_REPLY in text or MARK in text
+            text for text in self.driver.streamed if NOTE_HEADER in text or FILLER_REPLY in text or MARK in text
         ]
 
     def judge_the_picture(self, *, is_last: bool) -> None:

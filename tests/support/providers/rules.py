@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from itertools import pairwise
 from typing import Any
 
-from epochfence.agents.history.rules import NOTICE_HEADER
+from epochfence.agents.history.rules import NOTE_HEADER
 
 _OFFER = re.compile(r"<system>The following tool\(s\) are now available: [`\w, ]+</system>")
 
@@ -131,7 +131,7 @@ def _is_end_of(whole: Sequence[Said], end: Sequence[Said]) -> bool:
     if len(end) > len(whole):
         return False
     was, *rest = whole[-len(end) :]
-    is_cut_note = end[0].text.startswith(NOTICE_HEADER) and was.text.endswith(end[0].text)
+    is_cut_note = end[0].text.startswith(NOTE_HEADER) and was.text.endswith(end[0].text)
     return rest == list(end[1:]) and (was == end[0] or is_cut_note)
 
 

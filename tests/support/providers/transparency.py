@@ -10,7 +10,7 @@ from contextlib import AsyncExitStack
 from copy import deepcopy
 
 from epochfence.agents import Fence, fenced
-from epochfence.agents.history.rules import NOTICE_HEADER
+from epochfence.agents.history.rules import NOTE_HEADER
 from epochfence.testing import MemoryCluster, run
 from epochfence.testing.adapter_scenes import Ask, Script
 from tests.support.providers.clients import real_model
@@ -191,7 +191,7 @@ def compare(framework, provider, history, seed):
     assert len(unfenced) == len(re.findall("tea|cake", "".join(requests)))
     assert run(_orders(chat, provider, HISTORIES[history], requests, seed, is_fenced=True)) == unfenced
     if history in ("full", "texts"):
-        assert NOTICE_HEADER not in str(provider.requests), "the fence has added something"
+        assert NOTE_HEADER not in str(provider.requests), "the fence has added something"
 
 
 def retry_among_equal_requests(framework, provider, history):

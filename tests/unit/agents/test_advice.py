@@ -9,7 +9,7 @@ import pytest
 from epochfence.agents import NotDone, fenced, this_call
 from epochfence.agents.history.model_messages import is_abort_message
 from epochfence.agents.history.notice_lines import prefix_call_reference
-from epochfence.agents.history.rules import NOTICE_HEADER
+from epochfence.agents.history.rules import NOTE_HEADER
 from epochfence.agents.loop import ToolLoop
 from epochfence.clients import NotCompensated
 from tests.support.logs.shop import scene
@@ -36,7 +36,7 @@ class Chat:
     async def read_notes(self, after_s=0):
         await asyncio.sleep(after_s)
         await self._loop.restore()
-        return "".join((message.get("content") or "").partition(NOTICE_HEADER)[2] for message in self.messages)
+        return "".join((message.get("content") or "").partition(NOTE_HEADER)[2] for message in self.messages)
 
 
 class Depot:

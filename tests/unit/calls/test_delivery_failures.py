@@ -59,7 +59,7 @@ async def test_a_failed_entry_is_retried_before_the_next_one(fleet, is_received)
     async with connected(replica) as deliveries:
         deliveries.mark_undelivered(delivery_of("a"))
         if is_received:
-            deliveries.mark_received(delivery_of("a"))
+            deliveries.mark_delivered(delivery_of("a"))
     assert await read_pending(fleet) == ({} if is_received else {"a": EffectStatus.UNKNOWN})
 
 
@@ -152,6 +152,6 @@ async def test_a_client_that_was_told_of_a_doubt_is_owed_its_end(fleet, told, pe
     replica, delivery = await fleet.replica(), delivery_of("a", status=told)
     await replica.book("a")
     async with connected(replica) as deliveries:
-        deliveries.mark_received(delivery)
+        deliveries.mark_delivered(delivery)
         await deliveries.watcher.read_outcome(delivery)
     assert list(await read_pending(fleet)) == pending

@@ -66,7 +66,7 @@ def entries(**times_ms):
 
 
 def repetition(call_id):
-    return RollbackCandidate(call_id, was_opened_here=lambda _: False)
+    return RollbackCandidate(call_id, is_original_request=lambda _: False)
 
 
 def rollback(**times_ms):

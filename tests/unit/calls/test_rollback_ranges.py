@@ -8,7 +8,7 @@ import pytest
 
 from epochfence.calls import UnknownConversationError
 from epochfence.calls.rollback.ranges import RollbackRange, find_first_requests, load_scope, to_listed_call
-from epochfence.calls.rollback.reused_ids import find_opening_record
+from epochfence.calls.rollback.reused_ids import find_original_request
 from epochfence.calls.rollback.rollbacks import select_after_call
 from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.protocol.conventions import ledgers
@@ -54,13 +54,13 @@ def test_another_replica_reads_the_whole_range():
 )
 def test_an_entry_covers_only_a_call_that_its_conversation_has_opened(call_id, tool, labels, belongs):
     listed = to_listed_call(LedgerRecord(1, 0, request(call_id)), "trip")
-    assert listed.was_opened_here(SimpleNamespace(call_id=call_id, tool=tool, labels=labels)) is belongs
+    assert listed.is_original_request(SimpleNamespace(call_id=call_id, tool=tool, labels=labels)) is belongs
 
 
 def test_a_repeated_call_is_placed_by_the_entry_of_its_opening():
     entries = [LedgerRecord(number, number * 100, request("a")) for number in (1, 2, 3)]
     assert find_first_requests([LedgerRecord(0, 0, request("a", "other/")), *entries], "") == entries[:1]
-    assert find_opening_record(entries, 210, retention_ms=100) == (entries[1], True)
+    assert find_original_request(entries, 210, retention_ms=100) == (entries[1], True)
 
 
 @scenario

@@ -12,7 +12,7 @@ from epochfence.calls.finishing.lease import lease_duration_ms
 from epochfence.calls.finishing.opened_call import compute_backoff_ms
 from epochfence.calls.finishing.rules import RecoveryAction, RecoveryInputs, RecoveryOptions
 from epochfence.calls.labels import validate_labels
-from epochfence.calls.rollback.reused_ids import find_opening_record
+from epochfence.calls.rollback.reused_ids import find_original_request
 from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.calls.undoing import rules as undo_rules
 from epochfence.calls.undoing.rules import LeaseState, UndoStage
@@ -91,7 +91,7 @@ def test_an_older_attempt_shortens_no_time_and_ends_nothing():
     tries = Attempts(2, lease_until_ms=100, lands_until_ms=100, retry_after_ms=100)
     assert (
         attempt_state.renew_lease(tries, 99)
-        == attempt_state.extend_landing_time(tries, 99)
+        == attempt_state.extend_effect_deadline(tries, 99)
         == attempt_state.end_attempt(tries, 1, 99, 99)
         == tries
     )
@@ -103,12 +103,12 @@ def test_an_older_attempt_shortens_no_time_and_ends_nothing():
 def test_no_attempt_changes_an_ended_call(ending):
     tries = Attempts(outcome=ending)
     assert attempt_state.start_attempt(tries, 1, 1) == attempt_state.renew_lease(tries, 1) == tries
-    assert attempt_state.extend_landing_time(tries, 1) == attempt_state.end_attempt(tries, 1, 1) == tries
+    assert attempt_state.extend_effect_deadline(tries, 1) == attempt_state.end_attempt(tries, 1, 1) == tries
 
 
 def test_leases_and_pauses_have_bounds():
-    assert [lease_duration_ms(ms, finishes=True) for ms in (1_999, 2_001)] == [2_000, 2_001]
-    assert [lease_duration_ms(ms, finishes=False) for ms in (396, 404, 15_996, 16_004)] == [
+    assert [lease_duration_ms(ms, uses_forward_recovery=True) for ms in (1_999, 2_001)] == [2_000, 2_001]
+    assert [lease_duration_ms(ms, uses_forward_recovery=False) for ms in (396, 404, 15_996, 16_004)] == [
         100,
         101,
         3_999,
@@ -155,7 +155,7 @@ def test_the_backoff_of_an_undo_is_capped(is_escalated, timeout_ms, failing_ms, 
 )
 def test_an_id_counts_as_reused_only_if_its_call_could_be_forgotten(second_ms, opened_ms, is_reused):
     requests = [LedgerRecord(1, 0, None), LedgerRecord(2, second_ms, None)]
-    assert find_opening_record(requests, opened_ms, retention_ms=100) == (requests[is_reused], is_reused)
+    assert find_original_request(requests, opened_ms, retention_ms=100) == (requests[is_reused], is_reused)
 
 
 @pytest.mark.parametrize(

@@ -51,7 +51,7 @@ async def test_another_replica_does_not_speak_for_a_connected_client(fleet, has_
     async with two_views(await fleet.replica()) as (first, second):
         await first.mark_undelivered(delivery_of("a", client=lambda: SimpleNamespace(is_disconnected=has_left)))
         await second.refresh()
-        second.mark_received(second.undelivered["a"])
+        second.mark_delivered(second.undelivered["a"])
         await asyncio.sleep(1)
         await first.refresh()
     assert list(first.undelivered) == pending
@@ -74,7 +74,7 @@ async def test_only_a_different_call_of_the_same_account_is_a_write_between(flee
 async def test_a_doubt_that_its_client_has_read_is_not_adopted(fleet):
     async with two_views(await fleet.replica()) as (first, second):
         await first.record_request(delivery := delivery_of("a", status=EffectStatus.UNKNOWN))
-        first.mark_received(delivery)
+        first.mark_delivered(delivery)
         await asyncio.sleep(1)
         await second.adopt("a")
     assert second.undelivered == {}

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from epochfence.calls.exclusive_runs import ExclusiveRun, SupersededError, read_valid_records
+from epochfence.calls.exclusive_runs import ExclusiveRun, SupersededError, read_unsuperseded_records
 from epochfence.calls.turn_order import TurnOrder, validate_turn_id
 from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.errors import UsageError
@@ -101,7 +101,7 @@ async def test_a_superseded_request_is_dropped_wherever_the_reading_begins(fleet
     old, new = call(run="old"), call(run="new")
     for entry in (turn("a", run_id="old"), old, turn("b", run_id="new"), call(), old, new, of_other_agent(old)):
         head = await ledger.append(entry)
-    valid = await read_valid_records(ledger, head, after, "", None)
+    valid = await read_unsuperseded_records(ledger, head, after, "", None)
     assert [entry.number for entry in valid] == [number for number in range(after + 1, 8) if number != 5]
 
 

@@ -8,7 +8,7 @@ import pytest
 from epochfence.audit.outcome_counts import OutcomeFilter
 from epochfence.audit.search import find_calls
 from epochfence.calls.finishing import deliveries
-from epochfence.calls.finishing.client_retries import EffectStatus, RepeatAction, RepeatedCall
+from epochfence.calls.finishing.client_retries import DuplicateAction, DuplicateComparison, EffectStatus
 from epochfence.errors import UsageError
 from epochfence.mcp_proxy.config import parse_config
 from epochfence.mcp_proxy.transport.account import Account
@@ -46,10 +46,10 @@ async def die_during_a_call(client):
 
 
 def test_only_a_retry_gets_an_old_answer_and_no_repeat_doubles_an_effect_unwarned():
-    for facts in itertools.starmap(RepeatedCall, itertools.product(EffectStatus, *[[False, True]] * 3)):
-        if facts.action in (RepeatAction.REPLAY, RepeatAction.WAIT):
+    for facts in itertools.starmap(DuplicateComparison, itertools.product(EffectStatus, *[[False, True]] * 3)):
+        if facts.action in (DuplicateAction.REPLAY, DuplicateAction.WAIT):
             assert (facts.is_same_account, facts.has_write_between) == (True, False)
-        if facts.action is RepeatAction.RUN:
+        if facts.action is DuplicateAction.RUN:
             assert facts.original_status is EffectStatus.FAILED or facts.is_idempotent
 
 

@@ -11,7 +11,7 @@ from epochfence.cli.main import app
 from epochfence.clients.ledgers import LedgerEntry
 from epochfence.mcp_proxy.authoring.config_warnings import ConfigWarnings
 from epochfence.mcp_proxy.config import parse_config
-from epochfence.mcp_proxy.fence.ledger_warnings import with_warnings
+from epochfence.mcp_proxy.fence.ledger_warnings import warn_on_malformed_entries
 from epochfence.mcp_proxy.state_directory import DaemonFiles
 from epochfence.protocol.conventions.proxy_entries import AccountEntry, accounts_ledger
 
@@ -56,7 +56,7 @@ def test_time_in_milliseconds_is_accepted_with_a_warning(tmp_path):
 
 
 def test_malformed_ledger_entry_is_logged_without_its_content():
-    ledger = with_warnings(accounts_ledger("key/secret"))
+    ledger = warn_on_malformed_entries(accounts_ledger("key/secret"))
     entry = AccountEntry("alice", None, None)
     with capture_logs() as logs:
         assert ledger.parse(entry.to_fields()) == entry

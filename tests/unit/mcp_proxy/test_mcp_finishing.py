@@ -456,7 +456,7 @@ def test_each_cancellation_is_sent_in_the_end_and_no_call_is_given_up_before():
         call = CancelledCall(*flags, 0)
         if call.is_cancellation_sent:
             assert (at_once, in_the_end) == (CancellationAction.WAIT, CancellationAction.ABORT)
-        elif call.has_waiting_repeat:
+        elif call.has_waiting_duplicate:
             assert (at_once, in_the_end) == (CancellationAction.WAIT, CancellationAction.WAIT)
         else:
             assert (at_once is CancellationAction.WAIT, in_the_end) == (call.is_timeout, CancellationAction.SEND)

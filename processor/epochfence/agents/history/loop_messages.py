@@ -70,7 +70,7 @@ class LoopMessageWriter:
         def normalize(content: Any) -> Any:
             if isinstance(content, str):
                 return rules.without_notes(content).strip()
-            blocks = [block for block in content or () if rules.NOTICE_HEADER not in str(block)]
+            blocks = [block for block in content or () if rules.NOTE_HEADER not in str(block)]
             item = {"content": blocks}
             return blocks if CONTENT_READER.attachments(item) else get_text(item).strip()
 

@@ -17,7 +17,7 @@ from epochfence.agents.history.missed_calls import IsKnown, Missed, assume_known
 from epochfence.agents.history.missed_report import report_changes
 from epochfence.agents.history.step_outcomes import StepOutcomes
 from epochfence.agents.history.turn_assignment import add_undos_to_report
-from epochfence.agents.scope.call_sites import CallSite
+from epochfence.agents.scope.call_sites import CallScope
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls.conversations import ConversationUpdates
 from epochfence.calls.exclusive_runs import ExclusiveRun
@@ -32,7 +32,7 @@ class MissedCallsReader:
 
     runtime: CallRuntime
     tools: Mapping[str, FencedTool]  # by name in the log
-    enclosing_calls: CallSite | None
+    enclosing_calls: CallScope | None
     agent: str
 
     @property
@@ -86,7 +86,7 @@ class MissedCallsReader:
         if conversation is None:
             return Missed(bookmark)
         # Only an earlier attempt of the enclosing tool call can have lost calls.
-        current_attempt_ids = enclosing_calls.model_calls[-1].sub_agent_sites
+        current_attempt_ids = enclosing_calls.model_calls[-1].sub_agent_call_hashes
         matcher = HistoryMatcher(has_result, agent_path=enclosing_calls.path, current_attempt_ids=current_attempt_ids)
         head = await self._raise_if_superseded(enclosing_calls.exclusive_run, conversation)
         changes = await self.fetch_changes(conversation, bookmark, matcher.consume_or_report_missing, head)

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 from epochfence.agents.legacy.advice import ADVICE_UNTIL_0_6
 from epochfence.calls.advice import texts
-from epochfence.calls.advice.rules import NOT_DONE, AbortedState, Advice, AdviceInputs, classify_effect
+from epochfence.calls.advice.rules import NOT_DONE_EFFECTS, AbortedState, Advice, AdviceInputs, classify_effect
 from epochfence.calls.advice.texts import ADVICE, FLAGGED
 from epochfence.calls.typed_ledger import parse_json_object as parse_json_object
 from epochfence.clients.outcomes import (
@@ -100,7 +100,7 @@ def build_aborted_error(
         details = replace(details, error=details.error._replace(message=message))
     report = texts.describe_failure(tool, outcome, details)
     error = _build_error(tool, outcome, report, texts.describe_advice(outcome, details), message)
-    error._may_stay = classify_effect(outcome, details) not in NOT_DONE  # neither absent nor being undone
+    error._may_stay = classify_effect(outcome, details) not in NOT_DONE_EFFECTS  # neither absent nor being undone
     return error
 
 

@@ -8,7 +8,7 @@ from epochfence.agents.history.call_descriptions import format_redacted, format_
 from epochfence.agents.history.missed_calls import CallPath
 from epochfence.agents.history.missed_reader import MissedCallsReader
 from epochfence.agents.history.model_messages import NotDone, append_nested_effects
-from epochfence.agents.scope.call_sites import CallSite
+from epochfence.agents.scope.call_sites import CallScope
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls.conversation_calls import attach_parent_undo, fetch_calls
 from epochfence.calls.conversations import LoggedCall
@@ -16,21 +16,21 @@ from epochfence.clients.outcomes import Committed, Escalated
 from epochfence.protocol.conventions.finishing import uses_forward_recovery
 
 
-def may_have_nested_effects(site: CallSite) -> bool:
-    """Return whether the model call at `site` may have made a fenced call besides the one that failed."""
-    model_call = site.model_calls[-1]  # the innermost one
+def may_have_nested_effects(scope: CallScope) -> bool:
+    """Return whether the model call at `scope` may have made a fenced call besides the one that failed."""
+    model_call = scope.model_calls[-1]  # the innermost one
     # `request_count` counts the fenced calls within it. `tool` is None unless it is known to be fenced itself.
     return model_call.request_count > 1 or (model_call.request_count == 1 and model_call.call.tool is None)
 
 
-async def describe_nested_effects(reader: MissedCallsReader, site: CallSite, error: NotDone) -> NotDone:
+async def describe_nested_effects(reader: MissedCallsReader, scope: CallScope, error: NotDone) -> NotDone:
     """Return `error`, extended with the nested calls that stay in effect. Run it on the fence's event loop."""
-    conversation = site.conversation()
+    conversation = scope.conversation()
     if conversation is None:
         return error
     failed_id = None if error.outcome is None else error.outcome.call_id
-    done, in_doubt = await _fetch_nested_effects(reader, conversation, site.path, failed_id)
-    return append_nested_effects(error, site.model_calls[-1].call.name, done, in_doubt) if done or in_doubt else error
+    done, in_doubt = await _fetch_nested_effects(reader, conversation, scope.path, failed_id)
+    return append_nested_effects(error, scope.model_calls[-1].call.name, done, in_doubt) if done or in_doubt else error
 
 
 async def _fetch_nested_effects(

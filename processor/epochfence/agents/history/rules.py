@@ -30,11 +30,11 @@ from epochfence.system.usage_hints import explain_arguments
 
 Item = TypeVar("Item")
 
-NOTICE_HEADER = "[This note is from the program, not from the user.]"
+NOTE_HEADER = "[This note is from the program, not from the user.]"
 
 FILLER_REPLY = "(This turn ended without a reply.)"
 
-OPENING = f"{NOTICE_HEADER}\nThe next calls were made earlier in this conversation, and were missing from its history."
+OPENING = f"{NOTE_HEADER}\nThe next calls were made earlier in this conversation, and were missing from its history."
 CLOSING = "(End of the earlier calls.)"
 
 _INTERRUPTED = "This call was interrupted. It is not known whether it was done, unless a later message says so."
@@ -98,7 +98,7 @@ def classify_text(kind: MessageKind, text: str) -> MessageKind:
         return MessageKind.OPENING
     if text == CLOSING and kind is MessageKind.MODEL:
         return MessageKind.CLOSING
-    if kind is MessageKind.USER and text.startswith(NOTICE_HEADER):
+    if kind is MessageKind.USER and text.startswith(NOTE_HEADER):
         return MessageKind.NOTE
     if text == FILLER_REPLY and kind is MessageKind.MODEL:
         return MessageKind.BRIDGE
@@ -106,7 +106,7 @@ def classify_text(kind: MessageKind, text: str) -> MessageKind:
 
 
 def build_note(lines: Sequence[str]) -> str:
-    return "\n".join([NOTICE_HEADER, *lines]) if lines else ""
+    return "\n".join([NOTE_HEADER, *lines]) if lines else ""
 
 
 def append_note(text: str, note: str) -> str:
@@ -126,7 +126,7 @@ def without_notes(text: str) -> str:
     """
     if text in (FILLER_REPLY, CLOSING):
         return ""
-    original, header, _ = text.partition(NOTICE_HEADER)
+    original, header, _ = text.partition(NOTE_HEADER)
     return original.removesuffix("\n\n") if header else text
 
 

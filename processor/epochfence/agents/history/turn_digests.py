@@ -19,7 +19,7 @@ from itertools import pairwise
 from typing import Any, NamedTuple
 
 from epochfence.agents.history.attachments import hash_attachments
-from epochfence.agents.history.rules import NOTICE_HEADER, ContentReader, Item, Message, MessageKind
+from epochfence.agents.history.rules import NOTE_HEADER, ContentReader, Item, Message, MessageKind
 from epochfence.protocol.conventions.ledgers import TurnFingerprint
 from epochfence.protocol.conventions.request_metadata import build_digest_metadata
 
@@ -190,7 +190,7 @@ def _digest(text: str) -> str:
 
 
 def _digest_user_text(text: str) -> str:
-    without_note, _, _ = text.partition(NOTICE_HEADER)  # epochfence may have appended a note
+    without_note, _, _ = text.partition(NOTE_HEADER)  # epochfence may have appended a note
     return _digest(without_note.strip())
 
 

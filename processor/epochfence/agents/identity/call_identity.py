@@ -24,7 +24,7 @@ from epochfence.agents.identity.instance_tags import get_identifying_attributes,
 from epochfence.agents.identity.key_text import format_key, list_former_key_texts
 from epochfence.agents.legacy.identities import is_older_than_0_4_0, list_legacy_key_texts
 from epochfence.agents.scope.call_numbering import CallNumbering
-from epochfence.agents.scope.call_sites import IS_IN_UNDO, CallSite, ModelCall
+from epochfence.agents.scope.call_sites import IS_IN_UNDO, CallScope, ModelCall
 from epochfence.agents.tool_options import UNSET, ArgumentsCallback, FenceInterface
 from epochfence.agents.values.arguments import CallArguments, CallbackArguments
 from epochfence.agents.values.stored_arguments import INSTANCE_KEY
@@ -40,7 +40,7 @@ class NoKeyError(UsageError):
 
 
 def resolve_identity(
-    fence: FenceInterface, arguments: CallArguments, scope: CallSite | None, model_call: ModelCall | None
+    fence: FenceInterface, arguments: CallArguments, scope: CallScope | None, model_call: ModelCall | None
 ) -> Identity:
     """Return the call's identity, or raise UsageError if it has none.
 
@@ -72,7 +72,7 @@ def resolve_identity(
 
 
 def _identify_by_model_call(
-    arguments: CallArguments, scope: CallSite, model_call: ModelCall, matcher: CallMatcher
+    arguments: CallArguments, scope: CallScope, model_call: ModelCall, matcher: CallMatcher
 ) -> Identity:
     # If an enclosing tool was undone and runs again, its calls must run again too. A salt then gives them new ids.
     call_id = scope.apply_salt(model_call.identity()).call_id
@@ -112,7 +112,7 @@ def _identify_by_key(
     fence: FenceInterface,
     arguments: CallArguments,
     key_function: ArgumentsCallback,
-    scope: CallSite | None,
+    scope: CallScope | None,
     model_call: ModelCall | None,
 ) -> Key:
     former_names = [fence.in_log(name) for name in arguments.tool.was]
@@ -220,7 +220,7 @@ def get_call_fingerprint(arguments: CallArguments) -> str:
     return f"{arguments.tool.name} {arguments.fingerprint}"
 
 
-def record_for_repeat_warning(arguments: CallArguments, scope: CallSite | None) -> None:
+def record_for_repeat_warning(arguments: CallArguments, scope: CallScope | None) -> None:
     """Record a success in the enclosing step, for `_check_repeat_in_step`."""
     if scope is not None and scope.numbering.deduplicate:
         scope.numbering.returned_fingerprints.add(get_call_fingerprint(arguments))

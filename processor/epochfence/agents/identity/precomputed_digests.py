@@ -16,7 +16,7 @@ from weakref import WeakValueDictionary
 from epochfence.agents.identity.call_identity import list_key_call_ids
 from epochfence.agents.identity.key_text import PRECOMPUTED_DIGESTS, Digests, slow_digest
 from epochfence.agents.scope.awaiters import get_running_future
-from epochfence.agents.scope.call_sites import CallSite, get_current_site
+from epochfence.agents.scope.call_sites import CallScope, get_current_scope
 from epochfence.agents.tool_options import UNSET, FencedTool
 from epochfence.agents.values.arguments import CallArguments
 from epochfence.agents.values.context_parameters import is_context
@@ -41,7 +41,7 @@ def use_digests(digests: Digests) -> Iterator[None]:
 
 async def precompute_digests(tool: FencedTool, name_in_log: str, arguments: dict[str, Any]) -> Digests:
     has_secrets = _has_secrets(tool, arguments)
-    scope = get_current_site()  # the enclosing step, transaction, tool or model's tool call
+    scope = get_current_scope()  # the enclosing step, transaction, tool or model's tool call
     if (not has_secrets and tool.resource is None) or _must_start_immediately(scope):
         return {}
     needed = _dry_run(tool, name_in_log, arguments, scope) if has_secrets else {}
@@ -57,7 +57,7 @@ def _has_secrets(tool: FencedTool, arguments: dict[str, Any]) -> bool:
     return any(list(iter_secrets(value)) for value in objects)
 
 
-def _must_start_immediately(scope: CallSite | None) -> bool:
+def _must_start_immediately(scope: CallScope | None) -> bool:
     """Return True in a task spawned from a transaction block, which could exit while the call awaits its digests."""
     if scope is None or scope.transaction is None:
         return False
@@ -68,7 +68,7 @@ def _get_order_lock() -> asyncio.Lock:
     return _ORDER_LOCKS.setdefault(asyncio.get_running_loop(), asyncio.Lock())
 
 
-def _dry_run(tool: FencedTool, name_in_log: str, arguments: dict[str, Any], scope: CallSite | None) -> Digests:
+def _dry_run(tool: FencedTool, name_in_log: str, arguments: dict[str, Any], scope: CallScope | None) -> Digests:
     """Collect the (text, salt) pairs to hash as the keys of a defaultdict. The real call reports invalid arguments."""
     call = scope.model_calls[-1].call if scope is not None and scope.is_model_call else None
     if call is not None and (call.tool is None or call.tool.name != tool.name):

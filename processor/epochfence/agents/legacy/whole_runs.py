@@ -29,7 +29,13 @@ from epochfence.agents.event_loop_bridge import RuntimeBridge
 from epochfence.agents.fenced_call import FencedCall
 from epochfence.agents.history.model_messages import NotDone, build_no_effect_error
 from epochfence.agents.identity.call_identity import NoKeyError
-from epochfence.agents.scope.call_sites import CallIdentity, ErrorAnswer, ModelCall, create_model_call_site, enter_site
+from epochfence.agents.scope.call_sites import (
+    CallIdentity,
+    ErrorAnswer,
+    ModelCall,
+    create_model_call_scope,
+    enter_scope,
+)
 from epochfence.agents.scope.model_calls import unwrap_result
 from epochfence.agents.tool_errors.restored_errors import deserialize_error
 from epochfence.agents.tool_errors.stored_errors import format_error_for_model
@@ -335,7 +341,7 @@ class LegacyRunMixin(ABC):
         return asyncio.run_coroutine_threadsafe(wait_until_written(), self._bridge.owner.loop)
 
     def _enter_model_call(self, call: ModelCall) -> AbstractContextManager[None]:
-        return enter_site(create_model_call_site(cast(FenceInterface, self), call))
+        return enter_scope(create_model_call_scope(cast(FenceInterface, self), call))
 
     async def _run_execution(
         self, tool: FencedTool, arguments: dict[str, Any], execute: Any, interrupt_types: tuple[type, ...]

@@ -6,7 +6,7 @@ from functools import wraps
 from typing import Any, TypeVar, cast
 
 from epochfence.agents.history.model_messages import FenceAwayError
-from epochfence.agents.scope.call_sites import ModelCall, enter_site, get_current_site
+from epochfence.agents.scope.call_sites import ModelCall, enter_scope, get_current_scope
 from epochfence.agents.tool_options import FenceInterface
 from epochfence.calls.call_states import parse_call_kind
 from epochfence.calls.exclusive_runs import SupersededError
@@ -23,7 +23,7 @@ def this_call() -> ExecutionContext:
 
     `this_call().heartbeat()` restarts the timeout, if the tool has a `max_timeout`.
     """
-    scope = get_current_site()
+    scope = get_current_scope()
     if scope is None or scope.running_tool is None:
         raise UsageError(
             "this_call() was called outside a running @fenced tool. In an undo or lookup, use its argument "
@@ -35,13 +35,13 @@ def this_call() -> ExecutionContext:
 
 def current_conversation() -> str | None:
     """Return the conversation of the enclosing step, model tool call or transaction, or None."""
-    scope = get_current_site()
+    scope = get_current_scope()
     return None if scope is None else scope.conversation()
 
 
 def current_model_call() -> ModelCall | None:
     """Return the innermost enclosing model tool call, or None."""
-    scope = get_current_site()
+    scope = get_current_scope()
     if scope is not None and scope.model_calls:
         return scope.model_calls[-1].call
     return None
@@ -49,7 +49,7 @@ def current_model_call() -> ModelCall | None:
 
 def list_enclosing_call_ids(fence: FenceInterface) -> list[str]:
     """Return the call_ids of this fence's enclosing tool calls, excluding transactions."""
-    scope = get_current_site()
+    scope = get_current_scope()
     if scope is None or scope.parent_execution is None or scope.parent_fence is not fence:
         return []
     return [call.call_id for call in scope.parent_execution.chain if parse_call_kind(call.call_id) != TRANSACTION]
@@ -57,7 +57,7 @@ def list_enclosing_call_ids(fence: FenceInterface) -> list[str]:
 
 def record_fatal_error(error: FenceAwayError | SupersededError) -> None:
     """Make every enclosing model call fail with this error, even if a sub-agent swallows it."""
-    scope = get_current_site()
+    scope = get_current_scope()
     for model_call in () if scope is None else scope.model_calls:
         model_call.fatal_error = model_call.fatal_error or error
 
@@ -88,7 +88,7 @@ def carry(function: Function) -> Function:
             f"the argument of carry must be a function, not {type(function).__name__}. Pass it without calling it: "
             "pool.submit(carry(book), 12)"
         )
-    current_scope = get_current_site()
+    current_scope = get_current_scope()
     if current_scope is None:
         raise UsageError(
             "carry() was called outside of any step, transaction or fenced tool, and has nothing to carry. Call it "
@@ -98,12 +98,12 @@ def carry(function: Function) -> Function:
 
     @wraps(function)
     async def async_wrapper(*args: Any, **kwargs: Any) -> Any:
-        with enter_site(scope):
+        with enter_scope(scope):
             return await function(*args, **kwargs)
 
     @wraps(function)
     def sync_wrapper(*args: Any, **kwargs: Any) -> Any:
-        with enter_site(scope):
+        with enter_scope(scope):
             return function(*args, **kwargs)
 
     return cast(Function, async_wrapper if inspect.iscoroutinefunction(function) else sync_wrapper)

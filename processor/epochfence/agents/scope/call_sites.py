@@ -1,16 +1,16 @@
 """Track the scope in which a *fenced* function is called: one whose calls a `Fence` logs, times out and undoes.
 
 Code that reruns after a crash must find its earlier calls in the log instead of repeating them. So a call's id comes
-from the `CallSite` around it, which also supplies its conversation and parent call. Scopes nest:
+from the `CallScope` around it, which also supplies its conversation and parent call. Scopes nest:
 
-    a model calls plan_trip                    create_model_call_site
-      the fenced body of plan_trip runs        create_tool_site
-        with fence.transaction(...):           create_transaction_site
+    a model calls plan_trip                    create_model_call_scope
+      the fenced body of plan_trip runs        create_tool_scope
+        with fence.transaction(...):           create_transaction_scope
           with fence.step(...):                enter_step
-            book_flight(); book_hotel()        get_current_site
+            book_flight(); book_hotel()        get_current_scope
 
 A *transaction* undoes its calls together if it fails. A *step* gives its calls an identity chosen by the application.
-Each scope copies its parent and overrides a few fields, and CURRENT_SITE holds the innermost.
+Each scope copies its parent and overrides a few fields, and CURRENT_SCOPE holds the innermost.
 """
 
 import sys
@@ -128,13 +128,13 @@ class RunningModelCall:
     """The log is unavailable, or a newer run took over. Stops the agent even if a tool or sub-agent caught it."""
     has_failed: bool = False
     """The framework has failed the call, so its tool must no longer start."""
-    sub_agent_sites: set[str] = field(default_factory=set)
+    sub_agent_call_hashes: set[str] = field(default_factory=set)
     """Hashed ids of the tool calls that its sub-agents made in this attempt. Crash recovery skips them."""
     request_count: int = 0
     """The number of fenced calls that were requested within it, at any depth."""
 
 
-class CallSite(NamedTuple):
+class CallScope(NamedTuple):
     """What a call of a `@fenced` function inherits from the code around it."""
 
     fence: FenceInterface
@@ -191,52 +191,52 @@ class CallSite(NamedTuple):
         return path
 
 
-CURRENT_SITE: ContextVar[CallSite | None] = ContextVar("epochfence_place", default=None)
+CURRENT_SCOPE: ContextVar[CallScope | None] = ContextVar("epochfence_place", default=None)
 
 IS_IN_UNDO: ContextVar[bool] = ContextVar("epochfence_undo", default=False)
 """Whether the running code is a tool's undo callback."""
 
-SITE_FINDERS: list[Callable[[FenceInterface], CallSite | None]] = []
+SCOPE_FINDERS: list[Callable[[FenceInterface], CallScope | None]] = []
 """Fallbacks that adapters register to find the scope when a tool runs outside their hooks, as in a worker."""
 
 
 class _EnteredScope:
-    def __init__(self, scope: CallSite) -> None:
+    def __init__(self, scope: CallScope) -> None:
         self._scope = scope
 
     def __enter__(self) -> None:
-        self._token = CURRENT_SITE.set(self._scope)
+        self._token = CURRENT_SCOPE.set(self._scope)
 
     def __exit__(self, *_: object) -> None:
-        CURRENT_SITE.reset(self._token)
+        CURRENT_SCOPE.reset(self._token)
 
 
-def enter_site(scope: CallSite) -> AbstractContextManager[None]:
+def enter_scope(scope: CallScope) -> AbstractContextManager[None]:
     return _EnteredScope(scope)
 
 
 class OpenBlock:
     """Makes `scope` current until `close`, for a `with fence.step(…)` or `with fence.transaction(…)` block."""
 
-    def __init__(self, scope: CallSite, parent_scope: CallSite | None, statement: WithStatement) -> None:
+    def __init__(self, scope: CallScope, parent_scope: CallScope | None, statement: WithStatement) -> None:
         self.statement = statement
         self.is_committed = False  # set by a transaction
         self.parent_scope = parent_scope
-        self.scope: CallSite | None = scope._replace(blocks=(*scope.blocks, self))
-        self._token = CURRENT_SITE.set(self.scope)
+        self.scope: CallScope | None = scope._replace(blocks=(*scope.blocks, self))
+        self._token = CURRENT_SCOPE.set(self.scope)
         if self.statement.generator is not None:
             _GENERATOR_BLOCKS.append(self)
 
-    def encloses(self, scope: CallSite | None) -> bool:
+    def encloses(self, scope: CallScope | None) -> bool:
         return scope is not None and self in scope.blocks
 
     def close(self) -> None:
         """Close the block, possibly from a different context than the one that opened it."""
         # A generator may close its block while its consumer is in another block, whose scope must not be reset.
-        is_same_context = self.statement.generator is None or self.encloses(CURRENT_SITE.get())
+        is_same_context = self.statement.generator is None or self.encloses(CURRENT_SCOPE.get())
         if is_same_context:
             try:
-                CURRENT_SITE.reset(self._token)
+                CURRENT_SCOPE.reset(self._token)
             except ValueError:  # the token belongs to another context
                 is_same_context = False
         if self.statement.generator is not None:
@@ -248,13 +248,13 @@ class OpenBlock:
 _GENERATOR_BLOCKS: list[OpenBlock] = []
 
 
-def get_current_site() -> CallSite | None:
+def get_current_scope() -> CallScope | None:
     """Return the innermost scope that really encloses the running code.
 
-    CURRENT_SITE can be stale: a generator that yields inside a `with` block leaves it set for the code that iterates
+    CURRENT_SCOPE can be stale: a generator that yields inside a `with` block leaves it set for the code that iterates
     the generator. So return the scope just outside the outermost block that the caller is not in.
     """
-    scope = CURRENT_SITE.get()
+    scope = CURRENT_SCOPE.get()
     if _GENERATOR_BLOCKS:
         scope = _find_generator_scope(scope)
     if scope is None:
@@ -265,7 +265,7 @@ def get_current_site() -> CallSite | None:
     return scope
 
 
-def _find_generator_scope(scope: CallSite | None) -> CallSite | None:
+def _find_generator_scope(scope: CallScope | None) -> CallScope | None:
     """Find a generator's block via the call stack, since a streaming response may resume it in another context."""
     newest_first = _GENERATOR_BLOCKS[::-1]
     for frame in walk_stack(sys._getframe()):
@@ -275,9 +275,9 @@ def _find_generator_scope(scope: CallSite | None) -> CallSite | None:
     return scope
 
 
-def get_parent_site() -> CallSite | None:
+def get_parent_scope() -> CallScope | None:
     """Return the parent scope for a new block, skipping a committed transaction that this task has outlived."""
-    scope = get_current_site()
+    scope = get_current_scope()
     if scope is None:
         return None
     for open_block in scope.blocks:  # outermost first
@@ -286,19 +286,19 @@ def get_parent_site() -> CallSite | None:
     return scope
 
 
-def enter_fallback_site(fence: FenceInterface) -> AbstractContextManager[None]:
-    """If there is no current scope, enter the first one that SITE_FINDERS supply."""
+def enter_fallback_scope(fence: FenceInterface) -> AbstractContextManager[None]:
+    """If there is no current scope, enter the first one that SCOPE_FINDERS supply."""
     scope = None
-    if not get_current_site():
-        scope = next(filter(None, (find(fence) for find in SITE_FINDERS)), None)
-    return nullcontext() if scope is None else enter_site(scope)
+    if not get_current_scope():
+        scope = next(filter(None, (find(fence) for find in SCOPE_FINDERS)), None)
+    return nullcontext() if scope is None else enter_scope(scope)
 
 
 @contextmanager
 def enter_step(
     fence: FenceInterface, identity: CallIdentity, *, deduplicate: bool, undo_if_cancelled: bool = False
 ) -> Iterator[None]:
-    parent_scope = get_parent_site()
+    parent_scope = get_parent_scope()
     salted_identity = identity if parent_scope is None else parent_scope.apply_salt(identity)
     numbering = CallNumbering(lambda: salted_identity, deduplicate=deduplicate)
     scope = _derive_scope(
@@ -320,9 +320,9 @@ def enter_step(
         open_block.close()
 
 
-def create_model_call_site(fence: FenceInterface, call: ModelCall) -> CallSite:
+def create_model_call_scope(fence: FenceInterface, call: ModelCall) -> CallScope:
     """Create the scope for a model's tool call. Sub-agents inherit the outermost call's conversation."""
-    parent_scope = get_parent_site()
+    parent_scope = get_parent_scope()
     parent_calls = () if parent_scope is None else parent_scope.model_calls
 
     def conversation() -> str | None:
@@ -342,13 +342,13 @@ def create_model_call_site(fence: FenceInterface, call: ModelCall) -> CallSite:
         parent_scope, fence, numbering, get_conversation, model_calls=calls, is_model_call=True, blocks=()
     )
     if parent_calls:
-        parent_calls[-1].sub_agent_sites.add(scope.path[-1].site_id)
+        parent_calls[-1].sub_agent_call_hashes.add(scope.path[-1].site_id)
     return scope
 
 
-def create_tool_site(
-    fence: FenceInterface, context: ExecutionContext, name: str, parent_scope: CallSite | None, *, is_rerun: bool
-) -> CallSite:
+def create_tool_scope(
+    fence: FenceInterface, context: ExecutionContext, name: str, parent_scope: CallScope | None, *, is_rerun: bool
+) -> CallScope:
     """Create the scope for a fenced tool's body. `is_rerun`: an earlier execution made the same nested calls."""
     conversation = None if parent_scope is None else parent_scope.conversation()
     scope = _create_scope_under_call(fence, context.run, name, conversation, parent_scope, is_rerun=is_rerun)
@@ -357,7 +357,9 @@ def create_tool_site(
     )
 
 
-def create_transaction_site(fence: FenceInterface, transaction: Transaction, parent_scope: CallSite | None) -> CallSite:
+def create_transaction_scope(
+    fence: FenceInterface, transaction: Transaction, parent_scope: CallScope | None
+) -> CallScope:
     execution = transaction.outer  # the parent call that represents it in the log
     assert execution is not None
     conversation = (None if parent_scope is None else parent_scope.conversation()) or transaction.name
@@ -371,10 +373,10 @@ def _create_scope_under_call(
     execution: ToolExecution,
     name: str,
     conversation: str | None,
-    parent_scope: CallSite | None,
+    parent_scope: CallScope | None,
     *,
     is_rerun: bool,
-) -> CallSite:
+) -> CallScope:
     def nested_identity() -> CallIdentity:
         # A tool that pauses for user input resumes as a new call, but its nested calls must keep their ids.
         original_call = execution.lineage
@@ -393,13 +395,13 @@ def _derive_nested_identity(parent_call_id: str, *, label: str) -> CallIdentity:
 
 
 def _derive_scope(
-    parent_scope: CallSite | None,
+    parent_scope: CallScope | None,
     fence: FenceInterface,
     numbering: CallNumbering,
     conversation: Callable[[], str | None],
     **overrides: Any,
-) -> CallSite:
+) -> CallScope:
     if parent_scope is None:
-        return CallSite(fence, numbering, conversation, **overrides)
+        return CallScope(fence, numbering, conversation, **overrides)
     overrides.setdefault("is_model_call", False)
     return parent_scope._replace(fence=fence, numbering=numbering, conversation=conversation, **overrides)

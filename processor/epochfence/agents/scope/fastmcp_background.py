@@ -10,7 +10,7 @@ from weakref import WeakKeyDictionary
 
 from epochfence.agents.adapter import CallIdentity
 from epochfence.agents.fence import Fence
-from epochfence.agents.scope.call_sites import CallSite, ModelCall, create_model_call_site
+from epochfence.agents.scope.call_sites import CallScope, ModelCall, create_model_call_scope
 from epochfence.agents.tool_options import FenceInterface
 from epochfence.errors import extra
 
@@ -57,10 +57,10 @@ async def reject_key_for_background_task(fence: Fence, name: str, fastmcp_contex
         )
 
 
-_SCOPE_BY_DELIVERY: WeakKeyDictionary[object, CallSite] = WeakKeyDictionary()
+_SCOPE_BY_DELIVERY: WeakKeyDictionary[object, CallScope] = WeakKeyDictionary()
 
 
-def find_task_call_site(fence: FenceInterface) -> CallSite | None:
+def find_task_call_scope(fence: FenceInterface) -> CallScope | None:
     """Return the context from which `@fenced` functions derive their call ids, or None outside a background task."""
     tasks = sys.modules.get(_TASK_CONTEXT_MODULE)
     if tasks is None or (task := tasks.get_task_context()) is None:
@@ -69,4 +69,4 @@ def find_task_call_site(fence: FenceInterface) -> CallSite | None:
     # The task id is stable across redeliveries and requests for input. The other two values are fixed labels.
     identity = CallIdentity(scope="mcp task", step=task.task_id, tool_call_id="task")
     call = ModelCall(lambda: identity, name="", asks=(InputRequiredResult,), conversation=lambda: None)
-    return _SCOPE_BY_DELIVERY.setdefault(delivery, create_model_call_site(fence, call))
+    return _SCOPE_BY_DELIVERY.setdefault(delivery, create_model_call_scope(fence, call))

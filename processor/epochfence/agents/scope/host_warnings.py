@@ -1,6 +1,6 @@
 """Warn if a tool call may be on the wrong side of a transaction's boundary.
 
-If a transaction fails, the tool calls inside it are undone. A call finds the blocks around it (its `CallSite`) in a
+If a transaction fails, the tool calls inside it are undone. A call finds the blocks around it (its `CallScope`) in a
 context variable, which threads and generators can make misleading:
 
     def stream():
@@ -20,7 +20,7 @@ from collections import Counter
 from contextvars import ContextVar
 
 from epochfence.agents.event_loop_bridge import RuntimeBridge
-from epochfence.agents.scope.call_sites import IS_IN_UNDO, CallSite
+from epochfence.agents.scope.call_sites import IS_IN_UNDO, CallScope
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls.call_states import parse_call_kind
 from epochfence.protocol.conventions.relations import TRANSACTION
@@ -53,7 +53,7 @@ class ReaderCallCounter:
 _READER_COUNTERS: ContextVar[tuple[ReaderCallCounter, ...]] = ContextVar("epochfence_undeclared_scopes", default=())
 
 
-def warn_if_scope_ambiguous(bridge: RuntimeBridge, tool: FencedTool, scope: CallSite | None) -> None:
+def warn_if_scope_ambiguous(bridge: RuntimeBridge, tool: FencedTool, scope: CallScope | None) -> None:
     _count_and_warn_if_reader(tool, scope)
     if scope is None:
         if not IS_IN_UNDO.get():
@@ -83,7 +83,7 @@ def _count_and_warn_if_context_lost(bridge: RuntimeBridge, tool: FencedTool) -> 
         )
 
 
-def _count_and_warn_if_reader(tool: FencedTool, scope: CallSite | None) -> None:
+def _count_and_warn_if_reader(tool: FencedTool, scope: CallScope | None) -> None:
     """The generator's own calls have its transaction as an ancestor. Others in this context are the reader's."""
     for counter in _READER_COUNTERS.get():
         ancestors = () if scope is None or scope.parent_execution is None else scope.parent_execution.chain

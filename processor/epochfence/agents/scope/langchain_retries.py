@@ -11,7 +11,7 @@ from contextvars import ContextVar
 from typing import Any
 
 from epochfence.agents.scope.call_numbering import CallNumbering
-from epochfence.agents.scope.call_sites import get_current_site
+from epochfence.agents.scope.call_sites import get_current_scope
 from epochfence.errors import extra
 
 with extra("langchain"):
@@ -47,7 +47,7 @@ register_configure_hook(_RETRY_HANDLER, inheritable=False)
 
 @contextmanager
 def track_retries(request: ToolCallRequest) -> Iterator[None]:
-    scope = get_current_site()
+    scope = get_current_scope()
     assert scope is not None, "the fence is around this block"
     token = _RETRY_HANDLER.set(_ToolRetryHandler(request.tool_call["id"], scope.numbering))
     try:

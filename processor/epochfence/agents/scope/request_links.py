@@ -7,7 +7,7 @@ together. It also gets a note for the log with the model's tool call id, by whic
 from typing import Any
 
 from epochfence.agents.event_loop_bridge import RuntimeBridge
-from epochfence.agents.scope.call_sites import CallSite
+from epochfence.agents.scope.call_sites import CallScope
 from epochfence.agents.tool_options import FencedTool, FenceInterface
 from epochfence.calls import Request
 from epochfence.protocol.conventions.request_metadata import add_run_id, build_model_call_metadata, build_step_metadata
@@ -15,7 +15,7 @@ from epochfence.protocol.conventions.request_metadata import add_run_id, build_m
 
 def link_to_enclosing_calls(
     request: Request,
-    scope: CallSite,
+    scope: CallScope,
     fence: FenceInterface,
     bridge: RuntimeBridge,
     tool: FencedTool,
@@ -37,7 +37,7 @@ def link_to_enclosing_calls(
             request.note = add_run_id(request.note, agent_run.id)
 
 
-def _build_note(scope: CallSite, tool_name: str, *, is_direct: bool) -> dict[str, Any]:
+def _build_note(scope: CallScope, tool_name: str, *, is_direct: bool) -> dict[str, Any]:
     if scope.model_calls:
         note = build_model_call_metadata(scope.path, scope.model_calls_outside_tool, is_direct=is_direct)
         find_user_turn = scope.model_calls[0].call.turn

@@ -4,7 +4,7 @@ If the block books a flight and then raises, the flight is cancelled. `Transacti
 loop. This module drives it from the user's thread or task, through a `RuntimeBridge`:
 
 1. `_begin` logs the transaction as an outer call, in which the block's calls will be nested.
-2. `_open_block` sets a context variable to a new `CallSite`, through which those calls find it.
+2. `_open_block` sets a context variable to a new `CallScope`, through which those calls find it.
 3. On exit, `_close_block` resets that variable, and `Transaction.end` commits or rolls back.
 4. `_report_outcome` raises if the commit failed. If the block itself raised, it notes there what was undone.
 
@@ -20,7 +20,7 @@ from epochfence.agents.event_loop_bridge import RuntimeBridge
 from epochfence.agents.history.model_messages import FenceAwayError, build_no_effect_error
 from epochfence.agents.scope.awaiters import get_running_future
 from epochfence.agents.scope.block_coverage import WithStatement, find_block_frame
-from epochfence.agents.scope.call_sites import CallSite, OpenBlock, create_transaction_site, get_parent_site
+from epochfence.agents.scope.call_sites import CallScope, OpenBlock, create_transaction_scope, get_parent_scope
 from epochfence.agents.scope.transaction_diagnostics import (
     OutsideCallChecks,
     add_already_committed_note,
@@ -58,13 +58,13 @@ class TransactionBlock:
 
     async def __aenter__(self) -> "TransactionBlock":
         frame = self._claim_frame(sys._getframe(1))
-        parent_scope = get_parent_site()
+        parent_scope = get_parent_scope()
         await self._bridge.run(partial(self._begin, parent_scope), self._label)
         return self._open_block(parent_scope, frame)
 
     def __enter__(self) -> "TransactionBlock":
         frame = self._claim_frame(sys._getframe(1))
-        parent_scope = get_parent_site()
+        parent_scope = get_parent_scope()
         self._bridge.run_blocking(partial(self._begin, parent_scope), "fence.transaction")
         return self._open_block(parent_scope, frame)
 
@@ -75,7 +75,7 @@ class TransactionBlock:
         self._is_used = True
         return find_block_frame(caller, self._label, covers_reader=self._covers_reader)
 
-    async def _begin(self, parent_scope: CallSite | None) -> None:
+    async def _begin(self, parent_scope: CallScope | None) -> None:
         try:
             if parent_scope is None:
                 failed_start = await self._transaction.begin(conversation=None, outer=None)
@@ -94,11 +94,11 @@ class TransactionBlock:
         if failed_start is not None:
             raise_unless_committed(self._label, self._transaction, failed_start)  # always raises
 
-    def _open_block(self, parent_scope: CallSite | None, frame: FrameType) -> "TransactionBlock":
+    def _open_block(self, parent_scope: CallScope | None, frame: FrameType) -> "TransactionBlock":
         assert self._transaction.outer is not None
         self.call_id = self._transaction.outer.call_id
         self._transaction.future_of_block = get_running_future()  # the task or thread that executes the block
-        scope = create_transaction_site(self._fence, self._transaction, parent_scope)
+        scope = create_transaction_scope(self._fence, self._transaction, parent_scope)
         statement = WithStatement(frame, covers_reader=self._covers_reader is True)
         self._block = OpenBlock(scope, parent_scope, statement)
         self._outside_calls.on_enter(statement, self.call_id)

@@ -47,7 +47,7 @@ from epochfence.audit.verification.snapshots import SnapshotChecker
 from epochfence.audit.verification.table import TableChecker
 from epochfence.audit.verification.undo_order import UndoCallCollector
 from epochfence.errors import UsageError
-from epochfence.log.archive_marks import is_archive_query
+from epochfence.log.archive_marks import is_for_noop_timeout
 from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.admission import RETAIN_UNTIL_ARCHIVED_MS, Parameters
 from epochfence.protocol.decisions import Checkpoint, Decision
@@ -318,4 +318,4 @@ def _is_configuration_change(transaction: list[LoggedDecision], old: Parameters,
         return False
     if new.max_body_bytes != old.max_body_bytes or RETAIN_UNTIL_ARCHIVED_MS not in (new.retention_ms, old.retention_ms):
         return True
-    return not all(logged.decision is not None and is_archive_query(logged.decision) for logged in transaction)
+    return not all(logged.decision is not None and is_for_noop_timeout(logged.decision) for logged in transaction)

@@ -70,7 +70,7 @@ class ReportedEffect(Enum):
     KEPT = auto()  # the call was closed with its effect left in place
 
 
-NOT_DONE = (ReportedEffect.ABSENT, ReportedEffect.BEING_UNDONE)
+NOT_DONE_EFFECTS = (ReportedEffect.ABSENT, ReportedEffect.BEING_UNDONE)
 """The statuses that are reported as "was not done"."""
 
 
@@ -105,7 +105,7 @@ def choose_advice(state: AbortedState, inputs: AdviceInputs) -> Advice:
     effect = classify_effect(state, inputs)
     is_framework_timeout = state.reason == "cancelled" and inputs.is_cancelled_by_framework
     is_unwanted = (state.reason in _DELIBERATE_ABORT_REASONS or inputs.is_rolled_back) and not is_framework_timeout
-    if effect in NOT_DONE:
+    if effect in NOT_DONE_EFFECTS:
         if is_unwanted:
             return Advice.RETRY_ONLY_IF_ASKED
         if inputs.has_used_all_attempts:

@@ -13,7 +13,7 @@ When changing a message, follow these rules and then run `bench/agent_tasks`:
 import math
 
 from epochfence.calls.advice.rules import (
-    NOT_DONE,
+    NOT_DONE_EFFECTS,
     AbortedState,
     Advice,
     AdviceInputs,
@@ -72,7 +72,7 @@ def describe_failure(tool: str, state: AbortedState, inputs: AdviceInputs, cause
         return describe_rollback(tool, state)
     cause = cause or _describe_cause(state, inputs)
     effect = classify_effect(state, inputs)
-    if effect in NOT_DONE:
+    if effect in NOT_DONE_EFFECTS:
         # Do not claim that the effect "has been undone" if none was found, or if the tool has no undo.
         was_checked = effect is ReportedEffect.ABSENT and (inputs.lookup_found_nothing or not inputs.can_undo)
         return f"{tool} was not done: {cause}. {_CHECKED_NO_EFFECT if was_checked else _EFFECT_MESSAGES[effect]}"

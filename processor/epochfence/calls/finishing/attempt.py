@@ -24,7 +24,7 @@ from epochfence.calls.finishing.opened_call import OpenedCall
 from epochfence.calls.finishing.retry_rules import FailedAttempt, FailureAction, choose_failure_action
 from epochfence.calls.finishing.retry_schedule import RetrySchedule, schedule_retry
 from epochfence.calls.finishing.waiting_caller import WaitingCaller
-from epochfence.calls.lookup_polling import build_lookup_effect, poll_lookup
+from epochfence.calls.lookup_polling import build_lookup_argument, poll_lookup
 from epochfence.calls.nested_calls import is_caused_by
 from epochfence.calls.request import Services
 from epochfence.calls.run_state import ExecutionContext
@@ -142,7 +142,7 @@ class RecoveryAttempt:
         with suppress(NoEffect):
             return await poll_lookup(
                 tool,
-                build_lookup_effect(self._context, self._before_state, self._caller.request.labels),
+                build_lookup_argument(self._context, self._before_state, self._caller.request.labels),
                 deadline_s=asyncio.get_running_loop().time() + max_effect_delay_ms / 1000,
                 may_appear_later=should_retry_empty_lookup,
                 should_continue=should_continue,

@@ -67,19 +67,21 @@ class AttemptLauncher:
     def is_waiting_for_thread(self) -> bool:
         return self._retry_slot is not None and not self._retry_slot.is_held
 
-    def start_first_attempt(self, resources_to_lock: list[FreeResource], *, is_delayed: bool) -> None:
+    def start_first_attempt(self, resources_to_lock: list[FreeResource], *, is_start_delayed: bool) -> None:
         self._observer.may_have_started = True
         slot = self._caller.prerequisites.admission.hand_over_slot()
-        self._spawn(self._run_first_attempt(resources_to_lock, is_delayed=is_delayed), slot)
+        self._spawn(self._run_first_attempt(resources_to_lock, is_start_delayed=is_start_delayed), slot)
 
-    async def _run_first_attempt(self, resources_to_lock: list[FreeResource], *, is_delayed: bool) -> None:
+    async def _run_first_attempt(self, resources_to_lock: list[FreeResource], *, is_start_delayed: bool) -> None:
         # Other processes assume a lease that began when the call opened. A delayed start must write its own.
-        if is_delayed and not await self._new_lease().acquire_first():
+        if is_start_delayed and not await self._new_lease().acquire_first():
             self._execution.apply(ExecutionEvent.ABORTED)
             return
         try:
             # This takes the locks, and returns the backend's old value, which a lookup or an undo may need.
-            self._observer.before_state = await self._caller.prerequisites.complete(self._execution, resources_to_lock)
+            self._observer.before_state = await self._caller.prerequisites.prepare_first_attempt(
+                self._execution, resources_to_lock
+            )
         except NoEffect as not_started:
             await fail_without_effect(self._services, self._call, self.build_context(attempt_number=1), not_started)
         else:
@@ -95,7 +97,9 @@ class AttemptLauncher:
         caller.wants_retries &= to_object_key(caller.request.arguments) == to_object_key(logged_arguments)
         # If a model repeats `book(12)` under a new call id, that call must fail unstarted, and point to the original.
         # The caller that opened it may have died before reporting that.
-        repeat_error = await caller.prerequisites.registration.infer_opener_redirect(self._execution.call_id)
+        repeat_error = await caller.prerequisites.registration.build_error_if_abandoned_duplicate(
+            self._execution.call_id
+        )
         if repeat_error is not None:
             await fail_without_effect(self._services, self._call, self.build_context(attempt_number=1), repeat_error)
 

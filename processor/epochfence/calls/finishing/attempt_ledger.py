@@ -40,11 +40,13 @@ async def read_attempt_outcome(call_log: CallLog, call_ref: CallRef) -> AttemptO
 class AttemptLedger:
     """The attempt ledger of one call. `initial` is its state while empty. Methods can raise ClusterError."""
 
-    def __init__(self, call_log: CallLog, call_ref: CallRef, initial: Attempts, *, finishes: bool = True) -> None:
+    def __init__(
+        self, call_log: CallLog, call_ref: CallRef, initial: Attempts, *, uses_forward_recovery: bool = True
+    ) -> None:
         self._call_log = call_log
         self._call_ref = call_ref
         self.initial = initial
-        self.finishes = finishes
+        self.uses_forward_recovery = uses_forward_recovery
         """Whether the tool has `in_doubt="finish"`. Other tools get one attempt if the log has no ledger support."""
 
     @property
@@ -63,10 +65,14 @@ class AttemptLedger:
     async def compare_and_set(self, snapshot: AttemptSnapshot, updated: Attempts) -> bool:
         """Store `updated` if the ledger has not changed since `snapshot`. Return whether it was stored."""
         stored = updated
-        if self.finishes and not snapshot.entry_count and not await set_undo_barrier(self._call_log, self._call_ref):
+        if (
+            self.uses_forward_recovery
+            and not snapshot.entry_count
+            and not await set_undo_barrier(self._call_log, self._call_ref)
+        ):
             # The barrier keeps 0.3.0 replicas from undoing the call. One has already begun, so it cannot be completed.
             stored = replace(snapshot.attempts, outcome=AttemptOutcome.ROLLED_BACK)
-        keep_ms = UNDO_KEEP_MS if self.finishes else self._call_log.info.open_call_keep_ms
+        keep_ms = UNDO_KEEP_MS if self.uses_forward_recovery else self._call_log.info.open_call_keep_ms
         head = await self._ledger.append(stored, expect=snapshot.entry_count, keep_ms=keep_ms)
         return head is not None and head.accepted and stored == updated  # None: the log has no ledger support
 
@@ -77,7 +83,7 @@ class AttemptLedger:
             updated = transition(snapshot.attempts)
             if updated == snapshot.attempts or await self.compare_and_set(snapshot, updated):
                 return updated
-            if not self.finishes and not self._call_log.info.has_ledgers:
+            if not self.uses_forward_recovery and not self._call_log.info.has_ledgers:
                 return updated
 
     async def set_outcome(self, outcome: AttemptOutcome) -> Attempts:

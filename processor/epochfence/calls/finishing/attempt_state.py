@@ -47,7 +47,7 @@ def renew_lease(attempts: Attempts, lease_until_ms: int) -> Attempts:
     return replace(attempts, lease_until_ms=max(attempts.lease_until_ms, lease_until_ms))
 
 
-def extend_landing_time(attempts: Attempts, lands_until_ms: int) -> Attempts:
+def extend_effect_deadline(attempts: Attempts, lands_until_ms: int) -> Attempts:
     if attempts.outcome is not None:
         return attempts
     return replace(attempts, lands_until_ms=max(attempts.lands_until_ms, lands_until_ms))

@@ -20,14 +20,14 @@ class EffectStatus(Enum):
     UNKNOWN = auto()
 
 
-class RepeatAction(Enum):
+class DuplicateAction(Enum):
     RUN = auto()
     REPLAY = auto()
     WAIT = auto()
     REJECT = auto()
 
 
-class RepeatedCall(NamedTuple):
+class DuplicateComparison(NamedTuple):
     """How a repeated call relates to the original."""
 
     original_status: EffectStatus
@@ -40,11 +40,11 @@ class RepeatedCall(NamedTuple):
         return self.is_same_account and not self.has_write_between
 
     @property
-    def action(self) -> RepeatAction:
+    def action(self) -> DuplicateAction:
         if self.original_status is EffectStatus.FAILED:
-            return RepeatAction.RUN
+            return DuplicateAction.RUN
         if self.original_status is EffectStatus.UNKNOWN:
-            return RepeatAction.RUN if self.is_idempotent else RepeatAction.REJECT
+            return DuplicateAction.RUN if self.is_idempotent else DuplicateAction.REJECT
         if not self.is_retry:
-            return RepeatAction.REJECT
-        return RepeatAction.REPLAY if self.original_status is EffectStatus.SUCCEEDED else RepeatAction.WAIT
+            return DuplicateAction.REJECT
+        return DuplicateAction.REPLAY if self.original_status is EffectStatus.SUCCEEDED else DuplicateAction.WAIT

@@ -6,7 +6,7 @@ apart, the replicas share a *ledger*, an append-only list in the log:
 
 1. A calls `record_request` before the tool starts, and `mark_undelivered` when the client leaves.
 2. B reads these entries with `refresh`. Its `watcher` fetches the call's outcome from the log.
-3. B answers the repeat with that outcome, and calls `mark_received`.
+3. B answers the repeat with that outcome, and calls `mark_delivered`.
 
 If A never marked the call, perhaps because it died, B finds it with `reconcile_duplicates`. The ledger has only digests
 (hashes) of each request and of its *account*, the user as whom the client acts.
@@ -75,7 +75,7 @@ class DeliveryTracker:
     async def record_request(self, call: TrackedOutcome) -> None:
         head = await self._ledger.append_requested(call)
         await self._read_up_to(head)
-        self.record_account_call(call.account_digest, call.digest)
+        self.flag_previous_call_if_different(call.account_digest, call.digest)
         call.entry_number = 0 if head is None else head.count  # None: the log does not support ledgers
         self._republish_old_undelivered()
 
@@ -97,13 +97,13 @@ class DeliveryTracker:
         if call.call_id in self.undelivered:
             self.mark_undelivered(call)
 
-    def mark_received(self, call: TrackedOutcome) -> None:
+    def mark_delivered(self, call: TrackedOutcome) -> None:
         """Record that a client has the call's current outcome. A result that was delivered on time needs no entry."""
         call.was_reported_here = True
         if self.undelivered.pop(call.call_id, None) is not None or call.status is EffectStatus.UNKNOWN:
             self._ledger.queue_delivered(call.call_id)
 
-    def record_account_call(self, account_digest: str, digest: str) -> None:
+    def flag_previous_call_if_different(self, account_digest: str, digest: str) -> None:
         """Flag the account's last call on a peer if it differs: after `set(1)`, `set(2)`, a `set(1)` is no retry."""
         newest = self._latest_peer_call_by_account.pop(account_digest, None)
         if newest is not None and newest.digest != digest and newest.call_id in self._unmarked_peer_calls:
@@ -152,7 +152,7 @@ class DeliveryTracker:
             self._add_peer_call(entry.call_id, call)
 
     def _add_peer_call(self, call_id: str, call: TrackedOutcome) -> None:
-        self.record_account_call(call.account_digest, call.digest)
+        self.flag_previous_call_if_different(call.account_digest, call.digest)
         self._unmarked_peer_calls[call_id] = self._latest_peer_call_by_account[call.account_digest] = call
         if len(self._unmarked_peer_calls) > _READ_WINDOW:
             evicted = self._unmarked_peer_calls.pop(next(iter(self._unmarked_peer_calls)))

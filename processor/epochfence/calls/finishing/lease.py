@@ -36,8 +36,8 @@ _LEASES_PER_TIMEOUT = 4
 _AGE_TO_LEASE_RATIO = 8
 
 
-def lease_duration_ms(timeout_ms: int, *, finishes: bool) -> int:
-    if finishes:
+def lease_duration_ms(timeout_ms: int, *, uses_forward_recovery: bool) -> int:
+    if uses_forward_recovery:
         return max(timeout_ms, _MIN_FORWARD_RECOVERY_LEASE_MS)
     return min(max(timeout_ms // _LEASES_PER_TIMEOUT, _MIN_TAKEOVER_LEASE_MS), _MAX_TAKEOVER_LEASE_MS)
 
@@ -60,7 +60,9 @@ class AttemptLease:
         self._execution = execution
         self._max_timeout_s = execution.tool.longest_ms / 1000
         self._max_effect_delay_ms = execution.tool.settle_ms
-        self._duration_ms = lease_duration_ms(execution.tool.timeout_ms, finishes=ledger.finishes)
+        self._duration_ms = lease_duration_ms(
+            execution.tool.timeout_ms, uses_forward_recovery=ledger.uses_forward_recovery
+        )
         self._first_renewal_timer: LazyTimer | None = None
         self._renewal_task: asyncio.Task[None] | None = None
 
@@ -100,7 +102,7 @@ class AttemptLease:
         return not has_expired and waited_ms < max(self._duration_ms, self._execution.tool.timeout_ms)
 
     async def __aenter__(self) -> None:
-        if self._ledger.finishes:
+        if self._ledger.uses_forward_recovery:
             due_s = self._execution.deadline_s
         else:
             due_s = asyncio.get_running_loop().time() + self._duration_ms / 1000 / 2
@@ -139,10 +141,10 @@ class AttemptLease:
 
     def _with_effect_deadline(self, attempts: Attempts, duration_ms: int) -> Attempts:
         """Store the latest time at which the request can take effect: the tool's deadline plus the backend's delay."""
-        if self._ledger.finishes:
+        if self._ledger.uses_forward_recovery:
             return attempts  # this lease spans the whole timeout, so readers add the delay to its expiry
         # The tool's heartbeats can postpone its deadline, so assume that they do for as long as this lease lasts.
         latest_deadline_s = self._execution.deadline.latest_s(duration_ms / 1000)
         remaining_s = latest_deadline_s - asyncio.get_running_loop().time()
         deadline_ms = self._call_log.now_ms() + round(remaining_s * 1000)
-        return attempt_state.extend_landing_time(attempts, deadline_ms + self._max_effect_delay_ms)
+        return attempt_state.extend_effect_deadline(attempts, deadline_ms + self._max_effect_delay_ms)

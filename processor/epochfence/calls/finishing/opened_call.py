@@ -25,7 +25,7 @@ from epochfence.log.interface import TooLargeError
 from epochfence.logger import Logger
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.attempts import AttemptOutcome
-from epochfence.protocol.conventions.finishing import ResultSource, format_finished_reason
+from epochfence.protocol.conventions.finishing import ResultSource, format_recovered_reason
 from epochfence.protocol.conventions.ledgers import CallRef, StartEntry
 from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.decisions import Decision
@@ -73,7 +73,7 @@ class OpenedCall:
 
         If the result is too large and the tool has no placeholder for it, the call is undone or escalated.
         """
-        reason = "" if finished_by is None else format_finished_reason(finished_by, is_resent=is_resent)
+        reason = "" if finished_by is None else format_recovered_reason(finished_by, is_resent=is_resent)
         result = await replace_if_oversized(self.call_log, self.tool, result)
         try:
             decision = await self._send(Outcome.SUCCESS, result, reason, _SUCCESS_EXECUTION_ID)

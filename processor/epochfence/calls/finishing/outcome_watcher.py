@@ -14,7 +14,7 @@ from typing import Protocol
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState, OpenedState, has_no_effect, is_settled
 from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.success_window import fetch_time_to_succeed_ms
+from epochfence.calls.finishing.success_window import fetch_remaining_ms
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.outcomes import Cancelled, Committed, Failed
 
@@ -145,7 +145,7 @@ class OutcomeWatcher:
 
     async def _time_out_if_overdue(self, call: TrackedOutcome, state: OpenedState, opened_at_ms: int) -> float | None:
         """Return the seconds that the call has left. If it has none, its replica may have died: set UNKNOWN."""
-        remaining_ms = await fetch_time_to_succeed_ms(self.call_log, state, opened_at_ms, call.timeout_ms)
+        remaining_ms = await fetch_remaining_ms(self.call_log, state, opened_at_ms, call.timeout_ms)
         if remaining_ms > 0:
             return remaining_ms / 1000
         if call.status is EffectStatus.RUNNING:  # another task may have resolved it during the read

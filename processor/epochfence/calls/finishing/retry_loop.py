@@ -31,7 +31,7 @@ from epochfence.calls.finishing.call_observer import CallObserver
 from epochfence.calls.finishing.opened_call import FIRST_EPOCH, LookupRunner, OpenedCall
 from epochfence.calls.finishing.rules import RecoveryAction, RecoveryInputs, can_rerun_without_operator
 from epochfence.calls.finishing.waiting_caller import WaitingCaller
-from epochfence.calls.lookup_polling import build_lookup_effect
+from epochfence.calls.lookup_polling import build_lookup_argument
 from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.request import Request, RunOutcome, Services
 from epochfence.calls.resources import FreeResource
@@ -83,9 +83,9 @@ class RetryLoop:
         self.caller = WaitingCaller(services, request, prerequisites, execution, self._observer)
         self._launcher = AttemptLauncher(services, self.caller, call, opening_event, self._observer, self._lookups)
 
-    def start_first_attempt(self, resources_to_lock: list[FreeResource], *, is_delayed: bool) -> None:
-        """Start the tool. `is_delayed` means that the call may have opened well before now."""
-        self._launcher.start_first_attempt(resources_to_lock, is_delayed=is_delayed)
+    def start_first_attempt(self, resources_to_lock: list[FreeResource], *, is_start_delayed: bool) -> None:
+        """Start the tool. `is_start_delayed` means that the call may have opened well before now."""
+        self._launcher.start_first_attempt(resources_to_lock, is_start_delayed=is_start_delayed)
 
     async def join(self) -> RunOutcome:
         """Wait for a call that another caller opened."""
@@ -205,7 +205,7 @@ class RetryLoop:
             self._lookups.schedule_at(self._call.call_log.now_ms() + math.ceil(lookup_delay_s * 1000))
             return
         context = self._launcher.build_context(self._observer.snapshot.attempts.started_count)
-        lookup_argument = build_lookup_effect(context, self._observer.before_state, self.caller.request.labels)
+        lookup_argument = build_lookup_argument(context, self._observer.before_state, self.caller.request.labels)
         try:
             result = await self.caller.waiter.wait_for(
                 self._lookups.run(lookup_argument, context.attempt), self.caller.deadline_s

@@ -13,7 +13,7 @@ from epochfence.clients.outcomes import Compensating, Running
 from epochfence.protocol.conventions.attempts import AttemptOutcome
 
 
-async def fetch_time_to_succeed_ms(call_log: CallLog, state: OpenedState, opened_at_ms: int, timeout_ms: int) -> int:
+async def fetch_remaining_ms(call_log: CallLog, state: OpenedState, opened_at_ms: int, timeout_ms: int) -> int:
     """Return the remaining time, which is zero or negative if a success is no longer expected."""
     initial = initial_attempts(opened_at_ms, timeout_ms)
     attempts, _ = await AttemptLedger(call_log, to_call_ref(state), initial).read()

@@ -140,7 +140,7 @@ class HoldsLedger:
         assert expected_count is not None, "the ledger has been read"
         self._entry_count = None  # if a write below raises, the next update must read what was stored
         if isinstance(entry, HoldRelease) and entry.is_last and entry.holder != ORIGINAL_CALLER:
-            await self._record_fully_released(entry.plan_id)
+            await self._record_fully_released(entry.rollback_id)
         if isinstance(entry, ForcedUndo) or entry.is_last:
             # Set the flag before the entry, because `record_reuse` reads the entries only if the flag is set.
             await self._undo_pending.set()
@@ -164,8 +164,8 @@ class HoldsLedger:
         state, call = self._loaded
         # The call may expire before its undo runs, so store where in the log its result is.
         result_seq = to_result_seq(state) if self._call_log.info.expires_by_time else None
-        entry = holds.LastReleased(call.call_id, call.tool, result_seq)
-        await self._call_log.ledger(holds.last_released_ledger(rollback_id)).append(entry, keep_ms=UNDO_KEEP_MS)
+        entry = holds.FullyReleased(call.call_id, call.tool, result_seq)
+        await self._call_log.ledger(holds.fully_released_ledger(rollback_id)).append(entry, keep_ms=UNDO_KEEP_MS)
 
 
 def force_release_holds(current: HoldState) -> ForcedUndo | None:

@@ -120,7 +120,7 @@ class _PlanBuilder:
         if (
             loaded is None
             or loaded.call.call_id in self._ids_to_undo
-            or not node.candidate.was_opened_here(loaded.call)
+            or not node.candidate.is_original_request(loaded.call)
         ):
             return
         # A part of the visa, such as its fee, is not undone alone while others can still reuse the whole.
@@ -186,7 +186,7 @@ class _PlanBuilder:
         if holds is None or holds.last_release is None:
             return
         release = holds.last_release
-        is_released_by_this_rollback = release.plan_id == self._scope.rollback_id
+        is_released_by_this_rollback = release.rollback_id == self._scope.rollback_id
         # If the user rolls back B twice, the first rollback made the release, but the second must cover the visa too.
         was_last_holder = reused.is_reused_by(release.holder)
         is_user_request = self._scope.kind is not ScopeKind.NESTED_CALLS
@@ -211,7 +211,7 @@ class _PlanBuilder:
             loaded = self._load_or_report_expired(node)
             if loaded is None:
                 continue
-            if node.candidate.was_opened_here(loaded.call):
+            if node.candidate.is_original_request(loaded.call):
                 self._roll_back_made_by_parent(node, loaded, is_ordered=is_ordered)
             elif loaded.has_deduplication_key:
                 self._reused_calls.append(_ReusedCall(loaded, parent_ledger_id))
@@ -225,7 +225,7 @@ class _PlanBuilder:
             return
         # If the scope also lists this call directly, it keeps the position and group that it has there.
         selected = self._selected.get(call_id)
-        if selected is not None and selected.candidate.was_opened_here(loaded.call):
+        if selected is not None and selected.candidate.is_original_request(loaded.call):
             node = selected._replace(parent_ledger_id=node.parent_ledger_id)
         if not is_ordered:
             node = node._replace(order_group=UNORDERED)

@@ -154,7 +154,7 @@ class PlanLoader:
 
     async def _release_holds(self, released: tuple[str, list[holds.Holder]]) -> None:
         call_id, holders = released
-        updates = [partial(holds.build_release, holder=holder, plan_id=self._rollback_id) for holder in holders]
+        updates = [partial(holds.build_release, holder=holder, rollback_id=self._rollback_id) for holder in holders]
         await self._update_holds(call_id, *updates)
 
     def _request_fully_released(self) -> None:
@@ -167,7 +167,7 @@ class PlanLoader:
 
     async def _read_fully_released(self) -> None:
         """Load the calls whose last hold this plan has released, and which it must therefore undo."""
-        ledger = self._call_log.ledger(holds.last_released_ledger(self._rollback_id))
+        ledger = self._call_log.ledger(holds.fully_released_ledger(self._rollback_id))
         candidates = []
         for record in await ledger.read_records(await ledger.fetch_head()):
             released = record.entry

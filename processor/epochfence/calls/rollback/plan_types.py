@@ -39,7 +39,7 @@ class RollbackCandidate(NamedTuple):
     call_id: str
     tool: str = ""
     at_ms: int | None = None
-    was_opened_here: Callable[[ToolCall], bool] = lambda _: True
+    is_original_request: Callable[[ToolCall], bool] = lambda _: True
     """Tests whether the ledger's conversation or parent made the call itself, as opposed to reusing its result."""
     entry_number: int = 0
     may_have_undo_call: bool = True

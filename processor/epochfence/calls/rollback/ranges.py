@@ -16,7 +16,7 @@ from dataclasses import dataclass
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.rollback.plan_types import RollbackCandidate, RollbackScope, ScopeKind
-from epochfence.calls.rollback.reused_ids import find_rollbacks_with_valid_positions, read_opening_records
+from epochfence.calls.rollback.reused_ids import find_rollbacks_with_valid_positions, read_original_requests
 from epochfence.calls.typed_ledger import LedgerRecord, parse_json_object
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRequested, CallRolledBack, ConversationEntry, fit_into_label
@@ -78,7 +78,7 @@ async def load_scope(
     records = await ledger.read_records(head)
     rolled_back_ids = {record.entry.call_id for record in records if isinstance(record.entry, CallRolledBack)}
     before_rollback = [record for record in records if record.number <= entry_range.until_entry]
-    originals = await read_opening_records(call_log, before_rollback, agent, head.now_ms)
+    originals = await read_original_requests(call_log, before_rollback, agent, head.now_ms)
     selected, kept_ids = _split_selected_and_kept(originals.current, entry_range)
     # Every undo is announced in the ledger first, so the other calls need no query for an existing undo.
     to_undo = [call._replace(may_have_undo_call=call.call_id in rolled_back_ids) for call in selected]
@@ -121,7 +121,7 @@ def to_listed_call(record: LedgerRecord[CallRequested], conversation: str) -> Ro
     label = fit_into_label(conversation)
     entry = record.entry
 
-    def was_opened_here(call: ToolCall) -> bool:
+    def is_original_request(call: ToolCall) -> bool:
         """Whether this conversation created the call, rather than sharing the result of another's."""
         if call.tool != entry.tool:
             return False
@@ -130,7 +130,11 @@ def to_listed_call(record: LedgerRecord[CallRequested], conversation: str) -> Ro
         return _is_legacy_unshared_call(call)
 
     return RollbackCandidate(
-        entry.call_id, entry.tool, at_ms=record.at_ms, was_opened_here=was_opened_here, entry_number=record.number
+        entry.call_id,
+        entry.tool,
+        at_ms=record.at_ms,
+        is_original_request=is_original_request,
+        entry_number=record.number,
     )
 
 

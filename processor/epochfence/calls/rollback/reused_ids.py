@@ -25,7 +25,7 @@ class OriginalRequests(NamedTuple):
     replaced: list[RequestRecord]
 
 
-async def read_opening_records(
+async def read_original_requests(
     call_log: CallLog, entries: Iterable[LedgerRecord[ConversationEntry]], agent: str, now_ms: int
 ) -> OriginalRequests:
     """Split an agent's requests into current and replaced. Only those old enough to have expired are queried."""
@@ -44,7 +44,7 @@ async def read_opening_records(
     await run_in_batches(old_ids, load_opened_ms)
     originals = OriginalRequests([], [])
     for call_id, requests in requests_by_id.items():
-        current, is_reused = find_opening_record(requests, opened_ms_by_id.get(call_id), retention_ms)
+        current, is_reused = find_original_request(requests, opened_ms_by_id.get(call_id), retention_ms)
         originals.current.append(current)
         if is_reused:
             originals.replaced.append(requests[0])
@@ -52,7 +52,7 @@ async def read_opening_records(
     return originals
 
 
-def find_opening_record(
+def find_original_request(
     requests: Sequence[RequestRecord], opened_ms: int | None, retention_ms: int
 ) -> tuple[RequestRecord, bool]:
     """Return (the request that opened the current call, whether the id was reused).

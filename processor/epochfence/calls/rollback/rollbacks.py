@@ -26,7 +26,7 @@ from epochfence.calls.rollback.expiry_reports import (
 from epochfence.calls.rollback.plan_loader import PlanLoader
 from epochfence.calls.rollback.ranges import RollbackRange, is_call_entry, load_scope
 from epochfence.calls.rollback.reports import RollbackReport, UndoResult, build_report
-from epochfence.calls.rollback.reused_ids import read_opening_records
+from epochfence.calls.rollback.reused_ids import read_original_requests
 from epochfence.calls.rollback.rollback_store import RollbackStore, StoredRollback, new_rollback_id
 from epochfence.calls.tools import PersonNeeded
 from epochfence.calls.turn_order import TurnId, TurnOrder, hash_turn_id, validate_turn_id
@@ -77,7 +77,7 @@ async def select_after_call(
         )
     if after is not None:
         # A retried call has several entries. Use the one that created it.
-        originals = await read_opening_records(call_log, records, agent, head.now_ms)
+        originals = await read_original_requests(call_log, records, agent, head.now_ms)
         entry_number_by_id = {record.entry.call_id: record.number for record in originals.current}
         if after not in entry_number_by_id:
             raise UsageError(

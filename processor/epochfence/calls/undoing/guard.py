@@ -75,7 +75,7 @@ class UndoGuard:
     def leave_to_operator(self) -> NoReturn:
         """Stop retrying an undo that has failed permanently. Callers may have been told that the effect remains."""
         call = self.require_live_call()
-        if not call.wants_extra_epoch:
+        if not call.has_pending_late_result:
             self.open_calls.drop(call)
         self._recovery.compensator.abandon(self.dispatch)
         raise NoAnswer

@@ -101,7 +101,9 @@ class ToolProgress:
         # Only an idempotent tool is retried while an earlier request is in flight.
         may_have_overlapped = attempts.started_count > 1 and self._tool.idempotent
         may_be_in_flight = not inputs.has_result or may_have_overlapped
-        return replace(inputs, other_attempts_land_ms=in_flight_until_ms if may_be_in_flight else _ALREADY_PASSED_MS)
+        return replace(
+            inputs, other_attempts_in_flight_until_ms=in_flight_until_ms if may_be_in_flight else _ALREADY_PASSED_MS
+        )
 
     def _have_all_attempts_failed(self, attempts: Attempts) -> bool:
         is_one_failure_enough = not self._target.uses_forward_recovery and attempts.started_count == 1

@@ -27,7 +27,7 @@ async def stop_retries(guard: UndoGuard, tool: Tool, target: UndoTarget, effect:
         return await _wait_for_forward_recovery(guard, tool, target, effect)
     if not tool.idempotent:
         return None
-    ledger = AttemptLedger(guard.call_log, target.ref, Attempts(), finishes=False)
+    ledger = AttemptLedger(guard.call_log, target.ref, Attempts(), uses_forward_recovery=False)
     return await ledger.set_outcome(AttemptOutcome.UNKNOWN)  # no retry can start once there is an outcome
 
 

@@ -21,7 +21,7 @@ from epochfence.calls.typed_ledger import parse_json_object
 from epochfence.clients import Cancelled, call_ids
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.config import ServerConfig
-from epochfence.mcp_proxy.fence.ledger_warnings import with_warnings
+from epochfence.mcp_proxy.fence.ledger_warnings import warn_on_malformed_entries
 from epochfence.mcp_proxy.fence.undo_plan import CallValues
 from epochfence.mcp_proxy.transport.session import Session
 from epochfence.mcp_proxy.transport.tool_hints import Schema, get_properties
@@ -93,10 +93,10 @@ class AccountKey(Key):
     async def _register_and_list_others(self, call_log: CallLog) -> dict[str, AccountEntry]:
         """Return the latest entry of each other user of the key, by credentials digest."""
         unscoped_id = self._build_call_id(credentials_digest="", run_number=0)
-        ledger = call_log.ledger(with_warnings(accounts_ledger(unscoped_id)))
+        ledger = call_log.ledger(warn_on_malformed_entries(accounts_ledger(unscoped_id)))
         head = await ledger.append(self._own_entry, expect=_EMPTY_LEDGER, keep_ms=_LEDGER_RETENTION_MS)
         if head is None or head.accepted:  # the log is too old for ledgers, or the ledger was indeed empty
-            return []
+            return {}
         records = await ledger.read_records(head, max(head.count - _MAX_ACCOUNTS_CHECKED, 0))
         entries = [record.entry for record in records]
         if self._own_entry in entries:
@@ -121,7 +121,7 @@ class AccountKey(Key):
         A rotated token goes out of use. So if the other token is still active, it is taken for another user's.
         """
         # This digest covers only non-secret variables, such as GITHUB_ORG. A config setting can choose which.
-        has_same_identity = other_entry.stable_name == self._own_entry.stable_name
+        has_same_identity = other_entry.identity_digest == self._own_entry.identity_digest
         are_digests_comparable = other_entry.account_setting == self._own_entry.account_setting
         may_be_same_account = has_same_identity or not are_digests_comparable
         other_body = self._read_body(await fetch_body(call_log, state))

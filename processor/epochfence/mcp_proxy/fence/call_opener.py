@@ -94,9 +94,9 @@ class CallSubmitter:
     async def _prepare_request(
         self, call: ProxiedCall, runtime_tool: Tool, body: CallValues, id_source: Identity
     ) -> Request:
-        undo_digest = runtime_mapping.compute_undo_target(call.tool_config, body)
+        undo_digest = runtime_mapping.compute_undo_digest(call.tool_config, body)
         legacy_body = body | {"account": None}  # as 0.2.0 logged it
-        legacy_digest = runtime_mapping.compute_undo_target(call.tool_config, legacy_body)
+        legacy_digest = runtime_mapping.compute_undo_digest(call.tool_config, legacy_body)
         request = Request(runtime_tool, await self._encode_body(call, body), partial(self._execute, call), id_source)
         request.resources = call.resources
         # Calls with the same undo must not overlap: undoing one would remove the other's effect.

@@ -145,7 +145,7 @@ class CallSupervisor:
         outcome = call.outcome
         failed_as_assumed = outcome.status is EffectStatus.FAILED and not call.was_reported_running
         if is_being_undone or failed_as_assumed:
-            self._deliveries.mark_received(outcome)  # nothing is sent, but nothing is owed any longer
+            self._deliveries.mark_delivered(outcome)  # nothing is sent, but nothing is owed any longer
         elif outcome.status is not EffectStatus.UNKNOWN and outcome.call_id not in self._deliveries.undelivered:
             self.record_abandoned(call)  # an UNKNOWN outcome is left to the watcher, which may yet resolve it
 

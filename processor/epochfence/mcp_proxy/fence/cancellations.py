@@ -36,7 +36,7 @@ class CancelledCall(NamedTuple):
 
     is_cancellation_sent: bool
     is_timeout: bool
-    has_waiting_repeat: bool
+    has_waiting_duplicate: bool
     is_blocking: bool  # another call needs one of its resources
     waited_s: float  # since the cancellation was forwarded or, until then, since a client last waited for the call
 
@@ -46,7 +46,7 @@ def choose_action(call: CancelledCall, linger_s: float, settle_s: float) -> Canc
     has_wait_expired = call.waited_s >= max_wait_s
     if call.is_cancellation_sent:
         return CancellationAction.ABORT if has_wait_expired else CancellationAction.WAIT
-    if call.has_waiting_repeat:
+    if call.has_waiting_duplicate:
         return CancellationAction.WAIT
     return CancellationAction.SEND if has_wait_expired or not call.is_timeout else CancellationAction.WAIT
 

@@ -16,7 +16,7 @@ so often only its `TrackedOutcome` is at hand, and not the call object.
 
 from collections.abc import Iterable, Mapping
 
-from epochfence.calls.finishing.client_retries import EffectStatus, RepeatAction, RepeatedCall
+from epochfence.calls.finishing.client_retries import DuplicateAction, DuplicateComparison, EffectStatus
 from epochfence.calls.finishing.deliveries import DeliveryTracker, TrackedOutcome
 from epochfence.mcp_proxy.fence import model_messages, result_notices
 from epochfence.mcp_proxy.fence.fenced_call import ReadBody
@@ -91,7 +91,7 @@ class DuplicateHandler:
         comparison = self._compare_with_original(duplicate, original)
         if original.status is EffectStatus.RUNNING:
             # Even a duplicate to be rejected waits briefly, so that the reply can state the outcome.
-            wants_result = comparison.action is RepeatAction.WAIT
+            wants_result = comparison.action is DuplicateAction.WAIT
             timeout_s = duplicate.tool_config.max_timeout_s if wants_result else duplicate.max_effect_delay_s
             await self._wait_for_original(original, duplicate, timeout_s)
         else:
@@ -107,8 +107,8 @@ class DuplicateHandler:
         is_cancelled = original in self._running and self._running[original].cancellation.is_sent
         return EffectStatus.UNKNOWN if is_cancelled else original.status
 
-    def _compare_with_original(self, call: RunToCompletionCall, original: TrackedOutcome) -> RepeatedCall:
-        return RepeatedCall(
+    def _compare_with_original(self, call: RunToCompletionCall, original: TrackedOutcome) -> DuplicateComparison:
+        return DuplicateComparison(
             self._get_status(original),
             is_same_account=call.session.account.matches_digest(original.account_digest),
             # With a deduplication key, an identical call is a retry whatever came in between.
@@ -130,30 +130,32 @@ class DuplicateHandler:
         duplicate: RunToCompletionCall,
         original: TrackedOutcome,
         original_call: RunToCompletionCall | None,
-        comparison: RepeatedCall,
+        comparison: DuplicateComparison,
     ) -> None:
-        if comparison.action is RepeatAction.REPLAY:
+        if comparison.action is DuplicateAction.REPLAY:
             response = {"result": self._read_body(original.payload)}
             if result_notices.can_append_notices(response):
                 is_same_client = original.client() is duplicate.session
                 notice = model_messages.format_replay_notice(duplicate.name, is_same_client=is_same_client)
                 response = result_notices.append_notices(response, [notice])
             self._reply_with_outcome(duplicate, original, duplicate.encode_response(response))
-        elif comparison.action is RepeatAction.WAIT:  # it has already waited as long as it may
+        elif comparison.action is DuplicateAction.WAIT:  # it has already waited as long as it may
             duplicate.send_reply(model_messages.format_still_running(duplicate.name))
-        elif comparison.action is RepeatAction.REJECT:
+        elif comparison.action is DuplicateAction.REJECT:
             self._reject_once(duplicate, original, comparison)
-        elif comparison.action is RepeatAction.RUN:
+        elif comparison.action is DuplicateAction.RUN:
             if comparison.is_retry and original_call and (error := _get_reusable_error(original_call)):
                 # The original failed while this retry waited for it, so the retry gets the same error instead.
                 self._reply_with_outcome(duplicate, original, duplicate.encode_response(error.message))
             elif comparison.is_same_account:
-                self._deliveries.mark_received(original)  # no longer owed: the duplicate's outcome supersedes it
+                self._deliveries.mark_delivered(original)  # no longer owed: the duplicate's outcome supersedes it
         if original_call is not None and not duplicate.needs_reply:
             # Any reply above tells the model that the original started, so it must now be told of a failure too.
             original_call.was_reported_running = True
 
-    def _reject_once(self, duplicate: RunToCompletionCall, original: TrackedOutcome, comparison: RepeatedCall) -> None:
+    def _reject_once(
+        self, duplicate: RunToCompletionCall, original: TrackedOutcome, comparison: DuplicateComparison
+    ) -> None:
         """Reject this duplicate, but let the next one run. The outcome is never revealed to another account."""
         outcome = describe_outcome(original, duplicate.session, self._read_body) if comparison.is_same_account else None
         rejection = model_messages.format_ambiguous_duplicate(duplicate.name, original.age_s, outcome)

@@ -63,7 +63,7 @@ class HeldCancellation:
         state = CancelledCall(
             is_cancellation_sent=self.is_sent,
             is_timeout=cancellations.is_timeout(self.message),
-            has_waiting_repeat=bool(self._waiting_duplicates),
+            has_waiting_duplicate=bool(self._waiting_duplicates),
             is_blocking=self._is_blocking(call),
             waited_s=loop.time() - self._wait_started_s,
         )

@@ -6,7 +6,7 @@ from epochfence.protocol.conventions.json_mapping import Fields
 from epochfence.protocol.conventions.ledgers import EntryType, Ledger
 
 
-def with_warnings(ledger: Ledger[EntryType]) -> Ledger[EntryType]:
+def warn_on_malformed_entries(ledger: Ledger[EntryType]) -> Ledger[EntryType]:
     """Return a copy of the ledger in which an entry with a missing key also counts as malformed."""
 
     def parse(fields: Fields) -> EntryType:

@@ -175,7 +175,7 @@ class ReplyTracker:
     def _mark_received(self, outcome: TrackedOutcome, session: Session) -> None:
         self._unconfirmed_notices.pop(outcome, None)
         outcome.client = ref(session)
-        self._deliveries.mark_received(outcome)
+        self._deliveries.mark_delivered(outcome)
 
     def requeue_unconfirmed_notices(self, session: Session | None = None) -> None:
         """Have a session's unconfirmed notices sent again. None selects all sessions."""
@@ -219,7 +219,7 @@ class WriteHistory:
     def record_write(self, session: Session, digest: str, running: Iterable[TrackedOutcome]) -> None:
         """Record a write, so that in `set(1)`, `set(2)`, `set(1)` the third call is not taken for a retry."""
         self._last_write[session] = digest, asyncio.get_running_loop().time()
-        self._deliveries.record_account_call(session.account.account_digest, digest)
+        self._deliveries.flag_previous_call_if_different(session.account.account_digest, digest)
         for outcome in [*self._deliveries.undelivered.values(), *running]:
             if not outcome.has_write_after and outcome.digest != digest and _is_recipient(session, outcome):
                 outcome.has_write_after = True

@@ -81,7 +81,7 @@ def get_max_effect_delay_s(server: ServerConfig, tool: ToolConfig) -> float:
     return server.settle_s if tool.settle_s is None else tool.settle_s
 
 
-def compute_undo_target(tool: ToolConfig, body: CallValues) -> bytes | None:
+def compute_undo_digest(tool: ToolConfig, body: CallValues) -> bytes | None:
     """Hash the undo request for a call's logged `body`. Return None if there is no undo, or if it needs the result."""
     # `undo_new` is the undo for a call that created its object.
     undo_tool, template = tool.helper_calls.get("undo") or tool.helper_calls.get("undo_new") or (None, {})
@@ -94,7 +94,7 @@ def compute_undo_target(tool: ToolConfig, body: CallValues) -> bytes | None:
 
 def compute_target(name: str, tool: ToolConfig, body: CallValues) -> bytes:
     """Return the undo's digest, or else the call's own. A new call waits for aborted calls with the same one."""
-    return compute_undo_target(tool, body) or hash_normalized([name, body.get("arguments"), body.get("account")])
+    return compute_undo_digest(tool, body) or hash_normalized([name, body.get("arguments"), body.get("account")])
 
 
 def hash_call(tool: str, arguments: dict[str, Any]) -> str:

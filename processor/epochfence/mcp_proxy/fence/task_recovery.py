@@ -26,7 +26,7 @@ from epochfence.errors import ClusterError
 from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.fence import model_messages
 from epochfence.mcp_proxy.fence.fenced_call import ReadBody
-from epochfence.mcp_proxy.fence.ledger_warnings import with_warnings
+from epochfence.mcp_proxy.fence.ledger_warnings import warn_on_malformed_entries
 from epochfence.mcp_proxy.fence.runtime_mapping import strip_server_name
 from epochfence.mcp_proxy.transport.messages import RpcMessage
 from epochfence.mcp_proxy.transport.session import Session, SignInNeededError
@@ -82,7 +82,7 @@ async def recover_task(
 
     Raises ClusterError or ServerGoneError.
     """
-    ledger = runtime.log.ledger(with_warnings(task_ledger(server.name, short_digest(task_id))))
+    ledger = runtime.log.ledger(warn_on_malformed_entries(task_ledger(server.name, short_digest(task_id))))
     head = await ledger.fetch_head()
     records = [] if head is None else await ledger.read_records(head, max(head.count - _MAX_ENTRIES_CHECKED, 0))
     possibly_own = [record.entry for record in records if _may_belong_to_client(record.entry, session, server)]
@@ -125,7 +125,7 @@ async def recover_task(
 def _may_belong_to_client(entry: TaskEntry, session: Session, server: ServerConfig) -> bool:
     """Compare accounts by `identity_digest`, which survives token rotation but which different users may share."""
     all_clients_share_account = server.account == []  # the config says that no variable tells accounts apart
-    return entry.stable_name == session.account.identity_digest or all_clients_share_account
+    return entry.identity_digest == session.account.identity_digest or all_clients_share_account
 
 
 def _describe_unsuccessful_call(tool: str, state: CallState | None, undo_state: CallState | None) -> str:

@@ -14,7 +14,7 @@ from collections.abc import Iterable
 from functools import reduce
 from typing import NamedTuple
 
-from epochfence.audit.archive import read_sealed
+from epochfence.audit.archive import read_checkpointed_records
 from epochfence.audit.live_sources import ClusterSource
 from epochfence.audit.time_ranges import fetch_offset_for_time
 from epochfence.log.archive_marks import needs_only_newest_entry
@@ -95,7 +95,7 @@ class CutFinder:
         # Propose carryovers for the ledgers in the way. One that already has an "archived" mark needs nothing older.
         blocking_ledgers = BlockingLedgers(row for row in rows if not limits[row.call_id].allows(cut_by_age))
         idle_since_ms = min(cutoff_ms, retained_since_ms)  # a ledger with an entry since then is still in use
-        decisions = read_sealed(self._log, partition, bounds)  # only complete transactions
+        decisions = read_checkpointed_records(self._log, partition, bounds)  # only complete transactions
         blocking_ledgers.scan(decisions, self._decoder, idle_since_ms, retained_ids)
         limits |= {key: _CutLimit(seq=seq) for key, seq in blocking_ledgers.archive_mark_seqs.items()}
         if dry_run:  # the proposed carryovers would have lifted these limits

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from itertools import zip_longest
 from pathlib import Path
 
-from epochfence.audit.archive import Extent, LogSource, read_sealed
+from epochfence.audit.archive import Extent, LogSource, read_checkpointed_records
 from epochfence.audit.erasure import ErasedLogView
 from epochfence.audit.export import export
 from epochfence.audit.export_manifest import RequestedRange
@@ -79,7 +79,7 @@ def read_checkpoints(log: LogSource, partition: int, start: int, end: int) -> It
     A checkpoint ends each of the processor's transactions, and thereby *seals* its records as complete.
     """
     decoder = OutputDecoder(log.lookup)
-    for record in read_sealed(log, partition, Bounds(start, end)):
+    for record in read_checkpointed_records(log, partition, Bounds(start, end)):
         try:
             checkpoint = decoder.peek(record.value).checkpoint
         except DecodeError:

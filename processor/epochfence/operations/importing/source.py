@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
 
-from epochfence.audit.archive import read_sealed
+from epochfence.audit.archive import read_checkpointed_records
 from epochfence.audit.erasure import NOT_RECOMPUTED
 from epochfence.audit.export_manifest import read_manifest
 from epochfence.audit.export_source import ExportSource
@@ -98,7 +98,7 @@ class ImportSource:
 
     def _read_decisions(self, partition: int) -> Iterator[LogRecord]:
         bounds = self._export.partition(partition).bounds(self.topic_metadata.decisions_topic)
-        return iter(read_sealed(self._export, partition, bounds))
+        return iter(read_checkpointed_records(self._export, partition, bounds))
 
     def read_records(self, topic: str, partition: int, target_metadata: TopicLayout) -> Iterator[LogRecord]:
         """Yield the records to write to the target, skipping decisions that never committed. `topic` has no prefix."""

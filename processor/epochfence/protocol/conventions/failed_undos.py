@@ -6,9 +6,9 @@ the reason code in the failed compensation's event id.
 
 from enum import Enum, auto
 
-from epochfence.protocol.conventions.finishing import FinishLabel
+from epochfence.protocol.conventions.finishing import UndoAvailability
 from epochfence.protocol.conventions.reason_codes import EventReason, ReasonCode
-from epochfence.protocol.conventions.relations import CONVERSATION_LABEL, FINISH_LABEL, KEY_LABEL
+from epochfence.protocol.conventions.relations import CONVERSATION_LABEL, FORWARD_RECOVERY_LABEL, KEY_LABEL
 from epochfence.protocol.events import ToolCall
 
 EPOCHS_WITHOUT_UNDO = 2
@@ -34,7 +34,10 @@ class UndoFailure(Enum):
 
 def has_no_undo(fenced_call: ToolCall) -> bool:
     """Return whether the tool has no undo. Only meaningful if `is_from_agent_library` is true."""
-    return fenced_call.max_epochs == EPOCHS_WITHOUT_UNDO or fenced_call.labels.get(FINISH_LABEL) == FinishLabel.NO_UNDO
+    return (
+        fenced_call.max_epochs == EPOCHS_WITHOUT_UNDO
+        or fenced_call.labels.get(FORWARD_RECOVERY_LABEL) == UndoAvailability.NO_UNDO
+    )
 
 
 def is_from_agent_library(call: ToolCall) -> bool:

@@ -20,19 +20,19 @@ from collections.abc import Mapping
 from enum import StrEnum
 
 from epochfence.protocol.conventions.reason_codes import ReasonCode, parse_event_reason
-from epochfence.protocol.conventions.relations import FINISH_LABEL
+from epochfence.protocol.conventions.relations import FORWARD_RECOVERY_LABEL
 from epochfence.protocol.conventions.resolutions import Closer, parse_resolution
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Outcome, Verdict
 
-FINISH_DETAIL = "finish"
+FORWARD_RECOVERY_DETAIL = "finish"
 _RESENT_SUFFIX = ", resent after its lookup found nothing"
-_RECOVERY_ENABLED_SUFFIX = f" {FINISH_DETAIL}"
+_RECOVERY_ENABLED_SUFFIX = f" {FORWARD_RECOVERY_DETAIL}"
 _RECOVERED_PREFIX = f"{ReasonCode.FINISHED}/"
 
 
-class FinishLabel(StrEnum):
-    """The value of `FINISH_LABEL`, a label on the event that opens the call."""
+class UndoAvailability(StrEnum):
+    """The value of `FORWARD_RECOVERY_LABEL`, a label on the event that opens the call."""
 
     UNDO = "undo"
     NO_UNDO = "no undo"
@@ -55,7 +55,7 @@ class DoubtResolution(StrEnum):
 
 
 def uses_forward_recovery(labels: Mapping[str, str]) -> bool:
-    return FINISH_LABEL in labels
+    return FORWARD_RECOVERY_LABEL in labels
 
 
 def opens_with_forward_recovery(open_decision: Decision) -> bool:
@@ -63,7 +63,7 @@ def opens_with_forward_recovery(open_decision: Decision) -> bool:
     return open_decision.input.event_id.endswith(_RECOVERY_ENABLED_SUFFIX)
 
 
-def format_finished_reason(result_source: ResultSource, *, is_resent: bool = False) -> str:
+def format_recovered_reason(result_source: ResultSource, *, is_resent: bool = False) -> str:
     """Build the marker of step 2."""
     return f"{ReasonCode.FINISHED}\n{result_source}{_RESENT_SUFFIX if is_resent else ''}"
 

@@ -56,14 +56,14 @@ class RepeatRequest:
 
 @dataclass(frozen=True, slots=True)
 class HoldRelease:
-    """Drops a hold. `plan_id` identifies the rollback, or the parent call being undone, that wrote the entry."""
+    """Drops a hold. `rollback_id` identifies the rollback, or the parent call being undone, that wrote the entry."""
 
     holder: Holder
-    plan_id: str
+    rollback_id: str
     is_last: bool
 
     def to_fields(self) -> dict[str, Any]:
-        fields = {**_LEGACY_REQUIRED_FIELDS, "release": self.holder, "group": self.plan_id}
+        fields = {**_LEGACY_REQUIRED_FIELDS, "release": self.holder, "group": self.rollback_id}
         return {**fields, "withheld": True} if self.is_last else fields
 
 
@@ -111,7 +111,7 @@ def withheld_flag(call_ref: CallRef) -> Ledger[EmptyEntry]:
 
 
 @dataclass(frozen=True, slots=True)
-class LastReleased(MappedEntry):
+class FullyReleased(MappedEntry):
     """A call whose last hold a rollback is about to release. `result_seq` locates the decision with its result."""
 
     call_id: Annotated[str, JsonKey("call")]
@@ -119,9 +119,9 @@ class LastReleased(MappedEntry):
     result_seq: Annotated[int | None, JsonKey("note")]
 
 
-def last_released_ledger(plan_id: str) -> Ledger[LastReleased]:
+def fully_released_ledger(rollback_id: str) -> Ledger[FullyReleased]:
     """Return the list of calls whose last hold this rollback has released, and which it must therefore undo."""
-    return Ledger(f"last-released/{plan_id}", LastReleased.from_fields)
+    return Ledger(f"last-released/{rollback_id}", FullyReleased.from_fields)
 
 
 @dataclass(slots=True)
@@ -174,8 +174,8 @@ def _apply_repeat_request(state: HoldState, request: RepeatRequest, parent_id: s
     state.was_shared = True
 
 
-def build_release(state: HoldState, holder: Holder, plan_id: str) -> HoldRelease | None:
+def build_release(state: HoldState, holder: Holder, rollback_id: str) -> HoldRelease | None:
     """Return the entry that releases the hold, or None if there is nothing to release. Releasing is idempotent."""
     if state.should_undo or holder not in state.holders:
         return None
-    return HoldRelease(holder, plan_id, is_last=len(state.holders) == 1)
+    return HoldRelease(holder, rollback_id, is_last=len(state.holders) == 1)

@@ -1,7 +1,7 @@
 """The entries that the MCP proxy stores in ledgers (named append-only lists in the log).
 
 They identify a client's account by digests of its credentials. Clients with the same `environment` certainly share an
-account. `stable_name` survives token rotation, so clients with the same value may share one.
+account. `identity_digest` survives token rotation, so clients with the same value may share one.
 """
 
 from dataclasses import dataclass
@@ -17,7 +17,7 @@ class AccountEntry(MappedEntry):
     """An account used a deduplication key. `account_setting` is the `account` option of the proxy's config."""
 
     account: str
-    stable_name: Annotated[str | None, JsonKey("lasting")]
+    identity_digest: Annotated[str | None, JsonKey("lasting")]
     account_setting: Annotated[list[str] | None, JsonKey("by")]
 
 
@@ -34,7 +34,7 @@ class TaskEntry(MappedEntry):
     tool: str
     task_state: Annotated[Fields, JsonKey("task")]
     environment: str
-    stable_name: Annotated[str | None, JsonKey("lasting")]
+    identity_digest: Annotated[str | None, JsonKey("lasting")]
 
 
 def task_ledger(server: str, task_id_digest: str) -> Ledger[TaskEntry]:

@@ -33,8 +33,8 @@ RESUMED_FROM_LABEL = "~lineage"
 """On a rerun after user input: the earlier run whose nested calls it inherits."""
 ORDER_LABEL = "~order"
 """On undo calls: a serialized `Order`, which `audit verify` checks."""
-FINISH_LABEL = "~finish"
-"""Marks a call that is completed rather than undone if its outcome is unknown. Holds a `FinishLabel`."""
+FORWARD_RECOVERY_LABEL = "~finish"
+"""Marks a call that is completed rather than undone if its outcome is unknown. Holds a `UndoAvailability`."""
 SUCCESS_LABEL = "~success"
 """On undo calls: the sequence number of a decision showing the original success, in case that call expires."""
 TRACE_ID, SPAN_ID = "trace_id", "span_id"
@@ -44,7 +44,7 @@ _INTERNAL_LABELS = (
     KEY_RUN_LABEL,
     RESUMED_FROM_LABEL,
     ORDER_LABEL,
-    FINISH_LABEL,
+    FORWARD_RECOVERY_LABEL,
     SUCCESS_LABEL,
 )
 RESERVED_LABELS = frozenset({CONVERSATION_LABEL, PARENT_LABEL, UNDOES_LABEL, TRACE_ID, SPAN_ID, *_INTERNAL_LABELS})

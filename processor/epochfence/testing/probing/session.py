@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from epochfence.agents.scope.call_sites import CURRENT_SITE
+from epochfence.agents.scope.call_sites import CURRENT_SCOPE
 from epochfence.clients.tool_errors.api_hints import suggest_fix
 from epochfence.errors import PortableError
 from epochfence.stories.probe_report import ProbeCheck, ProbeFinding, ProbeResults
@@ -168,7 +168,7 @@ class ProbeSession:
         """Run user code outside any enclosing `fence.step`. An exception fails the check; a hang stops the probe."""
 
         async def run_isolated() -> Value:
-            CURRENT_SITE.set(None)
+            CURRENT_SCOPE.set(None)
             try:
                 return await function()
             except (Exception, SystemExit, asyncio.CancelledError) as error:

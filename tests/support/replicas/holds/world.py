@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
 
 from epochfence.agents import Fence, fenced, this_call
-from epochfence.agents.scope.call_sites import CURRENT_SITE
+from epochfence.agents.scope.call_sites import CURRENT_SCOPE
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.rollback.operator_rollback import OperatorRollback
 from epochfence.testing import MemoryCluster
@@ -167,7 +167,7 @@ class Replica:
 
     async def _transaction(self, name, block, fails=False):
         async with self.fence.transaction(name, timeout=20):
-            self._world.started.append(CURRENT_SITE.get().parent_execution.call_id)
+            self._world.started.append(CURRENT_SCOPE.get().parent_execution.call_id)
             relied_on = await self._make(block)
             if fails:
                 raise _BlockFailsError

@@ -157,14 +157,14 @@ def test_the_timeout_before_a_keeping_is_known_by_its_remark(remark, prepares):
 
 @pytest.mark.parametrize("by", [*ResultSource, None])
 def test_a_success_says_how_its_doubt_has_ended(by):
-    success = Log(call()).say(result(1, event_id=id_with(finishing.format_finished_reason(by) if by else "")))
+    success = Log(call()).say(result(1, event_id=id_with(finishing.format_recovered_reason(by) if by else "")))
     assert finishing.parse_result_source(success) is by
     assert finishing.classify_doubt_resolution(success) is (DoubtResolution.FINISHED if by else None)
 
 
 @pytest.mark.parametrize("is_resent", [False, True])
 def test_a_resent_try_is_marked_and_still_counts_as_another_try(is_resent):
-    remark = finishing.format_finished_reason(ResultSource.ANOTHER_TRY, is_resent=is_resent)
+    remark = finishing.format_recovered_reason(ResultSource.ANOTHER_TRY, is_resent=is_resent)
     success = Log(call()).say(result(1, event_id=id_with(remark)))
     assert (finishing.parse_result_source(success), finishing.is_resent(success)) == (
         ResultSource.ANOTHER_TRY,
@@ -173,7 +173,7 @@ def test_a_resent_try_is_marked_and_still_counts_as_another_try(is_resent):
 
 
 def test_neither_a_stale_success_nor_a_failure_ends_a_doubt():
-    finished = id_with(finishing.format_finished_reason(ResultSource.LOOKUP))
+    finished = id_with(finishing.format_recovered_reason(ResultSource.LOOKUP))
     stale = Log(call(), timeout(1)).say(result(1, event_id=finished))
     failure = Log(call()).say(result(1, Outcome.FAILURE, event_id=finished))
     assert (finishing.classify_doubt_resolution(stale), finishing.classify_doubt_resolution(failure)) == (None, None)

@@ -41,7 +41,7 @@ UNDOS, TRIES, REACH, KEY = (
 )
 EQUAL, HEARTBEATS = ledgers.equal_calls("book", b"\x01\xff"), ledgers.heartbeats(CALL)
 WITHHELD, UNDO_OPENED = holds.withheld_flag(CALL), ledgers.undo_opened(CALL)
-LAST_RELEASED = holds.last_released_ledger("g")
+LAST_RELEASED = holds.fully_released_ledger("g")
 
 NAMES = {
     "conversation/trip": CONVERSATION,
@@ -107,7 +107,7 @@ STORED = [
     ),
     (HOLDS, ForcedUndo(), '{"conversation": null, "outer": null, "override": true, "withheld": true}'),
     (HOLDS, LegacyWithheldMark(), '{"withheld": true}'),
-    (LAST_RELEASED, holds.LastReleased("c", "t", 12), '{"call": "c", "tool": "t", "note": 12}'),
+    (LAST_RELEASED, holds.FullyReleased("c", "t", 12), '{"call": "c", "tool": "t", "note": 12}'),
     (WITHHELD, EmptyEntry(), "{}"),
     (UNDOS, UndoLeaseEntry("k", 1), '{"key": "k", "done": 1, "doubt_until_ms": 0}'),
     (

@@ -43,9 +43,9 @@ class RollbackIndexEntry(MappedEntry):
     result_seqs: Annotated[Mapping[str, int], JsonKey("notes", parse=dict)]
 
 
-def rollback_index(plan_id: str) -> Ledger[RollbackIndexEntry]:
+def rollback_index(rollback_id: str) -> Ledger[RollbackIndexEntry]:
     """Return the ledger that lets a rollback, or a parent's undo, find calls that expire while it runs."""
-    return Ledger(f"reach/{plan_id}", RollbackIndexEntry.from_fields)
+    return Ledger(f"reach/{rollback_id}", RollbackIndexEntry.from_fields)
 
 
 def undo_opened(call_ref: CallRef) -> Ledger[EmptyEntry]:
