@@ -31,7 +31,11 @@ from epochfence.clients.round_trip import NoSuchCallError, build_state_query, ca
 from epochfence.errors import ClusterError, EpochfenceError, UsageError, require_text
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.conventions.reason_codes import MAX_DETAIL_CHARS, ReasonCode
-from epochfence.protocol.conventions.resolutions import KEPT_EXECUTION_ID, format_operator_note, opens_operator_epoch
+from epochfence.protocol.conventions.resolutions import (
+    KEPT_EXECUTION_ID,
+    format_operator_note,
+    prepares_manual_resolution,
+)
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Compensation, Timeout
 from epochfence.protocol.records import CallRecord
@@ -280,7 +284,7 @@ class Operator:
         if not has_epoch_since_closing:
             return False
         transition = await find_last_transition(self._connection, state_response)
-        return transition is not None and opens_operator_epoch(transition)
+        return transition is not None and prepares_manual_resolution(transition)
 
     async def _raise_if_nothing_to_resolve(self, response: CommittedDecision) -> None:
         if response.decision.reason is Reason.ALREADY_COMMITTED:

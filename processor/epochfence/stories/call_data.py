@@ -13,6 +13,7 @@ booking that times out:
 
 It ends as KEPT instead if a person or the fence (the agent's `Fence` object) decides to keep the booking. If the
 booking goes through only after its undo, and no second undo starts, that effect is *reported* and NEEDS_A_PERSON.
+A call that answers in time goes straight to DONE, or to FAILED if it had no effect.
 
 The fields' names and order are public API.
 """
@@ -109,6 +110,7 @@ class CallData:
 
     # Finishing. With `in_doubt="finish"`, the fence responds to a timeout by getting the answer, not by undoing.
     is_finishing: bool = False
+    """Whether the call is in that mode. It stays set after success, and is cleared if the call is to be undone."""
     answer_source: ResultSource | None = None
     """Where the fence got a success from: a late answer, another try, or a lookup in the backend."""
     is_resent: bool = False

@@ -11,8 +11,8 @@ The log holds the processor's decision on each event about a call. For a booking
 Attempts are numbered by *epoch*. The late answer is from a stale epoch, and leaves an *orphaned effect*: a booking that
 nobody waits for. So rejected events matter to users too.
 
-A tool can opt for *finishing* (forward recovery): after a timeout, the call stays RUNNING while the agent tries to get
-an answer, and the undo is deferred.
+A tool with `in_doubt="finish"` is not undone after a timeout. While `is_finishing` is set, the call stays RUNNING and
+the agent tries to get an answer. If the agent or an operator resolves to keep the effect, the call ends as KEPT.
 
 Every decision repeats the processor's own `status` of the call, so a view may start anywhere or skip decisions. Its
 state is correct again after the next change, and only the details from the skipped decisions are missing.
@@ -25,22 +25,23 @@ from epochfence.protocol.conventions import failed_undos, finishing, reason_code
 from epochfence.protocol.conventions.failed_undos import UndoFailure
 from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
 from epochfence.protocol.conventions.reason_codes import ReasonCode
+from epochfence.protocol.conventions.resolutions import prepares_manual_resolution
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.events import Compensation, Event, Result, ToolCall
 from epochfence.protocol.vocabulary import Action, Cause, EventType, Outcome, Reason, Verdict
-from epochfence.stories import forward_recovery, late_effects, resolutions
+from epochfence.stories import late_effects, resolutions
 from epochfence.stories.call_data import CallData, GiveUpCause
 from epochfence.stories.states import State, state_after
 
 NOT_STARTED = "it did not start"
-_GIVEN_UP_BY = {
+_GIVE_UP_CAUSES = {
     None: GiveUpCause.ERROR,  # the event was no Timeout, but a Result with an unknown outcome
     Cause.DEADLINE: GiveUpCause.TIMEOUT,
     Cause.WATCHDOG: GiveUpCause.WATCHDOG,
     Cause.CANCELLED: GiveUpCause.CANCELLED,
     Cause.OPERATOR: GiveUpCause.OPERATOR,
 }
-_GIVEN_UP_WHY = {
+_CAUSE_TEXTS_FOR_MODEL = {
     Cause.DEADLINE: "deadline",
     Cause.WATCHDOG: "deadline: the watchdog asked",
     Cause.CANCELLED: "cancelled",
@@ -73,9 +74,9 @@ class CallView(CallData):
         elif decision.event is EventType.RESULT:
             self._apply_result(decision, event)
         elif decision.event is EventType.COMPENSATION:
-            self._apply_compensation(decision, event)
+            self._apply_undo_outcome(decision, event)
         elif decision.verdict is Verdict.FENCE:
-            forward_recovery.apply_timeout(self, decision)
+            self._apply_timeout(decision)
         if decision.dispatch is not None:
             self._apply_dispatch(decision, decision.dispatch)
         # `state` changes last, so the methods above see the state before this decision.
@@ -83,23 +84,25 @@ class CallView(CallData):
 
     def take_tool_call(self, call: ToolCall) -> None:
         """Apply the ToolCall event's metadata. `take` does this if given the event; otherwise call this first."""
-        order = relations.parse_undo_order(call.labels)
+        rollback_position = relations.parse_undo_order(call.labels)
         self.labels = call.labels
-        self.holds_up_others = order is not None and bool(order.group)  # its undo is part of a sequence
+        # The undos of a group run one at a time, so the rest wait for this one.
+        self.holds_up_others = rollback_position is not None and bool(rollback_position.group)
         # Only calls from the agent library declare whether they have an undo. Assume that all others do.
         self.has_undo = not (failed_undos.is_from_agent_library(call) and failed_undos.has_no_undo(call))
         self.is_finishing |= finishing.uses_forward_recovery(call.labels)
 
     def _copy_protocol_state(self, decision: Decision) -> None:
         if decision.live_epoch != self.live_epoch:
-            self.closed_by = None
+            self.closed_by = None  # a new attempt reopens the call
         self.seq = decision.seq
         self.incarnation = decision.incarnation
         self.tool = decision.tool or self.tool
         self.status = decision.status
         self.live_epoch = decision.live_epoch
-        self.unsettled = decision.unsettled
+        self.unsettled = decision.unsettled  # an orphaned effect still awaits its undo
         if decision.verdict is Verdict.COMMIT:
+            # Old processors discard the arguments at this point, which rules out a later undo.
             self.lost_arguments = self.has_arguments and late_effects.drops_arguments_on_commit(decision)
 
     def _apply_opening(self, decision: Decision, event: Event | None) -> None:
@@ -112,7 +115,7 @@ class CallView(CallData):
         if decision.reason is Reason.OVERSIZED:
             self.given_up_why = self.given_up_why or ReasonCode.RESULT_TOO_LARGE.value
         if decision.orphaned_effect:
-            late_effects.record_if_no_undo_follows(self, decision)
+            late_effects.mark_reported_if_no_undo_follows(self, decision)
         if not self._adds_information(decision):
             return
         payload = event.payload if isinstance(event, Result) else decision.payload
@@ -128,7 +131,9 @@ class CallView(CallData):
             self.tool_error = _describe_definite_failure(payload)
             self.did_not_start = parse_no_effect_reason(payload).kind is NoEffectKind.NOT_STARTED
         else:
-            forward_recovery.apply_success(self, decision)
+            self.answer_source = finishing.parse_result_source(decision)  # None if the tool answered in time
+            self.is_resent = finishing.is_resent(decision)
+            self.is_finished |= self.answer_source is not None and decision.verdict is Verdict.COMMIT
 
     def _adds_information(self, result: Decision) -> bool:
         if result.outcome is Outcome.UNKNOWN and self.tool_outcome is Outcome.SUCCESS:
@@ -138,7 +143,13 @@ class CallView(CallData):
         # Any other late answer, such as a failure, is still better than having no definite outcome.
         return result.reason is Reason.STALE_EPOCH and not self.is_answered
 
-    def _apply_compensation(self, decision: Decision, event: Event | None) -> None:
+    def _apply_timeout(self, decision: Decision) -> None:
+        """A Timeout that is sent on purpose asks for the undo, unless it asks the agent to accept a late answer."""
+        is_deliberate = decision.cause in (Cause.CANCELLED, Cause.OPERATOR)
+        if is_deliberate and not prepares_manual_resolution(decision):
+            self.is_finishing = reason_codes.parse_event_reason(decision.input.event_id).code == ReasonCode.LATE_RESULT
+
+    def _apply_undo_outcome(self, decision: Decision, event: Event | None) -> None:
         is_accepted = decision.verdict is not Verdict.REJECT
         if decision.outcome is Outcome.OK:
             if is_accepted or decision.reason is Reason.DOUBLE_COMPENSATION:  # a second undo has run all the same
@@ -167,10 +178,10 @@ class CallView(CallData):
         if dispatch.action is not Action.COMPENSATE:
             return
         late_effects.mark_undo_dispatched(self)
-        self.given_up_why = self.given_up_why or _describe_why_given_up(decision)
+        self.given_up_why = self.given_up_why or _describe_cause_for_model(decision)
         if dispatch.attempt == 1 and decision.verdict is Verdict.FENCE:
             self.given_up_at_ms = decision.input.timestamp_ms
-            self.given_up_by = _GIVEN_UP_BY.get(decision.cause, GiveUpCause.OPERATOR).value
+            self.given_up_by = _GIVE_UP_CAUSES.get(decision.cause, GiveUpCause.OPERATOR).value
 
     def _store_arguments_and_answer(self, dispatch: Dispatch) -> None:
         self.arguments = self.arguments or dispatch.arguments
@@ -205,9 +216,9 @@ class CallView(CallData):
         return True
 
 
-def _describe_why_given_up(decision: Decision) -> str:
+def _describe_cause_for_model(decision: Decision) -> str:
     if decision.cause is not None:
-        return _GIVEN_UP_WHY.get(decision.cause, "unknown")
+        return _CAUSE_TEXTS_FOR_MODEL.get(decision.cause, "unknown")
     return reason_codes.parse_safe_reason_code(decision.input.event_id) or "unknown"
 
 

@@ -100,7 +100,11 @@ def format_group_reason(view: CallView) -> str:
     if view.state is State.RUNNING:
         return ""
     if view.is_success:
-        return forward_recovery.summarize(view)  # "" unless the agent had to recover a lost answer
+        if (recovered_from := view.finished_by) is None:  # the tool answered in time
+            return ""
+        return forward_recovery.format_phrase(
+            recovered_from, was_resent=view.is_resent, was_caller_waiting=view.state is State.DONE
+        )
     if view.state is State.FAILED and not view.is_answered:
         return "cancelled before it began"
     if view.state is State.FAILED:

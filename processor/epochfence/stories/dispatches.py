@@ -4,7 +4,7 @@ A dispatch is the part of a decision that tells a client to run a tool (CALL) or
 one epoch of the call, until a later decision ends it. The compensator is the client that runs undos.
 """
 
-from epochfence.protocol.conventions.resolutions import opens_operator_epoch
+from epochfence.protocol.conventions.resolutions import prepares_manual_resolution
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Action, EventType, Kind, Status, Verdict
@@ -14,7 +14,7 @@ _FINAL_VERDICTS = frozenset({Verdict.COMMIT, Verdict.SETTLE, Verdict.ESCALATE})
 
 def get_runnable_dispatch(decision: Decision) -> Dispatch | None:
     """Return the dispatch to run, if any. An epoch opened only to close the call by hand has nothing to run."""
-    return None if decision.dispatch is None or opens_operator_epoch(decision) else decision.dispatch
+    return None if decision.dispatch is None or prepares_manual_resolution(decision) else decision.dispatch
 
 
 def ends_dispatch(decision: Decision, action: Action, token: tuple[int | None, int]) -> bool:

@@ -15,7 +15,7 @@ from epochfence.protocol.vocabulary import CommittedBy, Outcome, Status, Verdict
 from epochfence.stories.call_data import CallData
 
 
-def record_if_no_undo_follows(call: CallData, late_result: Decision) -> None:
+def mark_reported_if_no_undo_follows(call: CallData, late_result: Decision) -> None:
     """Handle a result that was rejected, although the tool may have had an effect."""
     if late_result.status is not Status.COMMITTED or late_result.dispatch is not None:
         return

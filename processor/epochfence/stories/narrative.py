@@ -15,6 +15,7 @@ Transactions and rollbacks are logged as calls too. They run no tool, and only g
 """
 
 from epochfence.protocol.conventions.relations import ROLLBACK, get_group_kind, is_undo
+from epochfence.protocol.conventions.resolutions import Closer
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories import forward_recovery
 from epochfence.stories.call_data import GiveUpCause
@@ -45,9 +46,9 @@ def _describe_tool(view: CallView) -> str:
         return "succeeded, and its undo was asked for later."
     if get_group_kind(view.call_id, view.tool) == ROLLBACK:
         return "was asked for."
-    if view.state is State.RUNNING and not forward_recovery.replaces_undo(view):
+    if view.state is State.RUNNING and not _is_recovering_or_recovered(view):
         return "is running."
-    if view.state is State.KEPT and forward_recovery.replaces_undo(view):
+    if view.state is State.KEPT and _is_recovering_or_recovered(view):
         return f"{_describe_error(view) if view.given_up_by == GiveUpCause.ERROR else _describe_giving_up(view)}."
     if view.state is State.DONE:
         return f"succeeded{_format_elapsed(view, view.answered_at_ms)}."
@@ -56,6 +57,11 @@ def _describe_tool(view: CallView) -> str:
             return "was cancelled before it began."
         return _end_sentence("failed without an effect", view.tool_error)
     return _describe_given_up_tool(view)
+
+
+def _is_recovering_or_recovered(view: CallView) -> bool:
+    """Whether the agent, instead of undoing the call, still tries to get its result, or got it and kept the effect."""
+    return view.kept_by is Closer.FENCE or view.is_under_way
 
 
 def _describe_given_up_tool(view: CallView) -> str:
@@ -92,7 +98,7 @@ def _describe_late_answer(view: CallView) -> str:
 
 
 def _describe_undo(view: CallView) -> str:
-    if forward_recovery.replaces_undo(view):
+    if _is_recovering_or_recovered(view):
         return ""
     if not view.has_undo:
         involves_person = view.state in (State.NEEDS_A_PERSON, State.KEPT) or view.resolved_by is not None
@@ -119,8 +125,14 @@ def _describe_undo_failures(view: CallView) -> str:
 
 
 def _describe_effect(view: CallView) -> str:
-    recovery = forward_recovery.describe(view, elapsed=_format_elapsed(view, view.changed_at_ms))
-    return recovery or _describe_manual_resolution(view) or _describe_inferred_effect(view)
+    if view.is_under_way:
+        return "The fence waits for its outcome."
+    if (recovered_from := view.finished_by) is not None and view.is_success:
+        elapsed = _format_elapsed(view, view.changed_at_ms)
+        return forward_recovery.format_sentence(
+            recovered_from, elapsed, was_resent=view.is_resent, was_caller_waiting=view.state is State.DONE
+        )
+    return _describe_manual_resolution(view) or _describe_inferred_effect(view)
 
 
 def _describe_manual_resolution(view: CallView) -> str:

@@ -13,10 +13,11 @@ They can race. The processor accepts the first OK and rejects the second, but th
     5  any              a person's keep   unchanged
 """
 
+from epochfence.protocol.conventions.finishing import parse_kept_result_seq
 from epochfence.protocol.conventions.resolutions import Closer, is_sent_by_operator, parse_resolution
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Outcome, Verdict
-from epochfence.stories import forward_recovery, late_effects
+from epochfence.stories import late_effects
 from epochfence.stories.call_data import CallData
 from epochfence.stories.states import State
 
@@ -42,8 +43,16 @@ def record_resolution(call: CallData, decision: Decision) -> None:
     overrides_first_ok = call.state is State.KEPT or resolution.closed_by is Closer.PERSON  # rows 1 and 2
     if is_first_ok or (is_for_latest_attempt and overrides_first_ok):
         call.closed_by = resolution.closed_by
-    forward_recovery.apply_closing(call, decision, resolution.closed_by)
+    _record_forward_recovery(call, decision, has_succeeded=resolution.closed_by is Closer.FENCE)
     late_effects.clear_if_undone(call, decision)
+
+
+def _record_forward_recovery(call: CallData, decision: Decision, *, has_succeeded: bool) -> None:
+    """The fence keeps a call once it has recovered its result (`in_doubt="finish"`). Any other OK ends that effort."""
+    call.is_finished = has_succeeded
+    if not has_succeeded:
+        call.is_finishing = False
+    call.kept_answer_seq = parse_kept_result_seq(decision)
 
 
 def describe_resolution(decision: Decision) -> str:

@@ -14,9 +14,9 @@ The late booking is an *orphaned effect*. The second undo is its *cleanup*, and 
 from enum import StrEnum
 
 from epochfence.errors import UsageError
-from epochfence.protocol.conventions.resolutions import keeps_effect, opens_operator_epoch, was_kept
+from epochfence.protocol.conventions.resolutions import keeps_effect, prepares_manual_resolution, was_kept
 from epochfence.protocol.decisions import Decision
-from epochfence.protocol.records import CallRecord, may_have_unwanted_effect
+from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import CommittedBy, EventType, Outcome, Reason, Status, Verdict
 
 
@@ -72,7 +72,7 @@ def state_after(decision: Decision) -> State | None:
         return None  # there is no call, or the event was meant for another call with the same id
     if decision.verdict is Verdict.REJECT and not decision.orphaned_effect:
         return None
-    if decision.event is EventType.TIMEOUT and opens_operator_epoch(decision):
+    if decision.event is EventType.TIMEOUT and prepares_manual_resolution(decision):
         return None  # no real timeout: an operator needs a fresh epoch in which to close the call by hand
     if decision.status is not Status.COMMITTED:
         return _STATE_BY_STATUS.get(decision.status, State.NEEDS_A_PERSON)
@@ -101,7 +101,8 @@ def state_of_record(record: CallRecord) -> State:
     has_epochs_left = record.live_epoch < record.max_epochs
     if cleanup_covers_latest_effect(record) and has_epochs_left:
         return State.BEING_UNDONE
-    if record.cleanup_in_flight or may_have_unwanted_effect(record):
+    may_have_unwanted_effect = record.cleanup_in_flight or record.may_stand or record.has_flagged_effect
+    if may_have_unwanted_effect:
         return State.NEEDS_A_PERSON
     if record.committed_by is CommittedBy.RESULT and record.settled_epoch is None:
         return State.FAILED  # the tool reported a failure, and no cleanup followed

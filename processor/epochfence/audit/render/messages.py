@@ -12,7 +12,7 @@ from collections.abc import Collection, Mapping, Sequence
 from html import escape
 
 from epochfence.protocol.conventions.relations import TRANSACTION
-from epochfence.protocol.conventions.resolutions import Closer, opens_operator_epoch, parse_resolution
+from epochfence.protocol.conventions.resolutions import Closer, parse_resolution, prepares_manual_resolution
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.vocabulary import EventType, Reason, Status, Verdict
 from epochfence.stories import State, state_after
@@ -110,7 +110,7 @@ def explain_decision(decision: Decision) -> str:
         template = "Rejected: a call with this call_id exists already. Its sender learns how that call stands."
     elif state_after(decision) is State.KEPT:
         template = _KEPT_TEMPLATES[parse_resolution(decision).closed_by]
-    elif decision.verdict is Verdict.FENCE and opens_operator_epoch(decision):
+    elif decision.verdict is Verdict.FENCE and prepares_manual_resolution(decision):
         return f"Fenced: epoch {decision.live_epoch} is live now, so that an operator can close the call. No undo runs."
     sentences = [
         template.format(

@@ -72,7 +72,7 @@ def is_sent_by_operator(ok_decision: Decision) -> bool:
     return parse_event_reason(ok_decision.input.event_id).code in (ReasonCode.UNDONE_BY_HAND, ReasonCode.KEPT)
 
 
-def opens_operator_epoch(decision: Decision) -> bool:
+def prepares_manual_resolution(decision: Decision) -> bool:
     """Return whether the event is a Timeout sent only to start an epoch for an operator's OK."""
     return decision.input.event_id.startswith(_OPERATOR_EPOCH_PREFIX)
 

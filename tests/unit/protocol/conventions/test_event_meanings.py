@@ -152,7 +152,7 @@ def test_a_name_cannot_pass_for_a_note():
 @pytest.mark.parametrize(("remark", "prepares"), [(ReasonCode.OPERATOR_EPOCH, True), (ReasonCode.LATE_RESULT, False)])
 def test_the_timeout_before_a_keeping_is_known_by_its_remark(remark, prepares):
     fence = Log(call()).say(replace(timeout(1), event_id=id_with(remark)))
-    assert resolutions.opens_operator_epoch(fence) == prepares
+    assert resolutions.prepares_manual_resolution(fence) == prepares
 
 
 @pytest.mark.parametrize("by", [*ResultSource, None])
