@@ -161,7 +161,7 @@ def test_the_pause_counts_for_the_watchdog_but_does_not_hold_resources(in_doubt,
     def tool_with(linger_s):
         server = ServerConfig(name="store", command=["store"], settle_s=3, linger_s=linger_s)
         table = ToolConfig(in_doubt=in_doubt, timeout_s=5, max_timeout_s=9)
-        return runtime_mapping.PausingTool("put", None, **runtime_mapping.build_tool_options(server, table))
+        return runtime_mapping.ExtendableTimeoutTool("put", None, **runtime_mapping.build_tool_options(server, table))
 
     tool, longest_ms = tool_with(20), (9 + pause_s) * 1000
     assert (tool.quiet_ms, tool.timeout_in_log_ms) == (quiet_s * 1000, longest_ms)

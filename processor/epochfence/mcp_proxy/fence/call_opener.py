@@ -25,8 +25,8 @@ from epochfence.clients.ledgers import LedgersUnavailableError
 from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.fence import runtime_mapping
 from epochfence.mcp_proxy.fence.bodies import BodyStore
-from epochfence.mcp_proxy.fence.completion_deadlines import is_on_old_log
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall, ToolError
+from epochfence.mcp_proxy.fence.finishing_call import is_undone_at_deadline
 from epochfence.mcp_proxy.fence.keyed_calls import KeyedCalls, extract_key
 from epochfence.mcp_proxy.fence.resources import compute_resource_names
 from epochfence.mcp_proxy.fence.undo_plan import CallValues, build_request_values
@@ -144,7 +144,7 @@ class CallSubmitter:
 
     async def _handle_cancellation(self, context: ExecutionContext, tool_task: asyncio.Task[bytes]) -> bytes:
         execution = context.run
-        if is_on_old_log(execution):
+        if is_undone_at_deadline(execution):
             self._runtime.give_up(context.call_id)  # triggers the undo
             return await tool_task  # the server may still act, and the undo must learn of its late result
         self._late_outcome_tasks.spawn(report_late_outcome(self._runtime.log, execution, tool_task))

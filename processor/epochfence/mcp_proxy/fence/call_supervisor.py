@@ -54,7 +54,7 @@ class CallSupervisor:
         self._running[call.outcome] = call
         if call.tool_config.key is None:  # a deduplication key already prevents duplicates across daemons
             announcement = asyncio.create_task(self._deliveries.record_request(call.outcome))
-            call.reply_if_sent_by_other_daemon = partial(self._check_other_daemons, call, announcement)
+            call.reply_if_duplicate_of_remote_call = partial(self._check_other_daemons, call, announcement)
         try:
             await wait_for_first(runtime_task, call.sending_started)
             if not call.sending_started.done():

@@ -31,7 +31,7 @@ def _appears_abandoned(call: RunToCompletionCall, later_call: RunToCompletionCal
     """Whether, as `later_call` arrives, the client seems to have dropped `call` without cancelling it."""
     if not call.needs_reply:
         return False
-    if not call.session.presence.is_reading(call.request["id"]):
+    if not call.session.presence.is_response_stream_open(call.request["id"]):
         return True
     is_same_client = later_call.session is call.session and not call.session.is_shared
     # Calls from one model turn arrive within this window, so a later one suggests that the model has moved on.

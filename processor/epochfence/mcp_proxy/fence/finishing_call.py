@@ -1,4 +1,4 @@
-"""A proxied MCP tool call that runs to completion even if its client stops waiting. A timeout does not undo it.
+"""A proxied MCP tool call that runs to completion even if its client stops waiting.
 
 A client times out on `create_issue`, cancels it, and sends a duplicate. Forwarding both could create two issues, so:
 
@@ -10,6 +10,9 @@ A client times out on `create_issue`, cancels it, and sends a duplicate. Forward
 
 If no duplicate comes, `HeldCancellation` forwards the cancellation after a while, and later calls
 `stop_waiting_for_server` itself. It waits less if this call blocks another.
+
+The runtime still keeps a deadline for the call, at first the tool's timeout. Passing it normally undoes nothing. It
+only tells the runtime until when a lost request may take effect, and whether reports should show a result as late.
 """
 
 import asyncio
@@ -22,7 +25,7 @@ from epochfence.calls.finishing.deliveries import TrackedOutcome
 from epochfence.calls.run_state import ExecutionContext, ToolExecution
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
-from epochfence.mcp_proxy.fence import cancellations, completion_deadlines, server_errors
+from epochfence.mcp_proxy.fence import cancellations, server_errors
 from epochfence.mcp_proxy.fence.accounts import scrypt_digest
 from epochfence.mcp_proxy.fence.bodies import BodyStore
 from epochfence.mcp_proxy.fence.call_order import SendTicket
@@ -30,32 +33,39 @@ from epochfence.mcp_proxy.fence.call_replies import describe_not_started
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall
 from epochfence.mcp_proxy.fence.held_cancellation import HeldCancellation
 from epochfence.mcp_proxy.fence.recipients import create_tracked_outcome
-from epochfence.mcp_proxy.fence.runtime_mapping import get_max_effect_delay_s, hash_call
+from epochfence.mcp_proxy.fence.runtime_mapping import FINISH_TIMEOUT_S, get_settle_s, hash_call
 from epochfence.mcp_proxy.transport.messages import RpcMessage, ServerResponse, is_valid_id, to_line
 from epochfence.mcp_proxy.transport.session import Session
 from epochfence.mcp_proxy.transport.tasks import ServerTask, is_task_handle
 
 
+def is_undone_at_deadline(execution: ToolExecution) -> bool:
+    """True only until the log is upgraded to support running to completion. The runtime then falls back to undoing."""
+    return not execution.tool.finishes
+
+
 class RunToCompletionCall(ProxiedCall):
     """The base class holds the client's `request`, the server's `response`, and a future for the proxy's `reply`.
 
-    Once the request is sent, `execution` has its id and deadline in the log.
+    `runtime_call` controls the runtime's work on the request. Once that is sent, `execution` has its id and deadline.
     """
 
     def __init__(
         self,
         session: Session,
         request: RpcMessage,
-        line: bytes,
+        raw_request: bytes,
         tool: ToolConfig,
         server: ServerConfig,
         blocks_another_call: Callable[[ProxiedCall], bool],
         ticket: SendTicket,
     ) -> None:
-        super().__init__(session, request, line, tool, server)
-        self.max_effect_delay_s = get_max_effect_delay_s(server, tool)
+        super().__init__(session, request, raw_request, tool, server)
+        self.max_effect_delay_s = get_settle_s(server, tool)
         self.ticket = ticket  # keeps a client's calls in order
         self.received_at_s = asyncio.get_running_loop().time()
+
+        # `CallSupervisor` owes a departed client the result only if the call was sent and the client cannot poll.
         self.sending_started: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.client_polls_for_result = False
 
@@ -64,7 +74,8 @@ class RunToCompletionCall(ProxiedCall):
         self.cancellation = HeldCancellation(self.max_effect_delay_s, blocks_another_call, self.waiting_duplicates)
 
         # Set by `CallSupervisor`.
-        self.reply_if_sent_by_other_daemon: Callable[[str], Awaitable[None]] | None = None  # takes the call id
+        self.reply_if_duplicate_of_remote_call: Callable[[str], Awaitable[None]] | None = None
+        """Given this call's id, looks for its original in other proxies that share the log, and may `send_reply`."""
         self.was_reported_running = False  # the model got "still running" or "in doubt" instead of a result
 
     @cached_property
@@ -82,15 +93,16 @@ class RunToCompletionCall(ProxiedCall):
 
     async def execute(self, body_store: BodyStore, context: ExecutionContext) -> bytes:
         """Wait for this call's turn and send it. Raises NoEffect instead if it is answered or cancelled by then."""
-        completion_deadlines.postpone_undo_on_old_log(context.run)
+        if is_undone_at_deadline(context.run):
+            context.run.deadline.extend(FINISH_TIMEOUT_S)  # by a day, so that the call can complete all the same
         try:
-            if self.reply_if_sent_by_other_daemon is not None:
-                await self.reply_if_sent_by_other_daemon(context.call_id)
+            if self.reply_if_duplicate_of_remote_call is not None:
+                await self.reply_if_duplicate_of_remote_call(context.call_id)
         except EpochfenceError as error:
             self.send_reply(describe_not_started(self, str(error)))
         await self.ticket.wait_for_turn()
-        self.ticket.release()
-        return await super().execute(body_store, context)  # checks `needs_reply`, then runs `_call_server`
+        self.ticket.release()  # the next call cannot wake before this task yields, in `session.request`
+        return await super().execute(body_store, context)  # skips `_call_server` if a reply was sent above
 
     async def _call_server(self, execution: ToolExecution) -> ServerResponse:
         assert self.runtime_call is not None
@@ -152,17 +164,19 @@ class RunToCompletionCall(ProxiedCall):
                 original.cancellation.restart_hold(original, self.cancellation.message)
 
     def stop_waiting_for_server(self) -> None:
-        """Wake `CallSupervisor`. A success that the client did not wait for is kept, but reports show it as late."""
-        if self.execution is not None and not completion_deadlines.is_on_old_log(self.execution):
+        """Set the final deadline, and wake `CallSupervisor`."""
+        if self.execution is not None and not is_undone_at_deadline(self.execution):
             is_late_success = self.has_succeeded and self._has_client_stopped_waiting()
-            completion_deadlines.set_final_deadline(
-                self.execution, self.tool_config.timeout_s, report_as_late=is_late_success
-            )
+            timeout_s = self.tool_config.timeout_s
+            self.execution.deadline.restart(timeout_s)  # a lost request may still be running, so allow a full timeout
+            if is_late_success:  # the result is kept, but must miss the deadline to show as late in reports
+                to_one_second_ago_s = -timeout_s - 1
+                self.execution.deadline.extend(to_one_second_ago_s)
         super().stop_waiting_for_server()
 
     def _has_client_stopped_waiting(self) -> bool:
         has_moved_on = self.is_cancelled or self.was_reported_running or bool(self.waiting_duplicates)
-        return has_moved_on or not self.session.presence.is_reading(self.request["id"])
+        return has_moved_on or not self.session.presence.is_response_stream_open(self.request["id"])
 
     @property
     def had_no_effect(self) -> bool:

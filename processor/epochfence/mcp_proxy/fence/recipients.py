@@ -113,7 +113,7 @@ class ReplyTracker:
     def add_notices(self, session: Session, request_id: object, line: bytes) -> bytes:
         """Return a tool's response line with notices about the undelivered calls that have finished."""
         undelivered = self._deliveries.undelivered.values()
-        if not undelivered or not session.has_client or not session.presence.is_reading(request_id):
+        if not undelivered or not session.has_client or not session.presence.is_response_stream_open(request_id):
             return line
         due_outcomes = [other for other in undelivered if self._needs_notice(session, other)]
         response = parse_message(line) if due_outcomes else None
@@ -138,7 +138,7 @@ class ReplyTracker:
     ) -> None:
         """Record that the response to `request_id` carries this outcome."""
         self._sent_as_notice.discard(outcome)
-        if not session.presence.is_reading(request_id):  # the client has dropped the response stream
+        if not session.presence.is_response_stream_open(request_id):  # the client has dropped the response stream
             self._record_dropped(outcome, session, request_id)
             return
         if as_notice:

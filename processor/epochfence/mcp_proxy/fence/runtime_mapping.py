@@ -1,7 +1,13 @@
 """Translates a tool's config into what the call runtime needs: its timeouts, and which calls conflict.
 
-Timeouts: a `write_file` call has 30 s, which are extended while the server waits for user input. The log's own timeout
-is fixed when the call starts, so it must include the longest possible extension.
+Timeouts: a `write_file` call may run for 30 s. Suppose its server needs 5 s to settle, and the proxy lingers for 60 s:
+
+    30 s   the call times out and is aborted
+    35 s   the server has settled and gone quiet: the write can no longer land (`quiet_ms`)
+    95 s   the proxy stops lingering for a late result
+
+The 30 s are extended while the server waits for user input, or if the tool is configured to finish instead of being
+undone. The log's own timeout is fixed when the call starts, so it must allow for the longest extension (`longest_ms`).
 
 Conflicts: two `write_file` calls are both undone by `delete_file("a.txt")`. Undoing one would remove the other's
 effect, so they must not overlap. The runtime detects this by comparing digests of their undo requests.
@@ -19,50 +25,47 @@ from epochfence.mcp_proxy.json_paths import MISSING, fill_template, uses_root
 from epochfence.mcp_proxy.transport.session import USER_INPUT_TIMEOUT_S
 
 FINISH_TIMEOUT_S = 24 * 3600
-"""A call that runs to completion (`in_doubt = "finish"`), is extended this much. A later result is kept."""
+"""The extension for a tool with `in_doubt = "finish"` rather than "undo". Even a later result is kept."""
 _EXTENSION_TO_FINISH_MS = FINISH_TIMEOUT_S * 1000
 _EXTENSION_FOR_INPUT_MS = USER_INPUT_TIMEOUT_S * 1000
 
 
 def build_tool_options(server: ServerConfig, tool: ToolConfig) -> dict[str, Any]:
-    """Return the keyword arguments for a `PausingTool`."""
+    """Return the keyword arguments for an `ExtendableTimeoutTool`."""
     max_extension_ms = _EXTENSION_TO_FINISH_MS if tool.in_doubt == "finish" else _EXTENSION_FOR_INPUT_MS
     max_running_ms = int((tool.max_timeout_s or tool.timeout_s) * 1000)  # progress reports renew `timeout_s` up to this
     return {
         "timeout_ms": max(int(tool.timeout_s * 1000), 1),
         "max_timeout_ms": max_running_ms + max_extension_ms,
         "max_extension_ms": max_extension_ms,
-        "settle_ms": int(get_max_effect_delay_s(server, tool) * 1000),
+        "settle_ms": int(get_settle_s(server, tool) * 1000),
         "linger_ms": int(server.linger_s * 1000),
         "in_doubt": tool.in_doubt,
     }
 
 
 @dataclass(frozen=True, slots=True)
-class PausingTool(Tool):
-    """Overrides the durations that `Tool` derives from its maximum timeout, since here that includes an extension."""
+class ExtendableTimeoutTool(Tool):
+    """Overrides what `Tool` derives from `longest_ms` (its `max_timeout_ms`), to allow for extensions."""
 
     max_extension_ms: int = _EXTENSION_FOR_INPUT_MS
 
     @property
     def quiet_ms(self) -> int:
         """How long after its start a call may take effect. If aborted without an undo, it keeps its locks this long."""
-        max_effect_delay_ms = self.settle_ms
         if self.in_doubt == "finish" and self.undo is None:
-            return max_effect_delay_ms  # the proxy has already waited for the call before aborting it
-        max_timeout_ms = self.longest_ms
-        max_running_ms = max_timeout_ms - self.max_extension_ms  # extensions are too rare to hold every lock for one
-        return max_running_ms + max_effect_delay_ms
+            return self.settle_ms  # the proxy has already waited for the call before aborting it
+        max_running_ms = self.longest_ms - self.max_extension_ms  # extensions are too rare to hold every lock for one
+        return max_running_ms + self.settle_ms
 
     @property
     def timeout_in_log_ms(self) -> int:
         """When the log times the call out by itself, in case the proxy has died. A live proxy must get there first."""
-        max_timeout_ms = self.longest_ms
-        end_of_wait_for_late_result_ms = self.quiet_ms + self.linger_ms
-        return max(max_timeout_ms, end_of_wait_for_late_result_ms)
+        linger_until_ms = self.quiet_ms + self.linger_ms
+        return max(self.longest_ms, linger_until_ms)
 
     def timeouts_of(self, timeout_in_log_ms: int) -> tuple[int, int]:
-        """Return (initial timeout, maximum timeout) for a call that is recovered from the log."""
+        """Return (initial timeout, longest timeout) for a call that is recovered from the log."""
         if timeout_in_log_ms == self.timeout_in_log_ms:
             return self.timeout_ms, self.longest_ms
         # The config has changed since the call started. Guess from the total which extension it included.
@@ -76,25 +79,27 @@ def strip_server_name(runtime_tool_name: str) -> str:
     return runtime_tool_name.partition("/")[2]
 
 
-def get_max_effect_delay_s(server: ServerConfig, tool: ToolConfig) -> float:
+def get_settle_s(server: ServerConfig, tool: ToolConfig) -> float:
     """How long after its timeout a request may still take effect."""
     return server.settle_s if tool.settle_s is None else tool.settle_s
 
 
-def compute_undo_digest(tool: ToolConfig, body: CallValues) -> bytes | None:
-    """Hash the undo request for a call's logged `body`. Return None if there is no undo, or if it needs the result."""
-    # `undo_new` is the undo for a call that created its object.
+def compute_undo_digest(tool: ToolConfig, call_values: CallValues) -> bytes | None:
+    """Hash the undo request for a call's arguments and account. None if there is no undo, or it needs the result."""
+    # For example ("delete_file", {"path": "$.arguments.path"}). `undo_new` undoes a call that created its object.
     undo_tool, template = tool.helper_calls.get("undo") or tool.helper_calls.get("undo_new") or (None, {})
     if undo_tool is None or uses_root(template, "result"):
         return None
     # Skip arguments that carry the old state (`$.before`): they say what to restore, not where.
     request_template = {name: value for name, value in template.items() if not uses_root(value, "before")}
-    return hash_normalized([undo_tool, fill_template(request_template, body), body.get("account")])
+    return hash_normalized([undo_tool, fill_template(request_template, call_values), call_values.get("account")])
 
 
-def compute_target(name: str, tool: ToolConfig, body: CallValues) -> bytes:
+def compute_target(name: str, tool: ToolConfig, call_values: CallValues) -> bytes:
     """Return the undo's digest, or else the call's own. A new call waits for aborted calls with the same one."""
-    return compute_undo_digest(tool, body) or hash_normalized([name, body.get("arguments"), body.get("account")])
+    return compute_undo_digest(tool, call_values) or hash_normalized(
+        [name, call_values.get("arguments"), call_values.get("account")]
+    )
 
 
 def hash_call(tool: str, arguments: dict[str, Any]) -> str:

@@ -12,7 +12,7 @@ from epochfence.calls.runtime import CallRuntime
 from epochfence.mcp_proxy.config import Config, ToolConfig
 from epochfence.mcp_proxy.fence import runtime_mapping, unconfigured_tools
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall
-from epochfence.mcp_proxy.fence.runtime_mapping import PausingTool
+from epochfence.mcp_proxy.fence.runtime_mapping import ExtendableTimeoutTool
 from epochfence.mcp_proxy.fence.undo_tool_calls import McpUndoer
 from epochfence.mcp_proxy.state_directory import DaemonFiles
 
@@ -32,7 +32,7 @@ class ToolRegistry:
         self._get_undoer = get_undoer
         self._read_body = read_body
         self._unconfigured_tools = set(unconfigured_tools.load_names(files.other_tools))
-        self.by_name: dict[str, PausingTool] = {}
+        self.by_name: dict[str, ExtendableTimeoutTool] = {}
         """Keyed by `<server>/<tool>`."""
 
     def update(self, config: Config) -> None:
@@ -40,10 +40,10 @@ class ToolRegistry:
         tools = [self._build_tool(config, name, tool_config) for name, tool_config in tool_configs.items()]
         self.by_name |= {tool.name: tool for tool in tools}
 
-    def _build_tool(self, config: Config, name: str, tool_config: ToolConfig) -> PausingTool:
+    def _build_tool(self, config: Config, name: str, tool_config: ToolConfig) -> ExtendableTimeoutTool:
         undoer = self._get_undoer()
         assert undoer is not None, "the log is connected"
-        return PausingTool(
+        return ExtendableTimeoutTool(
             f"{config.server.name}/{name}",
             partial(undoer.undo, tool_config) if tool_config.has_undo else None,
             lookup=partial(undoer.look_up_effect, config.server, tool_config) if tool_config.lookup else None,
@@ -55,7 +55,7 @@ class ToolRegistry:
             **runtime_mapping.build_tool_options(config.server, tool_config),
         )
 
-    def register_if_new(self, config: Config, call: ProxiedCall) -> PausingTool:
+    def register_if_new(self, config: Config, call: ProxiedCall) -> ExtendableTimeoutTool:
         qualified_name = f"{config.server.name}/{call.name}"
         if call.name not in config.tools and call.name not in self._unconfigured_tools:
             unconfigured_tools.store_name(self._files.other_tools, call.name)

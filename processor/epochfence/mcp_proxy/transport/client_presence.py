@@ -36,7 +36,7 @@ class ClientPresence:
         """Whether the client appears to have left without closing its session. It may return in a new session."""
         self._abandoned_ids: set[str] = set()
 
-    def is_reading(self, request_id: object) -> bool:
+    def is_response_stream_open(self, request_id: object) -> bool:
         """Return whether the client is expected to read the response to this request."""
         return not self._abandoned_ids or normalize_id(request_id) not in self._abandoned_ids
 
