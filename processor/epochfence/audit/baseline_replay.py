@@ -62,7 +62,7 @@ def create_state_machine(start: Checkpoint | None) -> Partition:
 
 
 class BaselineReplay:
-    """For each of `transactions`, find each decision's input, replay or skip it, and then `commit`."""
+    """For each of `transactions`, find each decision's input, replay or skip it, then `end_transaction_on_each`."""
 
     def __init__(self, log: LogSource, partition: int) -> None:
         self._partition = partition
@@ -134,7 +134,9 @@ class BaselineReplay:
             diff = find_first_difference(_DECISION_FIELDS, decision, replayed)
             raise self._build_mismatch_error(decision, f"{diff.describe()}, so the change cannot be calculated")
 
-    def commit(self, checkpoint: Checkpoint, *states_and_parameters: tuple[Partition, Parameters]) -> None:
+    def end_transaction_on_each(
+        self, checkpoint: Checkpoint, *states_and_parameters: tuple[Partition, Parameters]
+    ) -> None:
         """End the transaction on the baseline's and the changed state machine, and drop the skipped calls from both."""
         for state, parameters in states_and_parameters:
             # Use the logged clock, so that skipped or dropped events do not change when calls expire.

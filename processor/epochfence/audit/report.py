@@ -5,6 +5,9 @@ rejects that late result, which leaves the booking as an orphaned effect. Normal
 then the call is `unsettled`. If the undo keeps failing, the call is `escalated` to an operator.
 
 After an outage, the operator's first question is which such effects may still stand. `Report.may_stand` answers it.
+
+Three enums are counted: the `Outcome` of one result (SUCCESS), the processor's `Status` of a call (COMMITTED), and the
+`State` that users see ("undone"). The field names are public API.
 """
 
 from collections import Counter
@@ -218,12 +221,12 @@ class LateResults:
 
 @dataclass
 class GhostWrites:
-    """A simulation of life without fencing: the late successes that a client would have applied after their undo."""
+    """The successes that would have overwritten an undo in a simulated client where the last writer wins."""
 
     rejected: int = 0
     """Those that the real processor rejected."""
     accepted: int = 0
-    """Those that the real processor accepted, because they belonged to the call's current epoch."""
+    """Those that the real processor accepted, such as a retry's: the simulation treats every timeout as an undo."""
     calls: list[CallProblem] = field(default_factory=list)
 
     @property
@@ -263,6 +266,7 @@ class Report:
     opened_before: int = 0
     """The number of calls with decisions in the range that opened before it."""
     cancelled_before_open: int = 0
+    """The number of calls whose cancellation reached the processor first, so that they never ran."""
     standing: Counter[Status] = field(default_factory=Counter)
     """How many calls have each status at the end of the range."""
     epochs_per_call: Counter[int] = field(default_factory=Counter)
@@ -274,6 +278,7 @@ class Report:
     escalated: list[WaitingCall] = field(default_factory=list)
     """Calls that have used up their epochs, and await an operator."""
     double_compensations: list[CallProblem] = field(default_factory=list)
+    """Calls whose undo ran twice under one idempotency key."""
     open_to_commit: Distribution = field(default_factory=Distribution)
     slowest: list[SlowCall] = field(default_factory=list)
     """The slowest first."""

@@ -20,11 +20,7 @@ from epochfence.audit.export_reading import get_live_log
 from epochfence.audit.live_sources import FileSource
 from epochfence.audit.missing_data import describe_missing_data
 from epochfence.audit.outcome_counts import CallIndex
-from epochfence.audit.report import (
-    Report,
-    SlowCall,
-    sort_call_lists,
-)
+from epochfence.audit.report import Report, SlowCall, sort_call_lists
 from epochfence.audit.report_problems import ProblemCounter, count_successes_after_undo
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.protocol.decisions import Decision
@@ -43,7 +39,7 @@ def make_report(
     *,
     now_ms: int | None = None,
 ) -> Report:
-    """Build the report for a time range, over the given partitions or all of them.
+    """Build the report for a time range of a live or exported log, over the given partitions or all of them.
 
     Waits are measured up to the end of the range or `now_ms`, whichever is earlier. Without either, they end at the
     last decision.
@@ -52,7 +48,7 @@ def make_report(
     a log from a newer protocol version or an empty time range.
     """
     partition_ids = tuple(archive.partitions if partitions is None else partitions)
-    report = Report(archive.prefix, partition_ids, within.checked())
+    report = Report(archive.prefix, partition_ids, asked=within.checked())
     report.lacks = describe_missing_data(archive, partition_ids, within)
     live_log = get_live_log(archive)
     report.file_name = live_log.path.name if isinstance(live_log, FileSource) else None
@@ -60,9 +56,9 @@ def make_report(
     tallies = [_PartitionTally(report, partition) for partition in partition_ids]
     with CallIndex() as call_index:
         for tally in tallies:
-            for decided in read_decisions(archive, tally.partition, within):
-                tally.add(decided)
-                call_index.add(decided.decision)
+            for record in read_decisions(archive, tally.partition, within):
+                tally.add(record)
+                call_index.add(record.decision)
         report.outcomes = call_index.count_by_tool()
         report.groups = call_index.count_by_reason()
         report.outcomes_over_time = call_index.count_over_time(report.over_time.width_ms)
@@ -71,8 +67,8 @@ def make_report(
     for tally in tallies:
         tally.finish()
     report.not_final = count_successes_after_undo(archive, [tally.problems for tally in tallies])
-    waiting = ((entry.call.tool, entry.call.call_id, entry.since_ms) for entry in report.may_stand)
-    report.without_undo = find_tools_without_undo(archive, waiting)
+    unresolved = ((entry.call.tool, entry.call.call_id, entry.since_ms) for entry in report.may_stand)
+    report.without_undo = find_tools_without_undo(archive, unresolved)
     sort_call_lists(report)
     report.slowest = _select_slowest(report.slowest)
     return report
@@ -85,7 +81,7 @@ def add_earlier_escalations(archive: LogSource, report: Report) -> None:
         return
     escalated = EscalatedCalls(archive)
     escalated.refresh()
-    listed_ids = {waiting.call.call_id for waiting in report.may_stand}
+    listed_ids = {unresolved.call.call_id for unresolved in report.may_stand}
     for summary in escalated.summaries:
         call_id = summary.undo_call_id or summary.call_id  # a rollback is decided under an id of its own
         partition = partition_for_key(key_of(call_id), archive.facts.partition_count)
@@ -106,11 +102,11 @@ class _PartitionTally:
         self._calls: dict[str, CallInRange] = {}
         self.problems = ProblemCounter(report, partition)
 
-    def add(self, decided: Decided) -> None:
-        """Count the next decision, unless it only answers a client's question or updates a client's ledger."""
+    def add(self, record: Decided) -> None:
+        """Count the next decision, unless it only answers a status query or updates a client's ledger."""
         report = self._report
-        decision = decided.decision
-        timestamp_ms = decided.timestamp_ms
+        decision = record.decision
+        timestamp_ms = record.timestamp_ms
         if decision.is_question or is_ledger_decision(decision):
             return
         report.first_ms = timestamp_ms if report.first_ms is None else min(report.first_ms, timestamp_ms)
@@ -118,8 +114,8 @@ class _PartitionTally:
         report.decided[decision.verdict, decision.reason] += 1
         report.over_time.add(timestamp_ms, decision.verdict, decision.reason)
         # `call_seq` numbers a call's decisions from 1, and is 0 if the decision belongs to no call.
-        call = self._update_call(decided) if decision.call_seq else None
-        self.problems.add(decided, call)
+        call = self._update_call(record) if decision.call_seq else None
+        self.problems.add(record, call)
 
     def finish(self) -> None:
         for call in self._calls.values():
@@ -127,15 +123,15 @@ class _PartitionTally:
             call.add_waits_to(self._report)
         self.problems.finish()
 
-    def _update_call(self, decided: Decided) -> CallInRange:
-        decision = decided.decision
+    def _update_call(self, record: Decided) -> CallInRange:
+        decision = record.decision
         call = self._calls.get(decision.call_id)
         if call is None or not call.view.is_continued_by(decision):  # a new or reused call_id
             if call is not None:
                 self._count_last_state(call)
             self._count_new_call(decision)
             call = self._calls[decision.call_id] = CallInRange(self.partition, CallView(decision.call_id))
-        call.apply(decided)
+        call.apply(record)
         if decision.verdict is Verdict.COMMIT and call.view.opened_at_ms is not None:
             self._count_commit(call, decision.input.timestamp_ms - call.view.opened_at_ms)
         return call
@@ -151,7 +147,7 @@ class _PartitionTally:
     def _count_last_state(self, call: CallInRange) -> None:
         if call.view.status is not None:
             self._report.standing[call.view.status] += 1
-        self._report.epochs_per_call[call.view.live_epoch] += 1
+        self._report.epochs_per_call[call.view.live_epoch] += 1  # each attempt at the tool or undo is an epoch
         self.problems.add_last_state(call)
 
     def _count_commit(self, call: CallInRange, open_to_commit_ms: int) -> None:

@@ -52,7 +52,7 @@ def read_summaries(
     return _load_outer_states(log, _merge_with_undo_targets(log, summaries))
 
 
-def reread_successes(log: LogSource, summaries: Iterable[CallSummary]) -> Iterator[CallSummary]:
+def refresh_rollback_status(log: LogSource, summaries: Iterable[CallSummary]) -> Iterator[CallSummary]:
     """Yield updated summaries for the successful calls that may have been rolled back since."""
     successes = {summary.call_id: summary for summary in summaries if summary.is_success}
     since_ms = max(0, min((summary.changed_at_ms for summary in successes.values()), default=0) - MAX_CLOCK_SKEW_MS)

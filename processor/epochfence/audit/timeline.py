@@ -28,7 +28,7 @@ from epochfence.audit.call_history import (
 )
 from epochfence.audit.erasure import is_marked_erased
 from epochfence.audit.render.messages import explain_decision, format_dispatch
-from epochfence.audit.summaries import build_summaries, reread_successes, without_bodies
+from epochfence.audit.summaries import build_summaries, refresh_rollback_status, without_bodies
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.protocol.conventions.reason_codes import parse_event_reason
 from epochfence.protocol.decisions import Decision
@@ -126,7 +126,7 @@ class Timeline:
     call_id: str
     partition: int
     moments: tuple[Moment, ...]
-    """Excludes clients' questions about the call's state, which do not change it."""
+    """Excludes status queries, which do not change the call."""
     within: TimeRange = ALL_TIME
     ends_early: bool = False
     """Whether the source is an export that stops before the end of the log."""
@@ -135,7 +135,7 @@ class Timeline:
     gap: str | None = None
     """Describes a missing decision after the last moment, which may have been about this call."""
     decided: tuple[Decision, ...] = ()
-    """All decisions read for this call_id, including questions."""
+    """All decisions read for this call_id, including status queries."""
     story: CallSummary | None = None
     """The summary of the latest incarnation, or None if no decision shows its state."""
 
@@ -181,8 +181,8 @@ class Timeline:
     @property
     def standing(self) -> Decision | None:
         """Where the call stands: the latest decision that has a status, or None."""
-        with_state = (moment.decision for moment in reversed(self.moments) if moment.decision.status is not None)
-        return next(with_state, None)
+        with_status = (moment.decision for moment in reversed(self.moments) if moment.decision.status is not None)
+        return next(with_status, None)
 
     def to_json(self) -> dict[str, Any]:
         """The whole timeline as JSON data, including bodies."""
@@ -215,12 +215,12 @@ def read_timeline(archive: LogSource, call_id: str, within: TimeRange = ALL_TIME
 def read_timelines(
     archive: LogSource, partition: int, call_ids: Collection[str], within: TimeRange = ALL_TIME
 ) -> dict[str, Timeline]:
-    """Read several timelines in one scan of a partition. Calls with nothing but questions are omitted."""
+    """Read several timelines in one scan of a partition. Calls with nothing but status queries are omitted."""
     decisions, gap = read_call_decisions(archive, partition, {call_id.encode() for call_id in call_ids}, within)
     events = read_input_events(archive, partition, [decision for _, decision in decisions])
     moments_by_call: dict[str, list[Moment]] = {}
-    for (record, decision), (event, how_lost) in zip(decisions, events, strict=True):
-        moment = Moment(decision, record.offset, record.timestamp_ms, event, how_lost)
+    for (record, decision), (event, missing_event_reason) in zip(decisions, events, strict=True):
+        moment = Moment(decision, record.offset, record.timestamp_ms, event, missing_event_reason)
         moments_by_call.setdefault((record.key or b"").decode(), []).append(moment)
     begins_with_log = has_first_decision(archive, partition)
     timelines = {}
@@ -243,7 +243,7 @@ def read_timelines(
     if within.until_ms is None:
         # A rollback is logged under another call_id, so the call's own decisions do not show it.
         summaries = [timeline.story for timeline in timelines.values() if timeline.story]
-        for summary in reread_successes(archive, summaries):
+        for summary in refresh_rollback_status(archive, summaries):
             timelines[summary.call_id] = replace(timelines[summary.call_id], story=summary)
     return timelines
 

@@ -382,7 +382,7 @@ class _PartitionComparison:
             self._computed_state.parameters = changed_parameters
         for decision in transaction.decisions:
             self._replay_decision(decision)
-        self._baseline.commit(
+        self._baseline.end_transaction_on_each(
             checkpoint, (self._baseline.state, logged_parameters), (self._computed_state, changed_parameters)
         )
 

@@ -63,7 +63,7 @@ def render_report(
     for warning in sections.tool_warnings[:_MAX_TOOL_WARNINGS]:  # tools that succeeded after their final undo
         yield from (*wrap(warning, get_output_width()), "")
     yield "In the protocol's words. A call may be in several of these counts:"
-    yield from (_build_statistics_table(sections.figures), "")
+    yield from (_build_statistics_table(sections.metrics), "")
     yield from _render_histogram(report.over_time)
     for counts in sections.counts:
         yield from ("", _build_count_table(counts))

@@ -7,8 +7,12 @@ Suppose three bookings timed out during an outage, went through anyway, and are 
 3. Key metrics, such as "unsettled calls: 3", each with its meaning.
 4. Tables of counts, and then the calls behind each metric.
 
-This module only words and orders what the report has counted. In the texts, an epoch is one attempt at a tool or at
-its undo (compensation).
+Why a booking is not undone yet decides where it is listed:
+
+    unsettled   its automatic undo is still pending
+    escalated   it has used up its epochs (attempts at the tool or its undo)
+    reported    it landed after an undo whose OK the tool declares final, so an operator must request another
+    flagged     likewise, but version 1 of the protocol's rules discarded its arguments, so it needs a manual undo
 """
 
 from collections import Counter
@@ -51,21 +55,21 @@ class ReportSections(NamedTuple):
     tool_warnings: list[str]
     """A warning for each tool that succeeded after an undo that was meant to rule that out."""
     range: str
-    figures: list[Metric]
+    metrics: list[Metric]
     counts: list[CountTable]
     lists: list[CallList]
 
 
 def build_report_sections(report: Report, max_rows: int, log_options: str = "") -> ReportSections:
     """`log_options` are the CLI options that select the log. They are appended to each suggested command."""
-    manual_undo_count = len(report.flagged) + sum(summary.is_only_flagged for summary in report.escalated_before)
+    flagged_count = len(report.flagged) + sum(summary.is_only_flagged for summary in report.escalated_before)
     return ReportSections(
         headline=_format_headline(report),
         advice=_suggest_commands(report, log_options),
-        manual_undo_advice=format_manual_undo_advice(manual_undo_count) if manual_undo_count else "",
+        manual_undo_advice=format_manual_undo_advice(flagged_count) if flagged_count else "",
         tool_warnings=[format_non_final_undo_warning(*entry) for entry in report.not_final],
         range=describe_report_range(report),
-        figures=list(_build_metrics(report)),
+        metrics=list(_build_metrics(report)),
         counts=list(_build_count_tables(report)),
         lists=list(_build_call_lists(report, max_rows)),
     )
@@ -83,8 +87,8 @@ def _format_headline(report: Report) -> str:
 
 def _suggest_commands(report: Report, log_options: str = "") -> list[SuggestedCommand]:
     """Suggest commands for the effects that may still stand, except those flagged for a manual undo."""
-    manual_calls = {waiting.call for waiting in report.flagged}
-    tools = Counter(waiting.call.tool for waiting in report.may_stand if waiting.call not in manual_calls)
+    flagged_calls = {waiting.call for waiting in report.flagged}
+    tools = Counter(waiting.call.tool for waiting in report.may_stand if waiting.call not in flagged_calls)
     tools.update(summary.tool for summary in report.escalated_before if not summary.is_only_flagged)
     return suggest_commands(tools, report.without_undo, log_options)
 
@@ -117,11 +121,9 @@ def _build_metrics(report: Report) -> Iterator[Metric]:
     """Yield the key metrics, most urgent first."""
     yield _build_alert_metric("unsettled calls", len(report.unsettled), "a possible late effect is not undone yet")
     yield _build_alert_metric("escalated calls", len(report.escalated), "no epoch is left: a person must act")
-    # The undo had returned OK, and the tool declares that final. So a later effect is reported, and not undone again.
-    operator_undos = len(report.reported) + len(report.flagged)
-    yield Metric(
-        "reported effects", operator_undos, "a success or error came after a final OK", is_alert=operator_undos > 0
-    )
+    after_final_undo = len(report.reported) + len(report.flagged)
+    meaning = "a success or error came after a final OK"
+    yield Metric("reported effects", after_final_undo, meaning, is_alert=after_final_undo > 0)
     repeats = count_occurrences(report.double_compensations)
     yield _build_alert_metric("double compensations", repeats, "a compensator ran twice for one key")
 
@@ -183,11 +185,7 @@ def _build_call_lists(report: Report, max_rows: int) -> Iterator[CallList]:
     caption = f"No epoch is left: a person must act. {until}"
     yield build_list("escalated at the end", caption, report.escalated, _WAITING_COLUMNS, _format_waiting)
     caption = "A success or error came after a final OK."
-    # Version 1 of the protocol's rules discarded the arguments for an undo, so it could only flag such an effect.
-    rare_lists = {
-        "reported at the end": report.reported,
-        "flagged under rules 1, at the end": report.flagged,
-    }
+    rare_lists = {"reported at the end": report.reported, "flagged under rules 1, at the end": report.flagged}
     for title, calls in rare_lists.items():
         yield build_list(title, caption, calls, _WAITING_COLUMNS, _format_waiting)._replace(hide_if_empty=True)
     caption = f"Rejected results that may mean an effect. Undone since: {report.undone_since:,}."

@@ -8,7 +8,7 @@ The processor logs one decision per input event. Suppose someone edits the log s
 Missing data is not a finding. If old inputs were deleted, the proof still holds but is not `complete`, and the claims
 that depend on those inputs are only `partly` checked.
 
-The decisions are a fold of a pure function over the inputs, so the main check is to refold the inputs and compare.
+Decisions are a pure function (the "fold") of the inputs, so the main check is to replay the inputs and compare.
 Other checks use the checkpoint that ends each transaction, which has a hash chain over all decisions and inputs so far.
 """
 
@@ -61,17 +61,17 @@ class FindingKind(StrEnum):
     TORN_TRANSACTION = "TORN_TRANSACTION"
     """No longer reported. Decisions without a checkpoint are listed in `Proof.void`."""
     REFOLD = "REFOLD"
-    """Refolding the inputs gives a different decision. Only the first difference per call is reported."""
+    """Replaying the inputs gives a different decision. Only the first difference per call is reported."""
     SECOND_COMMIT = "SECOND_COMMIT"
     """A call committed twice, or its committed epoch changed."""
     STALE_ACCEPTED = "STALE_ACCEPTED"
-    """An answer from a superseded attempt (epoch) was accepted, or rejected without a reason."""
+    """A result from a superseded attempt (epoch) was accepted, or rejected without a reason."""
     UNRELEASED_ACCEPTED = "UNRELEASED_ACCEPTED"
-    """A tool's answer was accepted, although no decision had released that work to a client."""
+    """A result was accepted, although no decision had dispatched its attempt to a client."""
     ANSWERED_EARLY = "ANSWERED_EARLY"
-    """An answer predates the release of its work: the client did not wait, or the brokers' clocks are skewed."""
+    """A result predates its dispatch: the client did not wait, or the brokers' clocks are skewed."""
     TABLE = "TABLE"
-    """`epoch-table` (the stored state of each call) differs from the refolded state, or has a stray checkpoint."""
+    """`epoch-table` (the stored state of each call) differs from the replayed state, or has a stray checkpoint."""
     SNAPSHOT = "SNAPSHOT"
     """A snapshot of the unfinished calls is damaged, or differs from the decisions before it."""
     UNDONE_EARLY = "UNDONE_EARLY"
@@ -178,7 +178,7 @@ CHECKS_NEEDING_PAYLOADS = frozenset(
         FindingKind.UNDONE_TWICE,
     }
 )
-"""The checks that cannot be completed on a log that was archived without arguments and answers."""
+"""The checks that cannot be completed on a log that was archived without arguments and results."""
 
 
 class ParametersStated(NamedTuple):
@@ -192,7 +192,7 @@ class ParametersStated(NamedTuple):
 
 
 class VoidDecisions(NamedTuple):
-    """Decisions left without a valid checkpoint by a delayed commit or abort. Their inputs were decided again."""
+    """Decisions that a delayed Kafka commit or abort left without a checkpoint. Their inputs were decided again."""
 
     partition: int
     first_offset: int
@@ -246,7 +246,7 @@ class Proof:
     heads: list[ChainHead] = field(default_factory=list)
     """One for each partition that has a decision."""
     refolded: int = 0
-    """How many decisions were refolded and compared."""
+    """How many decisions were replayed and compared."""
     table_calls: int = 0
     """Records of the epoch table that were compared."""
     undecided: int = 0
