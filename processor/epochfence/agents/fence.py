@@ -651,7 +651,7 @@ class Fence(LegacyRunMixin):
     def call_plain_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
         """Run a sync tool as a fenced call, and block until it ends.
 
-        The exception is an `async def` under a sync decorator, called on an event loop, which may return a coroutine:
+        On an event loop, a sync decorator such as `lambda: async_tool()` may return a coroutine instead of a result:
         - If it has done so before, or if blocking would deadlock the fence's own loop, it runs as an async tool.
         - Otherwise `call_wrapper` blocks until the decorator returns, and passes on a result or a coroutine.
         """

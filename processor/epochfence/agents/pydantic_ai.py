@@ -7,6 +7,7 @@ that, Pydantic AI calls two hooks of `FenceCapability`:
 2. `wrap_model_request` *restores* what the log has and the history lacks: lost results, lost calls, and a text *note*
    about rollbacks. A *bookmark* in the message metadata records how much of the log the history now reflects.
 
+To fence one tool of a ready-made toolset, also wrap that in a `FencedToolset`, with `fenced(name=…)(toolset)`.
 If a tool may raise ModelRetry before it has any effect, declare that with `@fenced(no_effect=ModelRetry, …)`.
 
 Example:

@@ -30,7 +30,7 @@ from epochfence.agents.history.history_matcher import UnmatchedResults, count_re
 from epochfence.agents.history.missed_calls import Missed, MissedCall
 from epochfence.agents.history.missed_reader import MissedCallsReader
 from epochfence.agents.history.model_messages import FenceAwayError
-from epochfence.agents.history.overridden_results import ResultGetter
+from epochfence.agents.history.overridden_results import OverriddenResultFinder, ResultGetter
 from epochfence.agents.history.retained_history import RetainedHistory
 from epochfence.agents.history.rewinding import (
     build_unknown_conversation_report,
@@ -63,63 +63,44 @@ _RECALL_HINT = f"The tool {RECALL_TOOL_NAME} gives the arguments and the answer 
 
 @dataclass(frozen=True)
 class History:
-    """A framework-independent description of a message history. Only `conversation` is required.
-
-    An *answer* is what a tool returned, as the history shows it.
-
-    What the model has seen:
-
-    - `conversation`: the conversation id. If None, nothing is restored.
-    - `bookmark`: the latest bookmark stored with the history.
-    - `answered`: (tool_call_id, tool name) of each answer after the bookmark. Omit placeholder answers that the
-      framework generated for interrupted calls.
-    - `said`: the text of user and tool messages. Notes found in it are not repeated.
-    - `tool_call_ids`: all ids in the history. Providers reject duplicates.
-    - `unanswered`: calls without an answer. If the log has the answer, it is filled in at the original call.
-    - `list_calls`: returns (tool_call_id, tool name) of each call the model sees, oldest first. Used only for notes.
-    - `turn`: the current turn (see `adapter.turn_of`). It lets notes say that a call belongs to an earlier turn.
-    - `begins_run`: whether this is the agent run's first model request. Only then can the user's message be a resend.
-
-    How calls may be restored:
-
-    - `tools`: the names of the model's tools, or None for any. Calls to other tools are restored as notes.
-    - `keeps_ids`: if False, every restored call gets a new id instead of the model's.
-    - `inserts_earlier_calls`: also return earlier turns' calls in the additions, to go before the user's message.
-
-    To avoid restoring a success twice:
-
-    - `successes`: call_ids of successful calls restored after the bookmark under their original tool_call_ids.
-    - `has_answer`: checks whether a success was already filled in, for histories that cannot store `successes`.
-
-    To detect a substitute answer, such as "Stopped" or "Denied", for a call that was in fact executed:
-
-    - `answers_to`: returns the answer contents for a tool_call_id, except those known to come from the tool.
-    - `bypassed`: tool_call_ids of new answers that may have bypassed the tool, because the user denied the call.
-
-    For `rollback_to`:
-
-    - `messages`: the messages starting at the bookmark, or all of them if there is none.
-    - `has_all_calls`: whether the framework itself stored every message from the start.
-    """
+    """A framework-independent description of a message history: the model's tool calls, and the tools' answers."""
 
     conversation: str | None
+    """The conversation id. If None, nothing is restored."""
     bookmark: str | None = None
+    """The latest bookmark stored with the history."""
     answered: Sequence[tuple[str, str]] = ()
+    """(tool_call_id, tool name) of each call answered after the bookmark. A framework's placeholder does not count."""
     said: Sequence[str] = ()
+    """What users and tools have said to the model. Notes found in these texts are not repeated."""
     tool_call_ids: Collection[str] = ()
+    """All ids in the history. Providers reject duplicates."""
     tools: Collection[str] | None = None
+    """The names of the model's tools, or None for any. Calls to other tools are restored as notes."""
     unanswered: Sequence[ModelToolCall] = ()
+    """If the log has the answer to one of these calls, it is filled in, in place."""
     keeps_ids: bool = True
+    """Whether a restored call may keep the tool_call_id that the model gave it."""
     successes: Collection[str] = ()
+    """The call_ids of successes restored after the bookmark that kept their ids. They are not restored twice."""
     turn: Turn | None = None
+    """Identifies the latest user message (see `adapter.turn_of`), so that notes can say that a call predates it."""
     inserts_earlier_calls: bool = False
+    """Whether the adapter inserts earlier turns' calls before that message. Otherwise they become notes."""
     has_answer: Callable[[MissedCall], bool] | None = None
+    """Checks whether the history already has a call's answer. For adapters that cannot store `successes`."""
     messages: Sequence[Message[Any]] = ()
+    """For `rollback_to`: the messages starting at the bookmark, or all of them if there is none."""
     has_all_calls: bool = False
+    """For `rollback_to`: whether the framework itself stored every message from the start."""
     answers_to: ResultGetter | None = None
+    """Returns the answers to a tool_call_id, to detect a false "Stopped". Omit those known to come from the tool."""
     begins_run: bool = False
+    """Whether this model request begins an agent run. Only then can the user's message be a resend."""
     bypassed: Collection[str] = ()
+    """The tool_call_ids of new answers that may have bypassed the tool, because the user denied the call."""
     list_calls: Callable[[], Sequence[tuple[str, str]]] = tuple
+    """Returns (tool_call_id, tool name) of each call that the model sees, oldest first, for notes to refer to."""
 
 
 @dataclass(frozen=True)
@@ -201,18 +182,18 @@ def _prepare_missed_query(fence: Fence, history: History, restore: Restore) -> C
         return _prepare_turn_start(fence, history)
     reader = fence._create_missed_reader()
     results = HistoryResults(
-        consume=UnmatchedResults(history.answered, history.turn).consume,
+        consume_matching_result=UnmatchedResults(history.answered, history.turn).consume,
         has_unanswered_calls=bool(history.unanswered),
         tool_call_ids={tool_call_id for tool_call_id, _ in count_results(history.answered)},
-        get_unverified=history.answers_to,
-        maybe_denied_ids=history.bypassed,
-        # The application may have answered these with "Stopped" although they went through.
-        cancelled_model_calls=fence._bridge.step_outcomes.cancelled_model_calls,
     )
     # Both find the missed calls. TurnReader also assigns them to user messages, which a sub-agent does not have.
     if history.turn is None or reader.is_sub_agent:
-        return partial(reader.read, history.conversation, history.bookmark, results.consume)
-    turn_reader = TurnReader(reader, history.conversation, history.bookmark, history.turn, results)
+        return partial(reader.read, history.conversation, history.bookmark, results.consume_matching_result)
+    finder = None
+    if history.answers_to:
+        cancelled_calls = fence._bridge.step_outcomes.cancelled_model_calls
+        finder = OverriddenResultFinder(reader.agent, history.answers_to, history.bypassed, cancelled_calls)
+    turn_reader = TurnReader(reader, history.conversation, history.bookmark, history.turn, results, finder)
     return partial(turn_reader.read, is_first_request=history.begins_run)
 
 
@@ -233,7 +214,8 @@ def _prepare_turn_start(fence: Fence, history: History) -> Callable[[], Any] | N
 
 
 def _build_additions(missed: Missed, history: History, restore: Restore) -> Restored:
-    has_changes = bool(missed.calls or missed.news)  # if not, avoid scanning the whole history
+    # Usually no call was missed and there is no news, such as an undo. Then avoid scanning the whole history.
+    has_changes = bool(missed.calls or missed.news)
     builder = AdditionsBuilder(
         history_text="\n".join(history.said) if has_changes else "",
         history_ids=history.tool_call_ids,
@@ -241,14 +223,15 @@ def _build_additions(missed: Missed, history: History, restore: Restore) -> Rest
         has_success=partial(_has_success, history),
         restorable_tools=history.tools if restore == "calls" else (),
         may_reuse_original_ids=history.keeps_ids,
-        can_insert_earlier_calls=history.inserts_earlier_calls and bool(history.turn and history.turn.is_unanswered),
+        can_insert_into_earlier_turns=history.inserts_earlier_calls
+        and bool(history.turn and history.turn.is_unanswered),
     )
     if has_changes:
-        builder.add(missed)
+        builder.add(missed.calls, missed.news)
     can_recall = RECALL_TOOL_NAME in (history.tools or ())
     additions = Restored(missed.bookmark, in_place=builder.recovered_results, can_recall=can_recall)
     additions = additions.with_lines(builder.format_notes(history.list_calls))
-    # If the user has resent "book it", repeat the first attempt's booking after it, or the model would book again.
+    # If the user has resent "book it", show the booking of the earlier try after it, or the model would book again.
     copies, lines = builder.copy_for_resent_message(missed.of_earlier_tries, additions.note)
     return replace(additions, calls=[*copies, *builder.calls]).with_lines(lines)
 

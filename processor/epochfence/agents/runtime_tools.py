@@ -1,8 +1,9 @@
 """Convert a `FencedTool`, which has the user's functions, to the runtime's `Tool`, which works with bytes.
 
 Take `@fenced(undo=cancel, lookup=find_booking) def book(seat)`. If a booking times out, the runtime may ask
-`find_booking` for its lost result, and have `cancel` reverse it. It describes the possible booking as an `Effect`, with
-the arguments as they were logged. The wrappers here decode that for both callbacks, and check what they return.
+`find_booking` for its lost answer, and have `cancel` reverse it. It describes the possible booking as an `Effect`, with
+the arguments as they were logged. The wrappers here decode that into an `Undo`, the record that both callbacks take as
+their argument, and check what they return.
 """
 
 import inspect
@@ -14,10 +15,10 @@ from typing import Any
 from epochfence.agents.option_hints import warn_of_failed_callback
 from epochfence.agents.scope.call_sites import IS_IN_UNDO
 from epochfence.agents.tool_options import FencedTool, Undo
-from epochfence.agents.undo_signature import warn_if_never_called
+from epochfence.agents.undo_signature import warn_if_undo_returned_function
 from epochfence.agents.values.answers import RETURNED_FAILURE, TOO_LARGE_PAYLOAD, serialize_lookup_result
 from epochfence.agents.values.arguments import fingerprint_target
-from epochfence.agents.values.stored_arguments import UNLOGGED_KEY, StoredArguments
+from epochfence.agents.values.stored_arguments import SECRETS_DIGEST_KEY, StoredArguments
 from epochfence.agents.values.undo_arguments import UndoArguments
 from epochfence.calls import Effect, Tool
 from epochfence.clients.bodies import NoBodyError
@@ -39,15 +40,15 @@ def to_runtime_tool(tool: FencedTool, agent_prefix: str) -> Tool:
         if inspect.isgenerator(result) or inspect.isasyncgen(result):
             raise UsageError("the undo has returned a generator, so nothing has run")
         require_has_run(tool.undo, result)
-        warn_if_never_called(tool, result)
+        warn_if_undo_returned_function(tool, result)
 
     async def run_lookup(effect: Effect) -> bytes | None:
         assert tool.lookup is not None
-        # A sync lookup queues for its own threads, so check at the last moment that it is still needed. An undo is
-        # given its thread by the runtime.
+        # A sync lookup may wait for a thread, and no longer be needed when it gets one, so it gets a last check then.
+        # An undo is given its thread by the runtime.
         with use_owner_threads(owner=run_lookup, pre_start_check=effect.check_last):
-            result = await _run_callback(tool.lookup, tool, effect)
-        return None if result is None else _validate_and_serialize_found(tool, result)
+            answer = await _run_callback(tool.lookup, tool, effect)
+        return None if answer is None else _validate_and_serialize_answer(tool, answer)
 
     # A user who sets `settle=` says that the backend may apply a write even after it has answered.
     settles_after_answer = tool.has_settle and tool.settle_ms > 0
@@ -61,6 +62,7 @@ def to_runtime_tool(tool: FencedTool, agent_prefix: str) -> Tool:
         max_timeout_ms=tool.max_timeout_ms,
         lookup=None if tool.lookup is None else run_lookup,
         idempotent=tool.idempotent,
+        # Two bookings of one seat have the same target, so undoing one may remove the other.
         target=partial(fingerprint_target, tool),
         in_doubt=tool.in_doubt,
         answer_if_too_large=TOO_LARGE_PAYLOAD,
@@ -74,6 +76,7 @@ def build_runtime_tools(tool: FencedTool, agent_prefix: str) -> list[Tool]:
     """Return the runtime's `Tool`, followed by a copy per former name to undo the calls logged under that name."""
     current = to_runtime_tool(tool, agent_prefix)
     former_names = [agent_prefix + name for name in tool.was]
+    # One scope for all, so that bookings of the same seat are recognized across a rename.
     return [current, *(replace(current, name=name, target_scope=current.name) for name in former_names)]
 
 
@@ -88,29 +91,29 @@ async def _run_callback(function: Callable[[Undo], Any], tool: FencedTool, effec
     try:
         result = await call_function(function, context)
     except Exception as error:
-        if tool.has_unlogged or UNLOGGED_KEY in StoredArguments.parse(effect.arguments).digests:
+        if tool.has_unlogged or SECRETS_DIGEST_KEY in StoredArguments.parse(effect.arguments).digests:
             # The backend's error message may echo an argument that is kept out of the log.
             withhold_message(error)
-        if context.args.escalation is None:
+        if context.args.decode_error is None:
             if suggest_fix(error) is None:  # the runtime logs a known fix itself
                 warn_of_failed_callback(tool, "undo" if function is tool.undo else "lookup", error)
             raise
-    if context.args.escalation is not None:
-        raise context.args.escalation
+    if context.args.decode_error is not None:
+        raise context.args.decode_error
     return result
 
 
-def _validate_and_serialize_found(tool: FencedTool, found: Any) -> bytes:
-    """Turn what a lookup has found into the call's result.
+def _validate_and_serialize_answer(tool: FencedTool, answer: Any) -> bytes:
+    """Serialize the answer that a lookup has recovered, as if the tool had returned it.
 
     Raises UsageError for a value that proves nothing, such as `[]` or an opaque query object. Raises NoEffect for one
     that shows that the backend refused the call, such as `{"status": "declined"}`.
     """
-    tool.require_answer(found)
+    tool.require_answer(answer)
     try:
-        fields, encoded = serialize_lookup_result(tool.parameters.codecs["return"], found)
+        fields, encoded = serialize_lookup_result(tool.parameters.codecs["return"], answer)
     except NoBodyError:
-        tool.reject_finding(f"a {type(found).__name__} without a JSON form")
-    if tool.refused is not None and to_sync_bool(tool.refused(found)):
+        tool.reject_finding(f"a {type(answer).__name__} without a JSON form")
+    if tool.refused is not None and to_sync_bool(tool.refused(answer)):
         raise NoEffect(fields | {RETURNED_FAILURE: True})
     return encoded

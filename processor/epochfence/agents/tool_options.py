@@ -64,7 +64,7 @@ class Undo(HasUuid):
       value unrecoverable, reading it aborts the undo and escalates the call. Read them by name, or pass `**undo.args`:
       they are not in the order of the tool's parameters.
     - `result`: the tool's result as JSON values, or None if it never arrived or could not be stored.
-    - `uuid`, `key`: the call's `this_call().uuid` and `this_call().idempotency_key`.
+    - `uuid`, `key`: the call's `this_call().uuid` and `this_call().idempotency_key` (not the `key=` callback).
     - `run`: this attempt to undo (compensate) the call, with its deadline and attempt number.
     - `before`, `labels`: the values returned by the tool's `before` and `labels` callbacks.
     """
@@ -106,10 +106,10 @@ class FenceInterface(Protocol):  # the subset of `Fence` that fenced calls depen
         """Return whether a logged tool name belongs to this agent but matches none of its tools."""
 
     async def call_function(self, tool: "FencedTool", args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        """Run an async tool as a fenced call. `named` holds the keyword arguments."""
+        """Run an `async def` tool as a fenced call, with positional and named arguments."""
 
     def call_plain_function(self, tool: "FencedTool", args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        """Run a sync tool as a fenced call."""
+        """Run a plain `def` tool as a fenced call."""
 
 
 OPEN_FENCES: list[FenceInterface] = []
@@ -141,7 +141,7 @@ class FencedTool:
     refused: Callable[[Any], object] | None = None
     labels: ArgumentsCallback | None = None
     unlogged: frozenset[str] = frozenset()
-    given_name: str | None = None  # overrides the function's name
+    given_name: str | None = None
     warned: set[str] = field(default_factory=set, repr=False)  # messages already logged by `warn_once`
     was: tuple[str, ...] = ()
     in_doubt: InDoubt = "undo"  # the policy for a call whose outcome is unknown
@@ -198,7 +198,7 @@ class FencedTool:
         files = {getattr(getattr(func, "__code__", None), "co_filename", id(func)) for func in (old, new)}
         return len(files) == 1
 
-    # ---- parameters, and the codecs that serialize their values ------------------------------------------------------
+    # ---- parameters, and the forms in which values are logged --------------------------------------------------------
 
     @cached_property
     def has_unlogged(self) -> bool:
@@ -217,12 +217,12 @@ class FencedTool:
 
     @property
     def forms(self) -> dict[str, ValueCodec]:
-        """The codec for each parameter, and for the result under the key `return`."""
+        """Converts each parameter to and from its logged form, and the result under the key `return`."""
         return self.parameters.codecs
 
     @cached_property
     def form_of_before(self) -> ValueCodec:
-        """The codec for the value returned by `before`, which a deploy may have removed since the call."""
+        """Converts the old state that `before` returned. A deploy may have removed that callback since the call."""
         return ValueCodec(self.before, "return") if self.before else self.parameters.untyped_codec
 
     @property
@@ -267,7 +267,7 @@ class FencedTool:
         return Undo(args, result, effect.idempotency_key, effect.run, self.old_state(effect.before), effect.labels)
 
     def old_state(self, body: bytes | None) -> Any:
-        """Deserialize the stored `before` value. Raises PersonNeeded if the current types would alter it."""
+        """Deserialize the old state that `before` saved. Raises PersonNeeded if the current types would alter it."""
         stored = parse_json_object(body)
         if not stored:
             return None

@@ -64,7 +64,7 @@ def check_callback(tool: FencedTool, option: str, callback: Callable[..., Any] |
     tool.warn_once(problem, what_to_do=fix)
 
 
-def warn_if_never_called(tool: FencedTool, result: object) -> None:
+def warn_if_undo_returned_function(tool: FencedTool, result: object) -> None:
     """Warn of `undo=lambda undo: release`. An undo that calls anything may return a function, as `dict.pop` can."""
     if not callable(result) or not isinstance(tool.undo, FunctionType) or tool.undo.__code__.co_name != "<lambda>":
         return

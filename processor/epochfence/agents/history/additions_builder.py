@@ -5,7 +5,10 @@ these forms that is possible:
 
 1. The history has the call without a result: fill in the result (`recovered_results`).
 2. The model could have made the call itself: insert both call and result (`calls`).
-3. Otherwise, tell the model in a one-line *note*, such as "book(seat=12) was done (call 1a2b3c4d)".
+3. Otherwise, tell the model in a one-line *note*, ending in a mark for the call: "book() was done (call 1a2b3c4d)".
+
+A call made in a turn earlier than the latest user message is inserted before that message. If the application has
+already closed the call with a result of its own, such as "Stopped", a note links that to the inserted copy.
 
 A call that the model has seen may also get an *update*: it has since succeeded (form 2 or 3), or was undone (form 3).
 
@@ -19,7 +22,7 @@ from itertools import count
 from typing import NamedTuple
 
 from epochfence.agents.history import matching, restored_ids
-from epochfence.agents.history.missed_calls import Audience, Missed, MissedCall, PendingUpdate
+from epochfence.agents.history.missed_calls import Audience, MissedCall, PendingUpdate
 from epochfence.agents.history.notice_lines import (
     format_earlier_attempt_line,
     format_earlier_turn_line,
@@ -45,8 +48,7 @@ class AdditionsBuilder:
     restorable_tools: Collection[str] | None
     """The tools that may use forms 1 and 2, or None for all."""
     may_reuse_original_ids: bool
-    can_insert_earlier_calls: bool
-    """Whether calls of earlier turns can be inserted before the latest user message."""
+    can_insert_into_earlier_turns: bool
 
     def __post_init__(self) -> None:
         self.recovered_results: list[MissedCall] = []
@@ -54,61 +56,60 @@ class AdditionsBuilder:
         self._notes: list[_Note] = []
         self._used_ids: set[str] = set()
 
-    def add(self, missed: Missed) -> None:
+    def add(self, missed_calls: Sequence[MissedCall], updates: Sequence[PendingUpdate]) -> None:
         self._used_ids.update(self.history_ids)
-        for call in missed.calls:
+        for call in missed_calls:
             self._add_missed_call(call)
-        for update in missed.news:
+        for update in updates:
             self._add_update(update)
 
     def _add_missed_call(self, call: MissedCall) -> None:
         if self._is_in_history_text(call.note):
             return
-        has_substitute_result = call.is_closed  # such as "Stopped", written by the application
-        if has_substitute_result and self.has_success(call):
+        if call.is_closed and self.has_success(call):
             return
-        existing_id = call.tool_call_id if has_substitute_result else None
+        existing_id = call.tool_call_id if call.is_closed else None
         unanswered = next((candidate for candidate in self.unanswered_calls if is_same_call(candidate, call)), None)
         was_inserted_before = not self._used_ids.isdisjoint(restored_ids.list_restored_ids(call.call_id))
         if unanswered is not None and self._can_show_as_tool_call(call):
             self.unanswered_calls.remove(unanswered)
             self.recovered_results.append(call)
-        elif was_inserted_before:  # but no result matched it. Inserting it again could duplicate an id.
+        elif was_inserted_before:  # a second insertion could duplicate its id, which providers reject
             self._notes.append(_Note(_format_note(call), existing_id))
         else:
             self._add_call_or_note(call, self._choose_tool_call_id(call), existing_id)
 
     def _add_update(self, update: PendingUpdate) -> None:
-        """Insert a call that has succeeded since the model saw it. Other updates, such as an undo, become notes."""
+        """Insert the call if its tool has now answered with a success. Other updates, such as an undo, become notes."""
         possible_ids = (*restored_ids.list_restored_ids(update.call_id), update.tool_call_id)
         existing_id = next((candidate for candidate in possible_ids if candidate in self.history_ids), None)
         if not self._is_relevant(update, has_call=existing_id is not None) or self._is_in_history_text(update.note):
             return
-        successful_call = update.answered
-        if successful_call is None:
+        if update.answered is None:
             self._notes.append(_Note(update.note, existing_id))
             return
         success_id = restored_ids.make_success_id(update.call_id)
         shows_success = not self._used_ids.isdisjoint([success_id, restored_ids.to_earlier_turn_id(success_id)])
-        if not shows_success and not self.has_success(successful_call):
-            self._add_call_or_note(successful_call, success_id, existing_id)
+        if not shows_success and not self.has_success(update.answered):
+            self._add_call_or_note(update.answered, success_id, existing_id)
 
     def _add_call_or_note(self, call: MissedCall, new_id: str, existing_id: str | None) -> None:
         note = _format_note(call)
-        if not self._can_show_as_tool_call(call) or (call.is_earlier and not self.can_insert_earlier_calls):
+        if not self._can_show_as_tool_call(call) or (call.is_earlier and not self.can_insert_into_earlier_turns):
             self._notes.append(_Note(note, existing_id))
             return
         if call.is_earlier:
             new_id = restored_ids.to_earlier_turn_id(new_id)
         self._used_ids.add(new_id)
         self.calls.append(replace(call, tool_call_id=new_id, note=note))
-        if call.is_closed:  # the history now has this call twice, so a note links the two
+        if call.is_closed:
             self._notes.append(_Note(note, existing_id))
         elif call.is_earlier:  # it goes before the user's message, where trimming may drop it
             self._notes.append(_Note(note))
 
     def format_notes(self, list_history_calls: Callable[[], Sequence[tuple[str, str]]]) -> list[str]:
-        """Return the notes. Each cites its call ("your last call of book"), unless insertions shift it."""
+        """Return the notes, each with a reference such as "your last call of book"."""
+        # References count a tool's calls, so inserting one into an earlier turn could make them wrong.
         shifted_tools = {call.name for call in self.calls if call.is_earlier}
         history_calls = list_history_calls() if self._notes else ()
         citable = [(tool_call_id, tool) for tool_call_id, tool in history_calls if tool not in shifted_tools]
@@ -133,13 +134,13 @@ class AdditionsBuilder:
             if self._can_show_as_tool_call(call):
                 ids = (restored_ids.make_copy_id(call.call_id, number) for number in count())
                 new_id = next(candidate for candidate in ids if candidate not in self.history_ids)
-                # The history will have this call twice, so flag it like one with a substitute result.
+                # The original, further up in the history, has already been closed with a result.
                 copies.append(replace(call, tool_call_id=new_id, note=notes[-1], is_closed=True))
         return copies, notes
 
     def _can_show_as_tool_call(self, call: MissedCall) -> bool:
-        is_requested_by_model = call.is_direct  # not made inside another tool or a sub-agent
-        return is_requested_by_model and (self.restorable_tools is None or call.name in self.restorable_tools)
+        """The model must have made the call directly, not through another tool or a sub-agent."""
+        return call.is_direct and (self.restorable_tools is None or call.name in self.restorable_tools)
 
     def _choose_tool_call_id(self, call: MissedCall) -> str:
         is_original_free = call.tool_call_id and call.tool_call_id not in self._used_ids
@@ -156,8 +157,8 @@ class AdditionsBuilder:
         """Some updates are for every history, and others only for one that already mentions the call."""
         if update.audience is Audience.EVERY:
             return True
-        is_in_earlier_note = update.mark in self.history_text  # a note ends with a mark like "(call 1a2b3c4d)"
-        return is_in_earlier_note or (update.audience is Audience.HAS_CALL and has_call)
+        has_note = update.mark in self.history_text
+        return has_note or (update.audience is Audience.HAS_CALL and has_call)
 
 
 def _format_note(call: MissedCall) -> str:

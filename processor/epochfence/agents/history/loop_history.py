@@ -49,6 +49,7 @@ class HistoryTracker:
         return bool(self._returned_calls)
 
     def advance(self, bookmark: str | None) -> None:
+        """Call this after each comparison with the log, with the bookmark that it yielded."""
         self.bookmark = bookmark
         self._is_first_request = False
         self._returned_calls.clear()
@@ -63,6 +64,7 @@ class HistoryTracker:
         self._returned_calls[tool_call_id or "", name] += 1
 
     def build_history(self, tools: Collection[str], writer: LoopMessageWriter, *, ignore_bookmark: bool) -> History:
+        """Set `ignore_bookmark` for a rollback, before which the application may have truncated the messages."""
         messages = self._format.wrap_all(self._messages)
         returned_pairs = self._returned_calls.keys()
         returned_tool_by_id = dict(returned_pairs)
@@ -71,30 +73,34 @@ class HistoryTracker:
             # A new answer counts only if the loop returned it. The application may have written "timed out" itself,
             # and then the model still has to learn the real outcome.
             answer_counts &= self._returned_calls
+        said_to_model = [get_text(message.item) for message in messages if message.kind is not MessageKind.MODEL]
+        ids_that_bypassed_loop = ordering.find_result_ids_since_last_reply(messages) - returned_tool_by_id.keys()
+        # The answers that predate this loop are of unknown origin, so their contents are checked against the log once.
+        list_answers_to_verify = partial(list_results, messages) if self._is_first_request else None
         return History(
             self._conversation,
             bookmark=None if ignore_bookmark else self.bookmark,
             messages=messages,
             turn=find_current_turn(messages, CONTENT_READER, self._turn_ids),
             begins_run=self._is_first_request,
+            bypassed=ids_that_bypassed_loop,
+            answers_to=list_answers_to_verify,
             # What the model already knows, and must not be told twice.
             answered=list(answer_counts.elements()),
-            said=[get_text(message.item) for message in messages if message.kind is not MessageKind.MODEL],
+            said=said_to_model,
             has_answer=partial(writer.has_result, messages),
-            tool_call_ids=tool_by_id,
+            tool_call_ids=tool_by_id.keys(),
             list_calls=lambda: [(call.tool_call_id, call.name) for message in messages for call in message.calls],
-            # Answers that this loop did not return are verified against the log.
-            bypassed=ordering.find_result_ids_since_last_reply(messages) - returned_tool_by_id.keys(),
-            answers_to=partial(list_results, messages) if self._is_first_request else None,
-            # How to restore a lost call.
+            # An unanswered call needs only its answer. Any other lost call is inserted, and does not keep its id. If
+            # it is earlier than the user's latest message, it goes before that message.
             tools=tools,
-            unanswered=ordering.find_unanswered_calls(messages),  # these need only their answer
-            keeps_ids=False,  # give it a new tool_call_id
-            inserts_earlier_calls=True,  # if it predates the user's latest message, put it before that message
+            unanswered=ordering.find_unanswered_calls(messages),
+            keeps_ids=False,
+            inserts_earlier_calls=True,
         )
 
     def find_completed_turn(self) -> Turn | None:
-        """Identify the user message that was just answered. Return None if a tool call has not returned."""
+        """Identify the user message that the model has replied to. Return None if a tool call has not returned."""
         if self._unreturned_ids:
             return None
         return find_current_turn(self._format.wrap_all(self._messages), CONTENT_READER, self._turn_ids)
@@ -108,8 +114,8 @@ def _index_calls_and_answers(
     answer_counts: Counter[_IdAndTool] = Counter()
     for message in messages:
         tool_by_id.update((call.tool_call_id, call.name) for call in message.calls)
-        answered_id = message.answers
-        if answered_id is not None and not rules.is_placeholder_result(get_text(message.item)):
-            name = tool_by_id.get(answered_id) or fallback_tool_by_id.get(answered_id, "")
-            answer_counts[answered_id, name] += 1
+        answered_call_id = message.answers
+        if answered_call_id is not None and not rules.is_placeholder_result(get_text(message.item)):
+            name = tool_by_id.get(answered_call_id) or fallback_tool_by_id.get(answered_call_id, "")
+            answer_counts[answered_call_id, name] += 1
     return tool_by_id, answer_counts

@@ -1,6 +1,7 @@
-"""The report of what a model has missed about its tool calls, as `fence.missed` returns it.
+"""The records that `fence.missed` and `fence.calls_of` return about a conversation's tool calls.
 
-Suppose a crash kept the answer of `book` out of the chat history, and an earlier `order_meal` has since been undone:
+A model can miss a whole call, as when a crash keeps the answer of `book` out of the chat history. It can also miss news
+about a call that it has seen, as when `order_meal` is undone later. `fence.missed` reports both:
 
     Missed(
         calls=[MissedCall(tool="book", answer="seat 12 is yours", note="book(seat=12) was done. (call 1a2b3c4d)", …)],
@@ -8,8 +9,8 @@ Suppose a crash kept the answer of `book` out of the chat history, and an earlie
         bookmark=…,  # how far the log has been read; the next report starts there
     )
 
-A note may be appended to a user message, so it omits the strings in a call's arguments and answer, which are untrusted.
-`@explain_fields` only improves the error message for a wrong attribute name.
+A note is a line of text for the model, and ends with a mark that identifies its call. It may be appended to a user
+message, so it omits the strings in the call's arguments and answer, which are untrusted.
 """
 
 from collections.abc import Callable, Sequence
@@ -32,17 +33,16 @@ def assume_known(_tool_call_id: str, _name: str) -> bool:
     return True
 
 
-@explain_fields
+@explain_fields  # improves the error message for a wrong attribute name
 @dataclass(frozen=True)
 class MissedCall:
-    """A call that is missing from the history and whose effect exists or may exist.
-
-    `call_id` and `tool` name it in the log. `name` and `tool_call_id` are as the model sent them.
-    """
+    """A call that is missing from the history and whose effect exists or may exist."""
 
     call_id: str
     tool: str
+    """The tool's name in the log."""
     name: str
+    """The name by which the model called the tool."""
     tool_call_id: str
     arguments: dict[str, Any]
     answer: Any
@@ -53,9 +53,9 @@ class MissedCall:
     """Whether the model requested it directly. Report a call made inside a tool or sub-agent only through `note`."""
     note: str
     is_earlier: bool = False
-    """Whether it predates the latest user message. If so, do not present it as the response to that message."""
+    """Whether it was made earlier than the latest user message. If so, do not present it as the response to that."""
     is_closed: bool = False
-    """Whether the history has closed the call with another answer, such as "Stopped". A note links the two."""
+    """Whether the history has already closed the call with another answer, such as "Stopped"."""
 
 
 class Audience(Enum):
@@ -71,22 +71,18 @@ class Audience(Enum):
 @explain_fields
 @dataclass(frozen=True)
 class PendingUpdate:
-    """A one-line update on a call's state.
-
-    - `tool_call_id`: the model call that led to it, if any.
-    - `mark`: ends both texts, and identifies the call.
-    - `note`: the text with string arguments redacted.
-    - `for_a_tool`: the unredacted text, allowed only in a tool's answer.
-    - `answered`: the call with its answer, if it has now succeeded. Adding it to the history replaces the note.
-    """
+    """One piece of news about a call, for example that it has finished or was undone."""
 
     call_id: str
     tool_call_id: str | None
+    """None if no model requested the call."""
     mark: str
     note: str
     for_a_tool: str
+    """The note with its untrusted strings left in. It is safe only for a tool to return, not in a user message."""
     audience: Audience
     answered: MissedCall | None = None
+    """The call, if its tool has now answered with a success. It can be added to the history instead of the note."""
 
 
 @explain_fields
@@ -97,13 +93,16 @@ class Missed:
     bookmark: str | None = None
     calls: list[MissedCall] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
-    """Derived from `news`: the texts of the updates that apply to every history."""
+    """The `note` of each item in `news` whose audience is EVERY."""
     corrections: dict[str, str] = field(default_factory=dict)
-    """Derived from `news`: the other texts, by `mark`. Each applies only to a history that contains its mark."""
+    """`{mark: note}` for the rest of `news`. Each corrects an older note, so send it only if the history has its mark.
+
+    To also reach a HAS_CALL history that has the call but no mark, use `news` itself.
+    """
     news: list[PendingUpdate] = field(default_factory=list)
     """The changes in calls' states since the model last saw them."""
     of_earlier_tries: list[MissedCall] = field(default_factory=list)
-    """For adapters, when a turn is retried: the successful calls of its earlier tries that are still in effect."""
+    """For adapters, when a user message is retried: the successful calls of earlier tries, if still in effect."""
 
     @property
     def text(self) -> str:
@@ -113,7 +112,7 @@ class Missed:
 
 @explain_fields
 class ListedCall(NamedTuple):
-    """A call in a conversation. `name` and `tool_call_id` come from the model, and are empty for application calls."""
+    """An item of `fence.calls_of`. `name` and `tool_call_id` are empty unless a model requested the call."""
 
     call_id: str
     tool: str
@@ -123,4 +122,4 @@ class ListedCall(NamedTuple):
     stands: bool
     """Whether its effect still stands, or may."""
     outer: str | None
-    """The call_id of the tool call or transaction that encloses it."""
+    """The call_id of the outer tool call or transaction, if this call is nested in one."""

@@ -16,7 +16,7 @@ from epochfence.agents.history.history_matcher import HistoryMatcher
 from epochfence.agents.history.missed_calls import IsKnown, Missed, assume_known
 from epochfence.agents.history.missed_report import report_changes
 from epochfence.agents.history.step_outcomes import StepOutcomes
-from epochfence.agents.history.turn_assignment import add_undos_to_report
+from epochfence.agents.history.turn_assignment import include_undone_calls
 from epochfence.agents.scope.call_sites import CallScope
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls.conversations import ConversationUpdates
@@ -73,7 +73,7 @@ class MissedCallsReader:
         changes = await self.fetch_changes(conversation, bookmark, is_missing)
         # A call that was both lost and undone normally needs no mention. But `steps` is in memory: after a crash, a
         # booking counts as lost even if the model did get its result. So always report the undo of a step call.
-        add_undos_to_report(changes, may_be_in_history=lambda logged: logged.request.is_step_call)
+        include_undone_calls(changes, may_be_in_history=lambda logged: logged.request.is_step_call)
         missed = await report_changes(self.runtime, self.tools, conversation, changes)
         steps.mark_bookmarked(conversation, checked_ids)  # stop tracking them: the next read starts after them
         return missed

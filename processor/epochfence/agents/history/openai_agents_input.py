@@ -9,7 +9,9 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from typing import Any
+from weakref import WeakKeyDictionary
 
+from epochfence.agents.fence import Fence
 from epochfence.agents.history.openai_agents_additions import hash_prefixes, insert_additions
 from epochfence.agents.history.openai_agents_items import (
     find_turn,
@@ -17,9 +19,10 @@ from epochfence.agents.history.openai_agents_items import (
     has_calls,
 )
 from epochfence.agents.history.openai_agents_missing import Item
-from epochfence.agents.history.turns import Turn
+from epochfence.agents.history.turns import Turn, TurnIds
 from epochfence.errors import extra
 from epochfence.protocol.conventions.ledgers import HistoryAddition
+from epochfence.system.bounded_dict import BoundedDict
 
 with extra("openai-agents"):
     from agents.run import CallModelData
@@ -28,8 +31,8 @@ with extra("openai-agents"):
 class InputChange(Enum):
     """How the input has changed since the previous request."""
 
-    EXTENDED = auto()  # the same items and some new ones, as is usual
-    HANDED_OFF = auto()  # a handoff to another agent has filtered it
+    ITEMS_APPENDED = auto()  # the usual case
+    FILTERED_BY_HANDOFF = auto()
     UNRELATED = auto()  # as after a restart
 
 
@@ -47,10 +50,20 @@ class RequestSummary:
     sent_items: Sequence[Item] = ()  # the turn's input items so far, if the provider may be storing them
 
 
-class RequestInput:
-    """The input items of one request, compared with the `previous` request."""
+_MAX_CACHED_REQUESTS = 1024
+_LAST_REQUESTS: "WeakKeyDictionary[Fence, BoundedDict[object, RequestSummary]]" = WeakKeyDictionary()
 
-    def __init__(self, data: CallModelData[Any], previous: RequestSummary, digest_salt: str) -> None:
+
+class RequestInput:
+    """The input items of one request. `turn_ids` is set if the application gives its turns ids of its own."""
+
+    def __init__(
+        self, data: CallModelData[Any], fence: Fence, conversation: str, sub_agent_id: str, turn_ids: TurnIds | None
+    ) -> None:
+        self._has_turn_ids = turn_ids is not None
+        self._last_requests = _LAST_REQUESTS.setdefault(fence, BoundedDict(_MAX_CACHED_REQUESTS))
+        self._cache_key = (conversation, sub_agent_id, turn_ids)
+        previous = self._last_requests.get(self._cache_key, RequestSummary())
         self._agent = data.agent
         self.items: list[Item] = data.model_data.input
         self._items_at_provider = _find_items_at_provider(self.items, previous.sent_items)
@@ -58,39 +71,39 @@ class RequestInput:
             # After epochfence adds a note, the SDK resends items that the provider already has. Without those,
             # every item is new, as if the previous input had been empty.
             self.items = [item for item in self.items if item not in self._items_at_provider]
-            previous = replace(previous, item_count=0, items_digest=hash_prefixes([], digest_salt)[0], additions=())
+            previous = replace(previous, item_count=0, items_digest=hash_prefixes([], sub_agent_id)[0], additions=())
         self.previous = previous
-        self.prefix_digests = hash_prefixes(self.items, digest_salt)  # entry n is the digest of `items[:n]`
+        self.prefix_digests = hash_prefixes(self.items, salt=sub_agent_id)  # entry n is the digest of `items[:n]`
         self.digest = self.prefix_digests[-1]
         self.new_items = self.items[previous.item_count :]
         self.change = self._classify_change()
 
     def _classify_change(self) -> InputChange:
         if self.new_items and self.prefix_digests[self.previous.item_count] == self.previous.items_digest:
-            return InputChange.EXTENDED
+            return InputChange.ITEMS_APPENDED
         is_handoff_target = self._agent.name in self.previous.handoff_targets
         if is_handoff_target and get_last_user_text(self.items) in (None, self.previous.last_user_text):
-            return InputChange.HANDED_OFF
+            return InputChange.FILTERED_BY_HANDOFF
         return InputChange.UNRELATED
 
-    def continues_turn(self) -> bool:
-        """Whether the model is still working on the same user message."""
-        if self.change is InputChange.EXTENDED:
+    def is_for_same_user_message(self) -> bool:
+        if self.change is InputChange.ITEMS_APPENDED:
             return find_turn(self.new_items) is None
-        return self.change is InputChange.HANDED_OFF
+        return self.change is InputChange.FILTERED_BY_HANDOFF
 
     def list_items_since_previous(self, additions: Sequence[HistoryAddition]) -> list[Item]:
-        """Return the new items of an extended input, with those additions that the previous request did not have."""
+        """Return the appended items, with those additions that the previous request did not have."""
         new_additions = [addition for addition in additions if addition not in self.previous.additions]
         return insert_additions(self.new_items, new_additions, self.prefix_digests[self.previous.item_count :])
 
-    def summarize(
-        self, bookmark: str | None, additions: Sequence[HistoryAddition], turn: Turn | None, *, track_sent_items: bool
-    ) -> RequestSummary:
+    def remember_for_next_request(
+        self, bookmark: str | None, additions: Sequence[HistoryAddition], turn: Turn | None
+    ) -> None:
         handoffs = self._agent.handoffs  # each is a Handoff or an Agent
-        # An input that includes tool calls carries its own history, so the provider is not storing that.
-        may_be_at_provider = track_sent_items and not has_calls(self.items)
-        return RequestSummary(
+        # If the provider stores the chat, the input has no tool calls. It also lacks the text that would identify the
+        # turn, so such an application must supply turn ids.
+        may_be_at_provider = self._has_turn_ids and not has_calls(self.items)
+        self._last_requests[self._cache_key] = RequestSummary(
             item_count=len(self.items),
             items_digest=self.digest,
             bookmark=bookmark,
@@ -100,6 +113,13 @@ class RequestInput:
             turn=turn,
             sent_items=[*self._items_at_provider, *self.items] if may_be_at_provider else (),
         )
+
+    def mark_turn_ended(self) -> None:
+        summary = self._last_requests.pop(self._cache_key, None)
+        if summary is not None and not self._has_turn_ids:
+            # The next turn has the same cache key, and may reuse the bookmark. But if it starts with one of the
+            # handoff targets, `_classify_change` must not mistake that for a handoff.
+            self._last_requests[self._cache_key] = replace(summary, handoff_targets=())
 
 
 def _find_items_at_provider(items: Sequence[Item], sent_items: Sequence[Item]) -> Sequence[Item]:

@@ -4,7 +4,7 @@
 calls, to find the calls that the items have lost, say in a crash.
 """
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Any
 
@@ -12,7 +12,7 @@ from epochfence.agents.history import ordering, rules
 from epochfence.agents.history.openai_agents_missing import FILLER, Item
 from epochfence.agents.history.provider_messages import CONTENT_READER, ResponsesFormat, build_text_item, get_text
 from epochfence.agents.history.rules import MessageKind
-from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
+from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn, with_last_tool_call
 from epochfence.agents.restoring import History
 
 _FORMAT = ResponsesFormat()
@@ -28,16 +28,11 @@ def build_history(
     turn: Turn | None,
     is_first_request: bool = False,
     inserts_earlier_calls: bool = False,
-    maybe_denied_ids: Collection[str] = (),
-    get_results_to_check: Callable[[str], list[Any]] | None = None,
 ) -> History:
     """Summarize `full_input`, the items that the model will see.
 
     `bookmark` is the log position that an earlier comparison reached, and `unchecked_items` are the items added since.
     Without a bookmark, they are the entire conversation. `tools` names the model's tools, or is None to allow any.
-
-    A result may have bypassed its tool, as when a user denies a call that another attempt has run. `maybe_denied_ids`
-    and `get_results_to_check` select such results, to be checked against the log.
     """
     calls = [item for item in full_input if item.get("type") == "function_call"]
     tool_by_id = {item["call_id"]: item["name"] for item in calls}
@@ -61,9 +56,20 @@ def build_history(
         turn=turn,
         begins_run=is_first_request,
         inserts_earlier_calls=inserts_earlier_calls,
-        bypassed=maybe_denied_ids,
-        answers_to=get_results_to_check,
     )
+
+
+def flag_denials_for_verification(
+    history: History, maybe_denied_ids: Collection[str], model_input: Sequence[Item], unchecked_items: Sequence[Item]
+) -> History:
+    """Return a copy whose results will be checked against the log: a user may deny a call that another attempt ran."""
+
+    def get_results(tool_call_id: str) -> list[Any]:
+        # The session may then have the real result too, but what counts is that the model sees only the denial.
+        items = model_input if tool_call_id in maybe_denied_ids else unchecked_items
+        return [item["output"] for item in items if item.get("call_id") == tool_call_id and "output" in item]
+
+    return replace(history, bypassed=maybe_denied_ids, answers_to=get_results)
 
 
 def build_rewind_history(conversation: str, items: Sequence[Item]) -> History:
@@ -77,12 +83,14 @@ def find_turn(items: Sequence[Item], ids: TurnIds | None = None) -> Turn | None:
     return find_current_turn(_FORMAT.wrap_all(items), CONTENT_READER, ids)
 
 
+def refresh_turn(turn: Turn | None, items: Sequence[Item]) -> Turn | None:
+    """Add the last tool call in `items` to a turn found earlier. It tells apart turns that have the same text."""
+    latest = find_turn(items)
+    return turn if turn is None or latest is None else with_last_tool_call(turn, latest)
+
+
 def has_calls(items: Sequence[Item]) -> bool:
     return any(item.get("type") == "function_call" for item in items)
-
-
-def get_results(items: Sequence[Item], tool_call_id: str) -> list[Any]:
-    return [item["output"] for item in items if item.get("call_id") == tool_call_id and "output" in item]
 
 
 def get_last_user_text(items: Sequence[Item]) -> str | None:

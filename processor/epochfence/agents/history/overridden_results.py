@@ -1,23 +1,25 @@
 """Detect tool results that the application wrote in place of the real one.
 
-When a user presses Stop, an application may save "Stopped" as the result although the booking went through. A denial
-can be wrong in the same way, if another attempt of the turn was approved. Such *overridden* calls are found by
-comparing the history with the log, and are then *restored*: shown to the model with their real result. `entries` is
-the conversation's numbered list of call requests and turn boundaries. A *turn* is a user message and the reply to it.
+When a user presses Stop, an application may save "Stopped" as the result although the booking went through. Or a user
+denies a call that another attempt of the same turn (a user message and the reply to it) has run. Comparing the history
+with the log finds such *overridden* results, so that the model can be shown the real ones.
 
-A real result that an output hook rewrote can look overridden too. It is restored once more, through the same hook.
+A real result that an output hook rewrote can look overridden too. It is shown once more, through the same hook.
 """
 
 import asyncio
 from collections.abc import Callable, Container, Sequence
+from dataclasses import dataclass
 from typing import Any
 
 from epochfence.agents.history.matching import contains_return_value
 from epochfence.agents.history.model_messages import is_abort_message
+from epochfence.agents.history.text_receipts import FingerprintLog
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState, has_no_effect
 from epochfence.calls.rollback import find_first_requests
 from epochfence.calls.typed_ledger import LedgerRecord, parse_json_object
+from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Committed
 from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry, TurnMark
 
@@ -26,6 +28,42 @@ ResultGetter = Callable[[str], Sequence[Any]]
 
 _MAX_CHECKED = 64
 """Bounds the log queries per turn for applications that never record the end of a turn."""
+
+
+@dataclass(frozen=True)
+class OverriddenResultFinder:
+    """Searches `entries`, the conversation's numbered list of call requests and turn boundaries."""
+
+    agent: str
+    get_results: ResultGetter
+    maybe_denied_tool_call_ids: Container[str]
+    cancelled_site_ids: Container[str]
+    """The model's tool calls whose caller was cancelled in this process."""
+
+    async def fetch_stopped_call_ids(
+        self,
+        call_log: CallLog,
+        entries: Sequence[LedgerRecord[ConversationEntry]],
+        head: LedgerHead,
+        finished_turns: FingerprintLog,
+        *,
+        has_model_replied: bool,
+    ) -> set[str]:
+        # Once the model has replied in this turn, only a cancelled call can have been saved as "Stopped".
+        site_ids = self.cancelled_site_ids if has_model_replied else None
+        requests = select_requests_to_check(entries, self.agent, self.get_results, site_ids)
+        if not requests:
+            return set()
+        requests = await finished_turns.select_calls_of_unfinished_turns(requests, head)
+        return await fetch_overridden_ids(call_log, requests, self.get_results)
+
+    async def fetch_denied_call_ids(
+        self, call_log: CallLog, entries: Sequence[LedgerRecord[ConversationEntry]]
+    ) -> set[str]:
+        """Finished turns count too, since the attempt that ran the call may have finished."""
+        requests = [request for request in find_first_requests(entries, self.agent) if request.entry.path]
+        denied = [request for request in requests if _get_tool_call_id(request) in self.maybe_denied_tool_call_ids]
+        return await fetch_overridden_ids(call_log, denied[-_MAX_CHECKED:], self.get_results) if denied else set()
 
 
 def select_requests_to_check(
@@ -48,14 +86,6 @@ def select_requests_to_check(
         requests = [request for request in requests if request.entry.path[0].site_id in site_ids]
     unfinished = [request for request in requests if request.number > end_by_turn.get(request.entry.turn_id or "", 0)]
     return [request for request in unfinished[-_MAX_CHECKED:] if get_results(_get_tool_call_id(request))]
-
-
-def find_requests_by_tool_call_id(
-    entries: Sequence[LedgerRecord[ConversationEntry]], agent: str, tool_call_ids: Container[str]
-) -> list[LedgerRecord[CallRequested]]:
-    """Return the requests for possibly denied calls. Finished turns count: another attempt may have finished them."""
-    requests = [request for request in find_first_requests(entries, agent) if request.entry.path]
-    return [request for request in requests if _get_tool_call_id(request) in tool_call_ids][-_MAX_CHECKED:]
 
 
 async def fetch_overridden_ids(

@@ -3,9 +3,9 @@
 The model was told that `book(seat=12)` is still running, and it has since succeeded. Or it saw a success that has since
 been undone. It gets the update as a *note*, a text appended to a message: "book(seat=12) was undone (call 1a2b3c4d)".
 
-Each agent is told only about its own calls, going by their *path*: the model's tool calls that led to them. If the main
-agent calls the sub-agent `travel`, which calls `book`, that call's path is (travel, book). The main agent's own path is
-empty, and the sub-agent's is (travel). An agent's depth is the length of its path.
+The main agent gets all updates. A sub-agent gets only those of its own calls, going by their *path*: the model's tool
+calls that led to them. If the sub-agent `travel` calls `book`, that call's path is (travel, book). The main agent's own
+path is empty, and the sub-agent's is (travel). An agent's depth is the length of its path.
 """
 
 from collections.abc import Callable, Mapping
@@ -39,7 +39,7 @@ class _UpdateDraft(NamedTuple):
     logged: LoggedCall
     render: Callable[[str], str]
     audience: Audience
-    """Which chat histories get the update."""
+    """Applied later, to a chat history: must it have the call, or a note about it, to get the update?"""
 
 
 async def fetch_pending_updates(

@@ -1,6 +1,12 @@
-"""The messages that an application keeps when a user edits or regenerates one, and the tool calls that they show.
+"""The messages that an application retains when a user edits or regenerates one.
 
-`rewind_position` compares them with the log, to undo all later calls. A turn is a user message and the response to it.
+    user        "Book seat 12"      the last retained *turn*: a user message and the response to it
+    assistant   book(seat=12)
+    tool        "booked"            answers that call
+    assistant   "Done"
+    user        "Add a vegan meal"  just edited; its turn will be rerun
+
+`rewind_position` looks for that last turn in the log, by its tool calls or its text, to undo all later calls.
 """
 
 from collections import Counter
@@ -15,7 +21,7 @@ from epochfence.agents.history.rules import Message, MessageKind
 from epochfence.agents.history.turn_digests import HistoryDigests, TurnDigests
 
 _DIALOGUE_KINDS = (MessageKind.USER, MessageKind.MODEL, MessageKind.ANSWER, MessageKind.RESTORED)
-"""ANSWER is a tool result. RESTORED is a lost call or result that epochfence added back from the log."""
+"""Includes tools' answers, and lost calls that were restored from the log. Excludes instructions."""
 
 
 @dataclass(frozen=True)
@@ -23,10 +29,11 @@ class RetainedHistory:
     """The retained messages. A `ToolCallKey` is (tool_call_id, tool name). Models reuse ids, so keys are counted."""
 
     digests: HistoryDigests | None
-    """None if there is no user message."""
+    """Hashes of each turn's user text and reply, since the log stores no text. None without a user message."""
     result_counts: Counter[ToolCallKey]
+    """How often each call is answered. A framework adapter supplies this even if it supplies no `messages`."""
     messages: Sequence[Message[Any]]
-    """Starts at the bookmarked message, if there is one. Empty if the adapter does not supply messages."""
+    """Starts at the bookmarked message, if there is one."""
     has_all_calls: bool = False
     """Whether the framework stored every message itself, so that no call was trimmed away."""
     bookmark_position: int | None = None
@@ -37,7 +44,8 @@ class RetainedHistory:
         return [message for message in self.messages if message.kind in _DIALOGUE_KINDS]
 
     @property
-    def last_retained(self) -> TurnDigests:
+    def last_turn_digests(self) -> TurnDigests:
+        """The hashes of the last retained turn. They are empty strings if there is no such turn."""
         return self.digests.last_retained if self.digests else TurnDigests(turn_digest="", text="")
 
     @property
@@ -47,24 +55,25 @@ class RetainedHistory:
         return self.dialogue[max(user_indexes, default=0) :]
 
     @property
-    def ends_at_last_shown_call(self) -> bool:
-        """True if the last reply has the bookmark, or if there are no messages or digests to search by."""
+    def has_turn_to_search_for(self) -> bool:
+        """False if the bookmark already locates the last turn in the log, or if there is nothing to search by."""
         if self.bookmark_position is None:
-            return self.digests is None and not self.messages
-        # `messages[0]` has the bookmark. One user message may follow, to be rerun. Two would mean another retained
-        # turn.
+            return self.digests is not None or bool(self.messages)
+        # `messages[0]` has the bookmark. A single user message after it will be rerun, so it is no retained turn.
         later_kinds = [message.kind for message in self.messages[1:]]
-        return MessageKind.MODEL not in later_kinds and later_kinds.count(MessageKind.USER) <= 1
+        return MessageKind.MODEL in later_kinds or later_kinds.count(MessageKind.USER) > 1
 
     @property
     def ends_mid_turn(self) -> bool:
-        """Whether the last message is a tool call or result. The turn's remaining calls are then undone."""
+        """Whether the last message is a tool call or its answer. The turn's remaining calls are then undone."""
         if dialogue := self.dialogue:
             return bool(dialogue[-1].calls) or dialogue[-1].kind is MessageKind.ANSWER
         if not self.result_counts or self.digests is None:
             return False
-        # The model has responded, but without text, so its last message was a tool call.
-        return not self.digests.awaits_reply and not self.digests.current.reply
+        # Without messages, go by the newest turn's hashes: a response that has no text was a tool call.
+        has_model_responded = not self.digests.awaits_reply
+        has_reply_text = bool(self.digests.current.reply)
+        return has_model_responded and not has_reply_text
 
 
 def count_requested_calls(messages: Iterable[Message[Any]]) -> Counter[ToolCallKey]:
@@ -73,14 +82,15 @@ def count_requested_calls(messages: Iterable[Message[Any]]) -> Counter[ToolCallK
 
 
 def count_completed_calls(dialogue: Sequence[Message[Any]]) -> Counter[ToolCallKey]:
-    """Count the calls followed by a result or a later message. Calls still pending at the end are excluded."""
+    """Count the calls followed by an answer or a later message. Calls still pending at the end are excluded."""
     completed: Counter[ToolCallKey] = Counter()
     pending: Counter[ToolCallKey] = Counter()
     for message in dialogue:
         if message.calls:
             pending.update(count_requested_calls([message]))
             continue
+        answered_call_id = message.answers
         for tool_call_id, tool in list(pending):
-            if message.answers in (None, tool_call_id):  # None: the message is not a tool result
+            if answered_call_id is None or answered_call_id == tool_call_id:
                 completed[tool_call_id, tool] += pending.pop((tool_call_id, tool))
     return completed

@@ -42,7 +42,7 @@ def find_history_end(history: RetainedHistory, log: LoggedConversation) -> int |
     call_counts = history.result_counts | count_completed_calls(history.dialogue)
     lower_bound = _find_last_shown_position(calls_after_bookmark, call_counts, bookmark_position)
     has_nothing_to_undo = lower_bound >= max(log.live_effect_positions, default=0)
-    if has_nothing_to_undo or history.ends_at_last_shown_call:
+    if has_nothing_to_undo or not history.has_turn_to_search_for:
         return lower_bound
     if log.has_explicit_turn_ids:  # such turns log no digests to search
         return lower_bound if history.has_all_calls else None
@@ -61,14 +61,14 @@ def _find_possible_ends(history: RetainedHistory, log: LoggedConversation, lower
     if not turns_sharing_call:
         return _find_ends_by_text(history, log, turns, lower_bound)
 
-    matches = filter_by_reply(turns_sharing_call, history.last_retained)
+    matches = filter_by_reply(turns_sharing_call, history.last_turn_digests)
     if len(matches) > 1:  # several turns have used the same tool call id
         matches = match_by_user_text(history.digests, matches, turns)
     if history.ends_mid_turn:
         return _find_mid_turn_ends(history, matches)
     # A logged turn with another reply may include calls of an attempt that the user did not keep. The history may
     # then end at the last call that it shows, rather than at the turn's end.
-    with_other_reply = [turn for turn in matches if not turn.has_same_reply(history.last_retained)]
+    with_other_reply = [turn for turn in matches if not turn.has_same_reply(history.last_turn_digests)]
     early_ends = [_find_last_shown_position(turn.calls, requested, turn.start) for turn in with_other_reply]
     return [turn.end for turn in matches] + early_ends
 
@@ -90,7 +90,7 @@ def _find_ends_without_dialogue(log: LoggedConversation, turns: list[LoggedTurn]
 def _find_ends_by_text(
     history: RetainedHistory, log: LoggedConversation, turns: list[LoggedTurn], lower_bound: int
 ) -> list[int]:
-    candidates = filter_by_reply(turns, history.last_retained)
+    candidates = filter_by_reply(turns, history.last_turn_digests)
     if matches := match_by_user_text(history.digests, candidates, turns):
         return _find_mid_turn_ends(history, matches) if history.ends_mid_turn else [turn.end for turn in matches]
     return [lower_bound] if can_rule_out_later_calls(history, log, candidates, lower_bound) else []

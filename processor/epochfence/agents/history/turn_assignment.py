@@ -43,7 +43,7 @@ async def assign_turns(
     await fingerprints.supersede_unsaved_attempt(read_from)
     last_turn_end = await fingerprints.fetch_last_turn_end(head)
     if not has_bookmark:  # a summary or an edited reply may still mention calls from finished turns
-        add_undos_to_report(changes, lambda logged: logged.number <= last_turn_end)
+        include_undone_calls(changes, lambda logged: logged.number <= last_turn_end)
 
     def is_earlier_by_text(logged: LoggedCall) -> bool:
         if turn_log.can_compare_ids(logged) or logged.call.call_id in current_turn_call_ids:
@@ -61,7 +61,7 @@ async def assign_turns(
     return earlier
 
 
-def add_undos_to_report(changes: ConversationUpdates, may_be_in_history: Callable[[LoggedCall], bool]) -> None:
+def include_undone_calls(changes: ConversationUpdates, may_be_in_history: Callable[[LoggedCall], bool]) -> None:
     """Report a lost call's undo only if its success `may_be_in_history`, for example in a saved reply."""
     changes.taken_back += filter(may_be_in_history, changes.lost_and_undone)
     changes.lost_and_undone = [logged for logged in changes.lost_and_undone if not may_be_in_history(logged)]

@@ -33,7 +33,7 @@ def can_rule_out_later_calls(
     if not shows_logged_call or history.digests is None:
         return False
     if log.fingerprints:  # empty if no turn has completed, or if the adapter does not report the ends of turns
-        return _replies_rule_out_calls(history.last_retained, log, candidates, lower_bound)
+        return _replies_rule_out_calls(history.last_turn_digests, log, candidates, lower_bound)
     return _turn_digests_rule_out_calls(history.digests, history.result_counts, log, lower_bound)
 
 

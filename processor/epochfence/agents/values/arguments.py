@@ -27,8 +27,8 @@ from epochfence.agents.values.shapes import get_snapshot
 from epochfence.agents.values.stored_arguments import (
     INSTANCE_KEY,
     NORMALIZED_INPUT_KEY,
+    SECRETS_DIGEST_KEY,
     TYPES_KEY,
-    UNLOGGED_KEY,
     StoredArguments,
 )
 from epochfence.agents.values.undo_arguments import FlattenedArguments
@@ -107,7 +107,7 @@ class CallArguments:
             self.model_input.add_digests_to(self.serialized)
         if unlogged := self._get_comparable_unlogged():
             unlogged_json = json.dumps(unlogged, sort_keys=True, default=repr)
-            self.serialized.digests[UNLOGGED_KEY] = slow_digest(unlogged_json, salt=self.name_in_log)
+            self.serialized.digests[SECRETS_DIGEST_KEY] = slow_digest(unlogged_json, salt=self.name_in_log)
         if self.instance is not UNSET and not self._identity_ignores_self:
             self.serialized.digests[INSTANCE_KEY] = make_instance_tag(self.instance)
 
@@ -122,7 +122,7 @@ class CallArguments:
         digests = self.serialized.digests
         text = self.fingerprint
         if NORMALIZED_INPUT_KEY in digests:
-            text = f"{digests[NORMALIZED_INPUT_KEY]} {digests.get(UNLOGGED_KEY)}"
+            text = f"{digests[NORMALIZED_INPUT_KEY]} {digests.get(SECRETS_DIGEST_KEY)}"
         return sha256(text.encode()).hexdigest()[:32]
 
     def recover_mutated(self) -> dict[str, Any]:

@@ -27,7 +27,7 @@ from epochfence.calls.typed_ledger import parse_json_object
 
 CURRENT_FORMAT = 4
 TYPES_KEY = "@types"
-UNLOGGED_KEY = "@unlogged"
+SECRETS_DIGEST_KEY = "@unlogged"
 INSTANCE_KEY = "@object"
 NORMALIZED_INPUT_KEY = "@asked"
 _FORMAT_KEY = "@format"
@@ -56,7 +56,7 @@ class StoredArguments:
         logged = parse_json_object(body)
         stored = cls({key: value for key, value in logged.items() if not key.startswith("@")})
         stored.digests = {
-            key: logged[key] for key in (UNLOGGED_KEY, INSTANCE_KEY, NORMALIZED_INPUT_KEY) if key in logged
+            key: logged[key] for key in (SECRETS_DIGEST_KEY, INSTANCE_KEY, NORMALIZED_INPUT_KEY) if key in logged
         }
         metadata = logged.get(TYPES_KEY, {})
         stored.format = metadata.get(_FORMAT_KEY, _LEGACY_FORMAT)

@@ -42,12 +42,12 @@ class ArgumentMismatch(NamedTuple):
 
 
 class UndoArguments(dict[str, Any]):
-    """Raises PersonNeeded when an unrecoverable value is read. `escalation` keeps it, in case the undo catches it."""
+    """Raises PersonNeeded when an unrecoverable value is read. `decode_error` keeps it, should the undo catch it."""
 
     def __init__(self, values: dict[str, Any], mismatches: dict[str, ArgumentMismatch]) -> None:
         super().__init__(values)
         self.mismatches = mismatches
-        self.escalation: PersonNeeded | None = None
+        self.decode_error: PersonNeeded | None = None
 
     @property
     def assumed_defaults(self) -> list[str]:
@@ -55,8 +55,8 @@ class UndoArguments(dict[str, Any]):
         return [name for name, mismatch in self.mismatches.items() if mismatch.consequence is assumed]
 
     def _escalate(self, name: str) -> NoReturn:
-        self.escalation = PersonNeeded(self.mismatches[name].reason)
-        raise self.escalation
+        self.decode_error = PersonNeeded(self.mismatches[name].reason)
+        raise self.decode_error
 
     def __getitem__(self, name: str) -> Any:
         if name in self.mismatches and self.mismatches[name].consequence is not MismatchConsequence.DEFAULT_ASSUMED:
