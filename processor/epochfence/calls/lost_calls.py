@@ -18,6 +18,7 @@ from epochfence.calls.conversation_calls import find_unfinished_ancestor, load_c
 from epochfence.calls.conversation_scan import ConversationScan, RequestRecord
 from epochfence.calls.exclusive_runs import CALL_OPEN_TIMEOUT_S, ExclusiveRun
 from epochfence.calls.finishing.attempt_ledger import read_attempt_outcome
+from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.outcomes import (
     Compensated,
     Compensating,
@@ -28,9 +29,7 @@ from epochfence.clients.outcomes import (
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.attempts import AttemptOutcome
 from epochfence.protocol.conventions.finishing import uses_forward_recovery
-from epochfence.protocol.conventions.ledgers import (
-    CallRequested,
-)
+from epochfence.protocol.conventions.ledgers import CallRequested, InterimReported
 
 _IsRequestMissing = Callable[[CallRequested], bool | None]
 """Returns whether the history lacks the request's result, or None if that is not known yet."""
@@ -42,6 +41,15 @@ class LostCalls(NamedTuple):
     ids: set[str]
     """Includes the calls left for the next scan. None of them needs a separate report of its rollback."""
     undo_by_id: dict[str, OpenedState]
+
+    def covers_outcome(self, scan: ConversationScan, interim: LedgerRecord[InterimReported]) -> bool:
+        """Whether a call that returned "in progress" is handled as lost, so its outcome needs no separate report."""
+        call_id = interim.entry.call_id
+        has_model_seen_interim = interim.number <= scan.old_bookmark.seen_count
+        if not has_model_seen_interim:
+            return call_id in self.ids
+        # Step 2 omits calls without an effect. But a model that saw "in progress" must hear of a failure too.
+        return any(lost.call.call_id == call_id for lost in scan.updates.lost)
 
 
 class LostCallCollector:
@@ -96,7 +104,7 @@ class LostCallCollector:
         state: CallState | None = await wait_while_running(call_log, call_id, self._deadline_s)
         if isinstance(state, Compensating | Compensated | Escalated) and not has_no_effect(state):
             state = await self._resolve_aborted_state(state)
-        if isinstance(state, Running) or (state is None and self._scan.may_still_open(request.at_ms)):
+        if isinstance(state, Running) or (state is None and self._scan.may_still_appear(request.at_ms)):
             self._defer(request)
             return
         lost = await load_call(call_log, request, self._scan.conversation, state)

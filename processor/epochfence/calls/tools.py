@@ -1,17 +1,14 @@
 """`Tool`, the runtime's configuration of a tool, and `Effect`, the input to its undo and lookup.
 
-A `book` call that times out is *in doubt*: the tool has not answered, but its request may still take effect. The call
-is then either undone, or *finished*: completed by a retry, or by a lookup of its answer in the backend. With a 30 s
-timeout, heartbeats for up to 60 s, and a backend that takes up to 10 s to settle (`settle_ms`):
+A `book` call times out. The tool has not answered, but its request may still take effect, so the call is *in doubt*.
+By default it is undone. With a 30 s timeout, heartbeats for up to 60 s, and a backend that may act 10 s late:
 
-     0 s                the call starts
-    30 s  timeout_ms    it is aborted, unless heartbeats extend the deadline
-    60 s  longest_ms    the longest that it can run. The undo follows, after lingering for `linger_ms` (default 0)
-    70 s  quiet_ms      the backend is quiet: no request can take effect any more. The undo runs a last time
+    30 s   the call is aborted, unless heartbeats extend its deadline
+    60 s   it is aborted in any case, and the undo runs
+    70 s   no request can take effect any more, and the undo runs a last time
 
-This process enforces those times. In case it dies, the server behind the shared log has a timer too, set to
-`timeout_in_log_ms`. Each expiry starts a new *epoch*, in which the server orders the undo. After `max_epochs`, it
-escalates the call to an operator.
+This process enforces those times. In case it dies, the server behind the shared log has a timer too. Each expiry starts
+a new *epoch*, in which the server orders the undo. After `max_epochs`, it escalates the call to an operator.
 
 Arguments and answers are bytes at this layer.
 """
@@ -29,7 +26,7 @@ from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.events import MAX_TIMEOUT_MS
 
 InDoubt = Literal["undo", "finish"]
-"""How to resolve a call in doubt: undo it, or finish it (forward recovery)."""
+"""How to resolve a call in doubt: undo it, or finish its work by a retry or a lookup (forward recovery)."""
 
 SETTLE_MS = 10_000
 _MAX_EPOCHS = 8
@@ -76,7 +73,7 @@ class Effect:
     run: CompensationRun = field(repr=False)
     """The undo's own deadline, attempt number and idempotency key."""
     check_last: PreStartCheck = field(default=_noop_check, repr=False, compare=False)
-    """Await this just before contacting the backend. If the undo is obsolete, it raises, which ends it silently."""
+    """Await this last, just before contacting the backend. If the undo is obsolete, it raises to end it silently."""
 
 
 @dataclass(frozen=True)
@@ -90,7 +87,7 @@ class Tool:
     settle_ms: int = SETTLE_MS
     """How long after the deadline an unanswered request can still take effect."""
     max_timeout_ms: int | None = None
-    """Sets `longest_ms`: how far from the start heartbeats or retries can extend the deadline."""
+    """How far from the start heartbeats or retries can extend the deadline."""
     lookup: Callable[[Effect], Awaitable[bytes | None]] | None = None
     """Returns a call's lost answer from the backend, or None. Raises NoEffect if the backend refused the call."""
     idempotent: bool = False
@@ -118,7 +115,7 @@ class Tool:
     settles_after_answer: bool = False
     """Whether the backend may act even after answering, so that the last undo must still wait for `settle_ms`."""
     trusts_own_status: bool = False
-    """Whether the status on the tool's own exceptions is the backend's, so `ShopError(status=400)` stops retries."""
+    """Whether to trust an HTTP status on the tool's own exceptions, so that `ShopError(status=400)` stops retries."""
 
     def __post_init__(self) -> None:
         if not self.name:
@@ -144,7 +141,7 @@ class Tool:
 
     @cached_property
     def longest_ms(self) -> int:
-        """The time from a call's start to its latest possible deadline."""
+        """The longest that a call can run, including heartbeats and retries: 60 s in the example."""
         if self.max_timeout_ms is not None:
             return self.max_timeout_ms
         if self.finishes:
@@ -154,7 +151,7 @@ class Tool:
 
     @cached_property
     def quiet_ms(self) -> int:
-        """The time from a call's start until none of its backend requests can still take effect."""
+        """The time from a call's start until the backend is quiet, with no request left to take effect: 70 s."""
         # A retry may start just before the deadline.
         last_attempt_ms = self.timeout_ms if self.finishes else 0
         return self.longest_ms + last_attempt_ms + self.settle_ms
@@ -165,10 +162,12 @@ class Tool:
 
         It must cover the undo's wait for the backend to go quiet, or a healthy call would run out of epochs.
         """
-        undo_wait_ms = self.settle_ms + self.linger_ms
-        if undo_wait_ms <= _WAIT_WITHIN_GRACE_MS and not self.finishes:
+        max_effect_delay_ms, undo_delay_ms = self.settle_ms, self.linger_ms
+        does_wait_fit_grace_period = max_effect_delay_ms + undo_delay_ms <= _WAIT_WITHIN_GRACE_MS
+        if does_wait_fit_grace_period and not self.finishes:
             return self.longest_ms
-        return min(self.quiet_ms + self.linger_ms, MAX_TIMEOUT_MS)
+        until_last_undo_ms = self.quiet_ms + undo_delay_ms
+        return min(until_last_undo_ms, MAX_TIMEOUT_MS)
 
     def timeouts_of(self, timeout_in_log_ms: int) -> tuple[int, int]:
         """Return a logged call's (timeout, maximum timeout with heartbeats), in ms.

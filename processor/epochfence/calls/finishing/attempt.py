@@ -42,7 +42,7 @@ class _ToolOutcome(NamedTuple):
     action: FailureAction = FailureAction.CONTINUE
 
 
-class RecoveryAttempt:
+class ToolAttempt:
     """`caller` awaits the result, `call` gives access to the shared log, and `context` is passed to the tool."""
 
     def __init__(
@@ -54,7 +54,7 @@ class RecoveryAttempt:
         *,
         is_earlier_attempt_in_doubt: bool,
         before_state: bytes | None,
-        previous: "RecoveryAttempt | None",
+        previous: "ToolAttempt | None",
     ) -> None:
         self._caller = caller
         self._call = call

@@ -1,4 +1,4 @@
-"""Starts the attempts of a call that is retried when in doubt. `RetryLoop` decides when one is due.
+"""Starts the attempts of a call that is retried instead of undone. `RetryLoop` decides when one is due.
 
 Attempt 1 of `charge_card` has raised ConnectionError. To start attempt 2, `try_start_retry`:
 
@@ -14,9 +14,9 @@ from collections.abc import Coroutine
 from typing import Any
 
 from epochfence.calls.finishing import attempt_state
-from epochfence.calls.finishing.attempt import RecoveryAttempt
+from epochfence.calls.finishing.attempt import ToolAttempt
 from epochfence.calls.finishing.attempt_report import fail_without_effect
-from epochfence.calls.finishing.call_observer import CallObserver
+from epochfence.calls.finishing.call_observer import CallStateCache
 from epochfence.calls.finishing.lease import AttemptLease
 from epochfence.calls.finishing.opened_call import FIRST_EPOCH, LookupRunner, OpenedCall
 from epochfence.calls.finishing.retry_rules import FailureAction
@@ -34,8 +34,8 @@ from epochfence.system.bulkhead import ThreadSlot
 class AttemptLauncher:
     """Serves one `caller`, the code that awaits the result.
 
-    `call` writes to the log, and `observer` caches what the log says, so each write here updates it too. `lookups`
-    searches the backend for a lost result, which is due whenever an attempt ends.
+    Each write to the log also updates `state_cache`, which saves `RetryLoop` from reading it back. `lookups` searches
+    the backend for a lost result, which is due whenever an attempt ends.
     """
 
     def __init__(
@@ -44,19 +44,21 @@ class AttemptLauncher:
         caller: WaitingCaller,
         call: OpenedCall,
         opening_event: ToolCall,
-        observer: CallObserver,
+        state_cache: CallStateCache,
         lookups: LookupRunner,
     ) -> None:
         self._services = services
         self._caller = caller
-        self._execution = caller.execution
+        self._execution = caller.execution  # the running attempt's task, deadline and slot
+        self._first_slot_reservation = caller.prerequisites.admission
+        self._duplicate_detector = caller.prerequisites.registration
         self._call = call
         self._opening_event = opening_event
-        self._observer = observer
+        self._state_cache = state_cache
         self._lookups = lookups
         self._overlaps_other_attempt = False
         self._retry_slot: ThreadSlot | None = None  # requested for a retry that has not started yet
-        self.latest_attempt: RecoveryAttempt | None = None
+        self.latest_attempt: ToolAttempt | None = None
         self.backoff_until_ms = 0
 
     @property
@@ -68,8 +70,8 @@ class AttemptLauncher:
         return self._retry_slot is not None and not self._retry_slot.is_held
 
     def start_first_attempt(self, resources_to_lock: list[FreeResource], *, is_start_delayed: bool) -> None:
-        self._observer.may_have_started = True
-        slot = self._caller.prerequisites.admission.hand_over_slot()
+        self._state_cache.may_have_started = True  # so the call can no longer be closed as "never started"
+        slot = self._first_slot_reservation.hand_over_slot()
         self._spawn(self._run_first_attempt(resources_to_lock, is_start_delayed=is_start_delayed), slot)
 
     async def _run_first_attempt(self, resources_to_lock: list[FreeResource], *, is_start_delayed: bool) -> None:
@@ -79,7 +81,7 @@ class AttemptLauncher:
             return
         try:
             # This takes the locks, and returns the backend's old value, which a lookup or an undo may need.
-            self._observer.before_state = await self._caller.prerequisites.prepare_first_attempt(
+            self._state_cache.before_state = await self._caller.prerequisites.prepare_first_attempt(
                 self._execution, resources_to_lock
             )
         except NoEffect as not_started:
@@ -87,21 +89,23 @@ class AttemptLauncher:
         else:
             await self._run_attempt(1, is_earlier_attempt_in_doubt=False)
 
-    async def skip_first_attempt(self) -> None:
-        """Get ready to retry a call that another caller has opened."""
-        caller = self._caller
-        caller.prerequisites.admission.release_slot()
-        # A caller with the same key but other arguments must not retry: the undo would not cover its effect.
-        to_object_key = self._execution.tool.target
+    async def join_existing_call(self) -> None:
+        """Use instead of `start_first_attempt` if another caller has opened the call."""
+        self._first_slot_reservation.release_slot()
+        self._forbid_retries_if_target_differs()
+        await self._fail_if_abandoned_duplicate()
+
+    def _forbid_retries_if_target_differs(self) -> None:
+        """If the call was opened for seat 12 and our caller asks for seat 14, the undo would miss a retry's effect."""
+        target_of = self._execution.tool.target
         logged_arguments = self._opening_event.arguments or b""
-        caller.wants_retries &= to_object_key(caller.request.arguments) == to_object_key(logged_arguments)
-        # If a model repeats `book(12)` under a new call id, that call must fail unstarted, and point to the original.
-        # The caller that opened it may have died before reporting that.
-        repeat_error = await caller.prerequisites.registration.build_error_if_abandoned_duplicate(
-            self._execution.call_id
-        )
-        if repeat_error is not None:
-            await fail_without_effect(self._services, self._call, self.build_context(attempt_number=1), repeat_error)
+        self._caller.wants_retries &= target_of(self._caller.request.arguments) == target_of(logged_arguments)
+
+    async def _fail_if_abandoned_duplicate(self) -> None:
+        """If this call duplicates an earlier one, it must fail unstarted. Its opener may have died before saying so."""
+        error = await self._duplicate_detector.build_error_if_abandoned_duplicate(self._execution.call_id)
+        if error is not None:
+            await fail_without_effect(self._services, self._call, self.build_context(attempt_number=1), error)
 
     async def try_start_retry(self, *, is_earlier_attempt_in_doubt: bool) -> None:
         """Start the next attempt, or return at the first step that cannot be taken now."""
@@ -112,12 +116,12 @@ class AttemptLauncher:
         if not await self._caller.prerequisites.prepare_retry(self._execution):
             self._caller.wants_retries = False
             return
-        acquired = await self._new_lease().acquire_next(self._observer.snapshot)
+        acquired = await self._new_lease().acquire_next(self._state_cache.snapshot)
         if acquired is None:
             return
-        previous_lease_end_ms = attempt_state.lease_end_ms(self._observer.snapshot.attempts)
+        previous_lease_end_ms = attempt_state.lease_end_ms(self._state_cache.snapshot.attempts)
         self._overlaps_other_attempt |= self._call.call_log.now_ms() < previous_lease_end_ms
-        self._observer.snapshot = acquired
+        self._state_cache.snapshot = acquired
         self._execution.apply(ExecutionEvent.PREPARED)
         self._retry_slot = None  # the attempt owns it from here on
         attempt_number = acquired.attempts.started_count
@@ -144,13 +148,13 @@ class AttemptLauncher:
 
     async def _run_attempt(self, attempt_number: int, *, is_earlier_attempt_in_doubt: bool) -> None:
         context = self.build_context(attempt_number)
-        attempt = RecoveryAttempt(
+        attempt = ToolAttempt(
             self._services,
             self._caller,
             self._call,
             context,
             is_earlier_attempt_in_doubt=is_earlier_attempt_in_doubt,
-            before_state=self._observer.before_state,
+            before_state=self._state_cache.before_state,
             previous=self.latest_attempt,
         )
         self.latest_attempt = attempt
@@ -167,9 +171,14 @@ class AttemptLauncher:
     def build_context(self, attempt_number: int) -> ExecutionContext:
         """Build the argument for the tool. All attempts share one idempotency key."""
         event, ref = self._opening_event, self._call.ref
-        key = event.idempotency_key or str(ref)
-        token = FenceToken(ref.incarnation, FIRST_EPOCH)
-        deadline_s = self._execution.deadline_s
         return ExecutionContext(
-            ref.call_id, event.tool, event.arguments, token, key, new_id(), deadline_s, attempt_number, self._execution
+            call_id=ref.call_id,
+            tool=event.tool,
+            arguments=event.arguments,
+            token=FenceToken(ref.incarnation, FIRST_EPOCH),  # retries too: later epochs belong to the undo
+            idempotency_key=event.idempotency_key or str(ref),
+            execution_id=new_id(),
+            deadline_s=self._execution.deadline_s,
+            attempt=attempt_number,
+            run=self._execution,
         )

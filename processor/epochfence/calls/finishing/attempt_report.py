@@ -22,13 +22,18 @@ from epochfence.calls.run_state import ExecutionContext, ExecutionEvent
 from epochfence.clients import function_runner, tracing
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.function_runner import NoEffect, warn_unknown_outcome
-from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
+from epochfence.protocol.conventions.attempts import Attempts
 from epochfence.protocol.conventions.finishing import ResultSource
 from epochfence.protocol.conventions.reason_codes import ERROR_PREFIX
 
+_ALREADY_PASSED_MS = 0
+
 
 class AttemptReporter:
-    """`context` is the argument with which the tool was called."""
+    """Reports on the attempt that was called with `context`.
+
+    If the caller later runs out of retries or time, it aborts the call with this attempt's `error_reason`.
+    """
 
     def __init__(self, services: Services, call: OpenedCall, context: ExecutionContext, lease: AttemptLease) -> None:
         self._services = services
@@ -46,18 +51,20 @@ class AttemptReporter:
     async def report_result(
         self, result: bytes, *, is_found_by_lookup: bool, is_earlier_attempt_in_doubt: bool
     ) -> None:
+        """Send the result to the log, noting how it was obtained unless the first attempt returned it on time."""
         execution = self._execution
         execution.apply(ExecutionEvent.RETURNED)
         if is_found_by_lookup:
             await self._call.send_success(result, ResultSource.LOOKUP)
         elif self._context.attempt > 1:
-            is_resent = not is_earlier_attempt_in_doubt  # a lookup showed that the earlier requests were lost
-            await self._call.send_success(result, ResultSource.ANOTHER_TRY, is_resent=is_resent)
+            await self._call.send_success(
+                result, ResultSource.ANOTHER_TRY, were_earlier_requests_lost=not is_earlier_attempt_in_doubt
+            )
         elif execution.is_late:
             with tracing.span("late answer", execution.tool.name, call_id=execution.call_id):
                 await self._call.send_success(result, ResultSource.LATE_ANSWER)
         else:
-            await self._call.send_success(result, finished_by=None)
+            await self._call.send_success(result, source=None)
 
     async def report_no_effect(
         self, no_effect: NoEffect, schedule: RetrySchedule, *, may_have_earlier_effect: bool
@@ -66,7 +73,8 @@ class AttemptReporter:
         await self._lease.stop_renewing()
         if may_have_earlier_effect:
             self.error_reason = f"{ERROR_PREFIX}{type(no_effect.__cause__ or no_effect).__name__}"
-            await self._record_attempt_end(schedule, effect_possible_until_ms=0)
+            # This request can have no effect. A later time that an earlier attempt has stored stays in force.
+            await self._record_attempt_end(schedule, effect_possible_until_ms=_ALREADY_PASSED_MS)
         else:
             await fail_without_effect(self._services, self._call, self._context, no_effect)
 
@@ -77,9 +85,8 @@ class AttemptReporter:
         until_deadline_s = max(self._execution.deadline_s - asyncio.get_running_loop().time(), 0)
         deadline_ms = self._call.call_log.now_ms() + round(until_deadline_s * 1000)
         attempts = await self._record_attempt_end(schedule, deadline_ms + self._call.tool.settle_ms, give_up=give_up)
-        has_late_result = attempts.outcome is AttemptOutcome.KEPT
-        if attempts.outcome is not None and not has_late_result:
-            # The undo may already have run. This triggers it again, so that it covers this attempt.
+        if attempt_state.has_ended_without_result(attempts):
+            # The call's undo may already have run. An "unknown" result triggers it again, to cover this attempt.
             await self._call.send_unknown(reason)
 
     async def _record_attempt_end(
@@ -104,13 +111,12 @@ async def fail_without_effect(
 ) -> None:
     """Fail a call whose current attempt raised NoEffect and whose earlier attempts had no effect.
 
-    Store that outcome first, because another caller may have just started a new attempt.
+    Write that to the ledger first, because another caller may have just started a new attempt.
     """
     transition = partial(attempt_state.mark_no_effect, attempt_number=context.attempt)
     attempts = await retry(partial(call.ledger.update, transition))
-    has_late_result = attempts.outcome is AttemptOutcome.KEPT
     has_newer_attempt = attempts.started_count != context.attempt
-    if has_late_result or has_newer_attempt:
+    if attempt_state.is_late_result_accepted(attempts) or has_newer_attempt:
         return
     try:
         await retry(partial(roll_back_nested_calls, services, context.run, no_effect))

@@ -32,6 +32,14 @@ def settled_at_ms(attempts: Attempts, settle_ms: int) -> int:
     return max(attempts.lands_until_ms, running_settles_ms)
 
 
+def is_late_result_accepted(attempts: Attempts) -> bool:
+    return attempts.outcome is AttemptOutcome.KEPT
+
+
+def has_ended_without_result(attempts: Attempts) -> bool:
+    return attempts.outcome not in (None, AttemptOutcome.KEPT)
+
+
 # ---- updates to `Attempts`; each returns its input unchanged if it does not apply ------------------------------------
 
 

@@ -16,7 +16,7 @@ from epochfence.protocol.conventions.attempts import AttemptOutcome
 from epochfence.stories.progress import is_cancellation
 
 
-class CallObserver:
+class CallStateCache:
     """This process also stores its own news in the public fields, so that it need not read that back."""
 
     def __init__(self, call: OpenedCall, subscription: CallSubscription, open_calls: OpenCalls) -> None:

@@ -1,10 +1,10 @@
-"""Decides how the MCP proxy handles a client that repeats a call whose outcome it never received.
+"""Decides how the MCP proxy handles a client that sends a duplicate of a call whose outcome it never received.
 
-1. The repeat counts as a retry only if it is certainly from the same account, and the client made no other write in
+1. The duplicate counts as a retry only if it is certainly from the same account, and the client made no other write in
    between. A retry gets the original call's result, and the tool does not run.
-2. If the original had no effect, the repeat runs.
-3. Otherwise the repeat is rejected once, and runs if the client sends it again. If the tool is idempotent and the
-   original's outcome is unknown, the repeat runs immediately.
+2. If the original had no effect, the duplicate runs.
+3. Otherwise the duplicate is rejected once, and runs if the client sends it again. If the tool is idempotent and the
+   original's outcome is unknown, the duplicate runs immediately.
 """
 
 from enum import Enum, auto
@@ -28,7 +28,7 @@ class DuplicateAction(Enum):
 
 
 class DuplicateComparison(NamedTuple):
-    """How a repeated call relates to the original."""
+    """How a duplicate call relates to the original."""
 
     original_status: EffectStatus
     is_same_account: bool

@@ -68,12 +68,14 @@ class OpenedCall:
             return StartEntry({})
         return await self.call_log.ledger(ledgers.tool_start(self.ref)).fetch_newest_entry()
 
-    async def send_success(self, result: bytes, finished_by: ResultSource | None, *, is_resent: bool = False) -> None:
-        """Send the tool's result to the log. `finished_by` is None if it arrived on time.
+    async def send_success(
+        self, result: bytes, source: ResultSource | None, *, were_earlier_requests_lost: bool = False
+    ) -> None:
+        """Send the tool's result to the log. `source` is None if it arrived on time.
 
         If the result is too large and the tool has no placeholder for it, the call is undone or escalated.
         """
-        reason = "" if finished_by is None else format_recovered_reason(finished_by, is_resent=is_resent)
+        reason = "" if source is None else format_recovered_reason(source, is_resent=were_earlier_requests_lost)
         result = await replace_if_oversized(self.call_log, self.tool, result)
         try:
             decision = await self._send(Outcome.SUCCESS, result, reason, _SUCCESS_EXECUTION_ID)

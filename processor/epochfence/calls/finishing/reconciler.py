@@ -9,6 +9,8 @@ has stored one of these outcomes by compare-and-set:
     UNKNOWN       there is no way left to learn what happened, so undo
     ROLLED_BACK   the booking is no longer wanted, so undo
 
+If nothing can be learned and there is no undo to run either, the call is escalated to an operator without an outcome.
+
 Keeping takes two undo orders. During the first, the tool or `lookup` logs a late result. The processor reacts with a
 second order, which carries that result, and the `reconcile` of the second keeps the call.
 """
@@ -38,22 +40,22 @@ from epochfence.protocol.vocabulary import Outcome
 
 
 class Reconciler:
-    """Serves one undo order. `guard` raises NoAnswer once that order is obsolete, so that it goes unanswered."""
+    """Serves one undo order. Raising NoAnswer is no failure: it tells the caller to drop the order without a reply."""
 
-    def __init__(self, guard: UndoGuard, call: OpenedCall, nested_list_id: str) -> None:
+    def __init__(self, guard: UndoGuard, call: OpenedCall, nested_calls_id: str) -> None:
         self._guard = guard
         self._call = call
         self._call_log = call.call_log
-        self._order = guard.dispatch
+        self._undo_order = guard.dispatch
         self._has_late_result = guard.dispatch.evidence is not None
         self._attempt_store = call.ledger
-        self._nested_calls = call.call_log.ledger(ledgers.nested_calls(nested_list_id))
+        self._nested_calls = call.call_log.ledger(ledgers.nested_calls(nested_calls_id))
         self._lookups = LookupRunner(call.call_log, call.tool)
 
     async def reconcile(self, effect: Effect) -> Attempts:
-        """Return the final `Attempts` if the call is not kept. `effect` is passed to `lookup`.
+        """Return the final `Attempts` if the call is not kept. `effect` describes the booking to search for.
 
-        Raises NoAnswer if the order needs no further answer: it is obsolete, or the call was reported as kept.
+        Raises NoAnswer if the call is kept, or if `guard` finds that the order is obsolete.
         Raises PersonNeeded to escalate to an operator, and UndoFailedError if a conclusive lookup fails.
         """
         while True:
@@ -63,23 +65,23 @@ class Reconciler:
                 await self._advance(snapshot, effect, was_running=was_running)
             elif snapshot.attempts.outcome is AttemptOutcome.KEPT:
                 await self._report_kept(snapshot.attempts)
-                raise NoAnswer
+                raise NoAnswer  # that report was the reply, and the undo must not run
             else:
                 return snapshot.attempts
 
     def _is_tool_running_locally(self) -> bool:
-        return self._guard.open_calls.is_tool_running(self._order.call_id)
+        return self._guard.open_calls.is_tool_running(self._undo_order.call_id)
 
     async def _advance(self, snapshot: AttemptSnapshot, effect: Effect, *, was_running: bool) -> None:
         """Read the rest of the call's state, and take at most one step towards an outcome."""
-        # None if the call locks resources and has not started. A call without locks always counts as started.
-        start = await self._call.read_start_record()
-        nested_list = await self._nested_calls.fetch_head()
-        live_call = self._guard.require_live_call()
+        start = await self._call.read_start_record()  # None if the tool is known not to have started
+        nested_calls_head = await self._nested_calls.fetch_head()
+        current_state = self._guard.require_live_call()
         if was_running != self._is_tool_running_locally():
             return  # the tool started or finished during the reads, so they may be stale
         # Once a call is cancelled, or closed as failed or undone, a caller may rely on it having no effect.
-        if live_call.is_cancelled or was_closed_before_undo(live_call) or _is_legacy_replica_undoing(nested_list):
+        is_unwanted = current_state.is_cancelled or was_closed_before_undo(current_state)
+        if is_unwanted or _is_legacy_replica_undoing(nested_calls_head):
             await self._attempt_store.set_outcome(AttemptOutcome.ROLLED_BACK)
             return
         inputs = RecoveryInputs(
@@ -88,10 +90,13 @@ class Reconciler:
             has_result=self._has_late_result,
             is_running_locally=was_running,
             has_started=start is not None,
-            has_nested_calls=nested_list is not None and nested_list.count > 0,
+            # The calls that the tool made may have undos, even if it has none itself.
+            has_nested_calls=nested_calls_head is not None and nested_calls_head.count > 0,
         )
-        lookup_effect = effect if start is None else replace(effect, before=start.before)
-        await self._run_next_step(self._lookups.with_lookup_times(inputs), snapshot, lookup_effect)
+        if start is not None:
+            # To detect a change, `lookup` may need the value that the backend had before the call.
+            effect = replace(effect, before=start.before)
+        await self._run_next_step(self._lookups.with_lookup_times(inputs), snapshot, effect)
 
     async def _run_next_step(self, inputs: RecoveryInputs, snapshot: AttemptSnapshot, effect: Effect) -> None:
         action, until_ms = rules.next_step(self._call.options, inputs)
@@ -109,15 +114,18 @@ class Reconciler:
 
     async def _propose_outcome(self, action: RecoveryAction, snapshot: AttemptSnapshot) -> None:
         """Store the outcome unless another process has changed the state. `reconcile` then reads who won."""
-        undo_order = self._guard.require_live_call().undo_decision
-        assert undo_order is not None, "a compensation has its decision"
+        logged_order = self._guard.require_live_call().undo_decision
+        assert logged_order is not None, "a compensation has its decision"
         # The undo order carries the late result, so its sequence number tells readers where to find that.
-        result_seq = undo_order.decision.seq if action is RecoveryAction.KEEP else None
+        result_seq = logged_order.decision.seq if action is RecoveryAction.KEEP else None
         updated = attempt_state.set_outcome(snapshot.attempts, rules.OUTCOME_BY_ACTION[action], result_seq)
         await self._attempt_store.compare_and_set(snapshot, updated)
 
     async def _run_lookup(self, effect: Effect, snapshot: AttemptSnapshot, *, is_conclusive: bool) -> None:
-        """Run `lookup`, and log what it finds as a late result. Unless `is_conclusive`, errors are ignored."""
+        """Run `lookup`, and log what it finds as a late result. Unless `is_conclusive`, errors are ignored.
+
+        None only means "not found yet". NoEffect means that the backend refused the request, so it counts at any time.
+        """
         try:
             result = await self._lookups.run(effect, snapshot.attempts.started_count)
         except NoEffect:
@@ -142,14 +150,14 @@ class Reconciler:
         """
         assert attempts.result_seq is not None, "a kept call has an answer"
         connection = self._call_log.connection
-        incarnation, epoch = self._order.token
+        incarnation, epoch = self._undo_order.token
         event_id = new_id(format_kept_reason(attempts.result_seq))
-        call_id, source = self._order.call_id, self._call_log.source
+        call_id, source = self._undo_order.call_id, self._call_log.source
         now_ms = connection.now_ms()
         event = Compensation(event_id, call_id, epoch, incarnation, KEPT_EXECUTION_ID, Outcome.OK, None, source, now_ms)
         await connection.append(event)
 
 
-def _is_legacy_replica_undoing(nested_list: LedgerHead | None) -> bool:
+def _is_legacy_replica_undoing(nested_calls_head: LedgerHead | None) -> bool:
     """An older release skips this module. It closes the list of nested calls, and then undoes them."""
-    return nested_list is not None and nested_list.count > 0 and nested_list.closed
+    return nested_calls_head is not None and nested_calls_head.count > 0 and nested_calls_head.closed

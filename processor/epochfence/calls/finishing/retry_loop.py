@@ -27,7 +27,7 @@ from epochfence.calls.finishing import attempt_state, rules
 from epochfence.calls.finishing.attempt_launcher import AttemptLauncher
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_attempts
 from epochfence.calls.finishing.attempt_report import fail_without_effect
-from epochfence.calls.finishing.call_observer import CallObserver
+from epochfence.calls.finishing.call_observer import CallStateCache
 from epochfence.calls.finishing.opened_call import FIRST_EPOCH, LookupRunner, OpenedCall
 from epochfence.calls.finishing.rules import RecoveryAction, RecoveryInputs, can_rerun_without_operator
 from epochfence.calls.finishing.waiting_caller import WaitingCaller
@@ -52,7 +52,7 @@ _NEVER_MS = 2**62
 
 
 class RetryLoop:
-    """Each pass reads the call's state from the `CallObserver`, and has the `AttemptLauncher` start a due retry.
+    """Each pass reads the call's state from the `CallStateCache`, and has the `AttemptLauncher` start a due retry.
 
     The `WaitingCaller` has the deadline for the whole wait, and `execution` has that of the current attempt.
     """
@@ -79,9 +79,9 @@ class RetryLoop:
         self._subscription = subscription
         self._loop = asyncio.get_running_loop()
         self._lookups = LookupRunner(call.call_log, call.tool)
-        self._observer = CallObserver(call, subscription, services.open_calls)
-        self.caller = WaitingCaller(services, request, prerequisites, execution, self._observer)
-        self._launcher = AttemptLauncher(services, self.caller, call, opening_event, self._observer, self._lookups)
+        self._state_cache = CallStateCache(call, subscription, services.open_calls)
+        self.caller = WaitingCaller(services, request, prerequisites, execution, self._state_cache)
+        self._launcher = AttemptLauncher(services, self.caller, call, opening_event, self._state_cache, self._lookups)
 
     def start_first_attempt(self, resources_to_lock: list[FreeResource], *, is_start_delayed: bool) -> None:
         """Start the tool. `is_start_delayed` means that the call may have opened well before now."""
@@ -89,7 +89,7 @@ class RetryLoop:
 
     async def join(self) -> RunOutcome:
         """Wait for a call that another caller opened."""
-        await self._launcher.skip_first_attempt()
+        await self._launcher.join_existing_call()
         call_log = self._call.call_log
         query = build_state_query(self.execution.call_id, call_log.source, call_log.connection.now_ms())
         return await self.wait(require_known(await self._subscription.submit(query, call_log.answer_timeout_ms)))
@@ -103,7 +103,7 @@ class RetryLoop:
 
     async def _run_loop(self, state: CallState) -> RunOutcome:
         while True:
-            state = await self._observer.apply_queued_decisions(state)
+            state = await self._state_cache.apply_queued_decisions(state)
             if not isinstance(state, Running) and _is_final(state):
                 self.caller.mark_call_ended()
                 return state
@@ -125,7 +125,7 @@ class RetryLoop:
     async def _try_to_forbid_attempts(self, attempts: Attempts, action: RecoveryAction) -> None:
         """Store an outcome for all processes. One may just be starting an attempt: the next pass sees who won."""
         updated = attempt_state.set_outcome(attempts, rules.OUTCOME_BY_ACTION[action])
-        await self._call.ledger.compare_and_set(self._observer.snapshot, updated)
+        await self._call.ledger.compare_and_set(self._state_cache.snapshot, updated)
 
     async def _act_or_wait(self, state: CallState, action: RecoveryAction, until_ms: int | None) -> CallState:
         if action is RecoveryAction.LOOKUP:
@@ -148,7 +148,7 @@ class RetryLoop:
         if isinstance(state, Compensated):
             # The call was closed without a result. If one has turned up since, wait for the log's decision on it.
             return action is not RecoveryAction.KEEP
-        outcome = self._observer.snapshot.attempts.outcome
+        outcome = self._state_cache.snapshot.attempts.outcome
         if isinstance(state, Escalated) and can_rerun_without_operator(self._call.options, outcome):
             # Say a lookup has since proved that the card was not charged. The call will then close by itself.
             # Wait for that, so that the tool can be called again.
@@ -164,32 +164,32 @@ class RetryLoop:
     async def _wait_for_change(self, state: CallState, until_s: float) -> CallState:
         """Wait for a change in the log, for a local attempt to end, or until `until_s`. Return the call's state."""
         decision = await self.caller.waiter.wait_for(self._subscription.next(), min(until_s, self.caller.deadline_s))
-        return state if decision is None else await self._observer.apply_decision(state, decision)
+        return state if decision is None else await self._state_cache.apply_decision(state, decision)
 
     async def _load_inputs(self, state: CallState) -> RecoveryInputs:
         """Load the inputs for `rules.next_step`. Skip the log while the call is open and our attempt is running."""
         open_calls, call_id = self._services.open_calls, self.execution.call_id
         was_running = open_calls.is_tool_running(call_id)  # for any caller in this process
         if not (self._launcher.is_attempt_running and isinstance(state, Running)):
-            await self._observer.refresh()
+            await self._state_cache.refresh()
         if was_running and not open_calls.is_tool_running(call_id):
             # The attempt finished during the first read, which may therefore be stale.
-            await self._observer.refresh()
+            await self._state_cache.refresh()
         inputs = RecoveryInputs(
-            self._observer.snapshot.attempts,
+            self._state_cache.snapshot.attempts,
             self._call.call_log.now_ms(),
-            has_result=self._observer.has_late_result or self.execution.phase is ExecutionPhase.SUCCEEDED,
+            has_result=self._state_cache.has_late_result or self.execution.phase is ExecutionPhase.SUCCEEDED,
             is_running_locally=open_calls.is_tool_running(call_id),
             caller_can_retry=self._can_start_another_attempt(state),
             opened_ms=self._opening_event.occurred_at_ms,
             has_attempted=self._launcher.latest_attempt is not None,  # by this caller
             backoff_until_ms=_NEVER_MS if self._launcher.is_waiting_for_thread else self._launcher.backoff_until_ms,
-            has_started=self._observer.may_have_started,  # in any process
+            has_started=self._state_cache.may_have_started,  # in any process
         )
         return self._lookups.with_lookup_times(inputs)
 
     def _can_start_another_attempt(self, state: CallState) -> bool:
-        attempts = self._observer.snapshot.attempts
+        attempts = self._state_cache.snapshot.attempts
         # `can_wait_ms` is also False once `caller.wants_retries` has been cleared.
         can_caller_wait = self.caller.can_wait_ms(attempts.retry_after_ms - self._call.call_log.now_ms())
         has_attempts_left = self._call.tool.has_attempt_after(attempts.started_count)
@@ -204,8 +204,8 @@ class RetryLoop:
         if self._launcher.is_attempt_running and lookup_delay_s > 0:
             self._lookups.schedule_at(self._call.call_log.now_ms() + math.ceil(lookup_delay_s * 1000))
             return
-        context = self._launcher.build_context(self._observer.snapshot.attempts.started_count)
-        lookup_argument = build_lookup_argument(context, self._observer.before_state, self.caller.request.labels)
+        context = self._launcher.build_context(self._state_cache.snapshot.attempts.started_count)
+        lookup_argument = build_lookup_argument(context, self._state_cache.before_state, self.caller.request.labels)
         try:
             result = await self.caller.waiter.wait_for(
                 self._lookups.run(lookup_argument, context.attempt), self.caller.deadline_s
@@ -216,7 +216,7 @@ class RetryLoop:
             return
         else:
             if result is not None:
-                self._observer.has_late_result = True
+                self._state_cache.has_late_result = True
                 await self._call.send_success(result, ResultSource.LOOKUP)
 
     async def _abort_if_running(self, state: CallState) -> RunOutcome:
@@ -225,7 +225,7 @@ class RetryLoop:
             return state
         call_log = self._call.call_log
         now_ms = call_log.connection.now_ms()
-        is_rolled_back = self._observer.snapshot.attempts.outcome is AttemptOutcome.ROLLED_BACK
+        is_rolled_back = self._state_cache.snapshot.attempts.outcome is AttemptOutcome.ROLLED_BACK
         attempt = self._launcher.latest_attempt
         if attempt is not None and attempt.reporter.error_reason and not is_rolled_back:
             # An UNKNOWN result aborts the call just as a Timeout does, so only the new state remains to be fetched.

@@ -9,7 +9,7 @@ A caller that leaves starts no more attempts, but one that is already running co
 import asyncio
 import math
 
-from epochfence.calls.finishing.call_observer import CallObserver
+from epochfence.calls.finishing.call_observer import CallStateCache
 from epochfence.calls.finishing.interruptible_wait import InterruptibleWait
 from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.request import Request, Services
@@ -17,7 +17,7 @@ from epochfence.calls.run_state import ToolExecution
 
 
 class WaitingCaller:
-    """`execution` is the call's state in this process, and `observer` follows its state in the shared log."""
+    """`execution` is the call's state in this process, and `state_cache` follows its state in the shared log."""
 
     def __init__(
         self,
@@ -25,7 +25,7 @@ class WaitingCaller:
         request: Request,
         prerequisites: Prerequisites,
         execution: ToolExecution,
-        observer: CallObserver,
+        state_cache: CallStateCache,
     ) -> None:
         self.request = request
         self.prerequisites = prerequisites
@@ -33,7 +33,7 @@ class WaitingCaller:
         self.wants_retries = True
         self.waiter = InterruptibleWait(services, execution)
         self._services = services
-        self._observer = observer
+        self._state_cache = state_cache
         self._loop = asyncio.get_running_loop()
         max_wait_ms = execution.tool.longest_ms
         self._base_deadline_s = self._loop.time() + max_wait_ms / 1000
@@ -71,7 +71,7 @@ class WaitingCaller:
     async def try_prepare_retry(self) -> bool:
         """Return whether the tool may run again now. This reads and writes the log, so it can raise ClusterError."""
         is_cancellation_being_sent = self.execution.cancel_task is not None
-        is_cancelled = self._observer.is_cancelled or is_cancellation_being_sent
+        is_cancelled = self._state_cache.is_cancelled or is_cancellation_being_sent
         has_call_or_parent_ended = self.execution.rejects_nested_calls
         if not self.wants_retries or is_cancelled or has_call_or_parent_ended:
             return False

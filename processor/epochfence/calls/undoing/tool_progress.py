@@ -1,10 +1,11 @@
-"""Work out how far a tool got, and until when its requests are *in flight*: able to take effect at the backend.
+"""Work out how far a tool got, and when its requests have *settled*: they have taken effect, or never will.
 
-The result, `UndoInputs`, determines when the tool's undo runs. For a tool that has not returned, typically:
+That determines when the tool's undo runs. For a tool that has not returned, typically:
 
-    opened ..... aborted ........ deadline ............. deadline + settle_ms
-                 first undo       latest time to send    final undo: that request has
-                                  a request              taken effect, or never will
+    aborted                  the tool gets `linger_ms` (default 0) to return
+    aborted + linger_ms      first undo
+    deadline                 the latest time at which the tool can send a request
+    deadline + settle_ms     that request has settled: final undo
 
 An idempotent tool may have been started several times. So may a tool with *forward recovery*, which is retried after a
 timeout. An *attempt* here is one such start. Times use the log's clock.
@@ -24,6 +25,7 @@ from epochfence.clients.compensator import OWNER_HEAD_START_MS
 from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
 
 _ALREADY_PASSED_MS = 0
+_NO_STAGE_COMPLETED = 0
 
 
 class ToolProgress:
@@ -68,7 +70,6 @@ class ToolProgress:
             has_lookup=tool.lookup is not None,
             settle_ms=tool.settle_ms,
             deadline_ms=deadline_ms,
-            # A tool that is still running gets `linger_ms` to return before the first undo.
             linger_until_ms=min(deadline_ms, aborted_ms) + tool.linger_ms if tool.linger_ms else _ALREADY_PASSED_MS,
             tool_ended_ms=call.last_result_at_ms,
             has_result=self._target.effect.answer is not None,
@@ -77,15 +78,15 @@ class ToolProgress:
             had_no_effect=call.had_no_effect or self.local_phase is ExecutionPhase.NO_EFFECT,
             is_effect_found=lookup.is_effect_found,
             next_lookup_ms=lookup.next_poll_ms,
-            completed_stage=completed_stage or 0,
+            completed_stage=completed_stage or _NO_STAGE_COMPLETED,
             head_start_ms=self._get_head_start_ms(call),
         )
         return inputs if self.attempts is None else self._adjust_for_attempts(inputs, self.attempts)
 
     def _get_head_start_ms(self, call: UnfinishedCall) -> int:
         """Return how long to delay the undo, so that the call's own process gets to run it first."""
-        undo_timeout_ms = call.timeout_in_log_ms
-        max_delay_ms = undo_timeout_ms // 2  # leave time to run the undo before it counts as overdue
+        # The log's server counts the undo as overdue after this timeout, so leave half of it for running the undo.
+        max_delay_ms = call.timeout_in_log_ms // 2
         return 0 if self._open_calls.is_local(call.call_id) else min(OWNER_HEAD_START_MS, max_delay_ms)
 
     def _adjust_for_attempts(self, inputs: UndoInputs, attempts: Attempts) -> UndoInputs:
@@ -93,17 +94,17 @@ class ToolProgress:
         if self._have_all_attempts_failed(attempts):
             inputs = replace(inputs, had_no_effect=True)
         if self._target.uses_forward_recovery:
-            # Each attempt had its own deadline, so ignore the call's, and include an attempt that is still running.
+            # Each attempt has its own deadline, so ignore the call's. An attempt stores its settling time only when it
+            # ends, so that of a running one has to be computed.
             inputs = replace(inputs, deadline_ms=_ALREADY_PASSED_MS)
-            in_flight_until_ms = settled_at_ms(attempts, inputs.settle_ms)
+            all_settled_at_ms = settled_at_ms(attempts, inputs.settle_ms)
         else:
-            in_flight_until_ms = attempts.lands_until_ms  # each attempt has stored this in advance
-        # Only an idempotent tool is retried while an earlier request is in flight.
+            # These attempts store their settling time before they start, so it already covers one that is running.
+            all_settled_at_ms = attempts.lands_until_ms
+        # Only an idempotent tool is retried before an earlier request has settled.
         may_have_overlapped = attempts.started_count > 1 and self._tool.idempotent
-        may_be_in_flight = not inputs.has_result or may_have_overlapped
-        return replace(
-            inputs, other_attempts_in_flight_until_ms=in_flight_until_ms if may_be_in_flight else _ALREADY_PASSED_MS
-        )
+        must_wait = not inputs.has_result or may_have_overlapped
+        return replace(inputs, other_attempts_in_flight_until_ms=all_settled_at_ms if must_wait else _ALREADY_PASSED_MS)
 
     def _have_all_attempts_failed(self, attempts: Attempts) -> bool:
         is_one_failure_enough = not self._target.uses_forward_recovery and attempts.started_count == 1
