@@ -2,9 +2,10 @@
 
 An agent calls `book(seat=12)`, crashes, restarts and calls it again. The log admits one call per call_id, so the seat
 is booked once if both requests arrive at the same id. The caller either supplies that id (`Identity`), or derives it
-from a business key, such as an order number (`Key`).
+from a deduplication key, such as an order number (`Key`).
 
-A call that left no effect may run again. The first run has `first_id`, and the ids of later runs derive from it.
+A call that left no effect may run again. An identity chooses the id of the first run, `first_id`, and the ids of later
+runs derive from it.
 """
 
 import asyncio
@@ -21,8 +22,8 @@ from epochfence.protocol.events import ToolCall
 
 IsSame = Callable[[ToolCall], bool]
 """Return whether a stored ToolCall is this call, even though its bytes differ."""
-AmbiguityCheck = Callable[[ToolCall], Exception | None]
-"""Return an error if it is unclear whether a stored ToolCall is this call, otherwise None.
+DoubtCheck = Callable[[ToolCall], Exception | None]
+"""Return an error if there is doubt about whether a stored ToolCall is this call, otherwise None.
 
 For example, the tool's parameters changed between a crash and the retry. Running the tool could then book twice, and
 reusing the stored result could skip a booking, so the request must fail.
@@ -32,13 +33,19 @@ reusing the stored result could skip a booking, so the request must fail.
 class Identity:
     """Identifies a call by its call_id. Without one, a random id is minted, and the call cannot be repeated.
 
-    With `Identity("msg-7", earlier=["old/msg-7"], changed_id="msg-7/b")`, the runtime proceeds as follows:
+    The log may have the call under an earlier id, from before an upgrade. Or the id may be taken, because the request
+    has changed since the crash, say to `book(seat=14)`. So the runtime chooses in a loop:
 
-    1. `choose` picks "old/msg-7" if the log has the call under that earlier id, from before an upgrade. Else "msg-7".
-    2. The runtime tries to create the call. If the id is free, or has an identical call, it is done.
-    3. Otherwise it asks whether the stored call `is_ours`. If `is_same` accepts the difference, it is.
-    4. If not, the request has changed, say to `book(seat=14)`, so the runtime starts over with the `changed_id`.
-       Without one, or if there is `doubt_about` whether it really is another call, the request fails.
+        identity = Identity("msg-7", earlier=["old/msg-7"], changed_id="msg-7/b")
+        while True:
+            async with identity.choosing():
+                await identity.choose(log)  # "old/msg-7" if the log has it, else "msg-7"
+                state, is_new = ...  # try to open the call under identity.first_id
+                if is_new or await identity.is_ours(log, state):  # if not, "msg-7/b" is next
+                    identity.opened("book", is_new=is_new)
+                    break
+
+    `StepIdentity`, which numbers the calls of one model message, overrides the methods that do nothing here.
     """
 
     is_key = False
@@ -55,13 +62,13 @@ class Identity:
         is_same: IsSame = lambda _: False,
         changed_id: str | None = None,
         earlier: Iterable[str] = (),
-        doubt_about: AmbiguityCheck = lambda _: None,
+        doubt_about: DoubtCheck = lambda _: None,
     ) -> None:
         self.first_id = call_id or call_ids.mint()
         self.is_minted = not call_id
         self._is_same = is_same
-        self._check_ambiguity = doubt_about
-        self._changed_id = changed_id
+        self._doubt_about = doubt_about
+        self._id_if_request_changed = changed_id
         self._earlier_ids = [earlier_id for earlier_id in earlier if earlier_id != call_id]
 
     def run_id(self, number: int) -> str:
@@ -69,11 +76,11 @@ class Identity:
         return build_run_id(self.first_id, number)
 
     def choosing(self) -> AbstractAsyncContextManager[object]:
-        """Return the lock to hold while choosing an id. Only subclasses that number their calls need one."""
+        """Keep concurrent requests from choosing the same id."""
         return nullcontext()
 
     async def choose(self, calls: CallLog) -> None:
-        """Set `first_id` to the call_id that is tried next."""
+        """Switch to an earlier id if the log has a call under it."""
         while self._earlier_ids:
             earlier_id = self._earlier_ids.pop(0)
             if await calls.fetch_state(earlier_id) is not None:
@@ -81,7 +88,7 @@ class Identity:
                 self._earlier_ids = []
 
     def opened(self, tool: str, *, is_new: bool) -> None:
-        """A hook, called once the call is known to have opened under `first_id`. `is_new`: this request opened it."""
+        """Note that the call has opened under `first_id`, either just now (`is_new`) or for an earlier request."""
 
     async def is_ours(self, calls: CallLog, state: CallState) -> bool:
         """Return whether the call at `first_id` is ours. If not, set `first_id` to the changed id, or raise."""
@@ -90,24 +97,24 @@ class Identity:
         call = await calls.fetch_tool_call(self.first_id, state.incarnation)
         if self._is_same(call):
             return True
-        if self._changed_id is None:
+        if self._id_if_request_changed is None:
             message = f"call {self.first_id!r} already exists with another tool or other arguments"
             raise CallConflictError(message, state)
-        error = await find_ambiguity_error(calls, self._check_ambiguity, [call])
+        error = await find_doubt(calls, self._doubt_about, [call])
         if error is not None:
             raise error
-        self.first_id = self._changed_id
-        self._changed_id = None
+        self.first_id = self._id_if_request_changed
+        self._id_if_request_changed = None
         return False
 
     @property
     def next_in_step(self) -> str | None:
-        """The call_id of the next call in `step`, in subclasses that number those calls."""
+        """The call_id of the next call in `step`, if it can be predicted."""
         return None
 
 
 class Key(Identity):
-    """Identifies a call by a business key. All requests with the key share one call, whatever their arguments.
+    """Identifies a call by a deduplication key. All requests with the key share one call, whatever their arguments.
 
     Say `charge(order=42, amount=20)` follows `charge(order=42, amount=10)`. Their `differences` are `["amount"]`. The
     second request gets the first one's outcome, or KeyConflictError if it `refuses_conflicts`.
@@ -165,9 +172,7 @@ class Key(Identity):
         return True
 
 
-async def find_ambiguity_error(
-    calls: CallLog, check: AmbiguityCheck, candidates: Iterable[ToolCall]
-) -> Exception | None:
+async def find_doubt(calls: CallLog, check: DoubtCheck, candidates: Iterable[ToolCall]) -> Exception | None:
     """Return the error for the first candidate that may be this call and may have an effect."""
     for call in candidates:
         error = check(call)

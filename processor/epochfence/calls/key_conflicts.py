@@ -71,7 +71,7 @@ async def find_conflict(call_log: CallLog, identity: Identity, state: CallState)
     return KeyConflict(state.call_id, parameters) if parameters else None
 
 
-async def wait_until_key_is_free(
+async def wait_for_free_key_or_raise(
     call_log: CallLog,
     wait_for_call: Callable[[str], Awaitable[CallState | None]],
     conflict: KeyConflict,

@@ -1,27 +1,28 @@
 """Take one request for a tool to its outcome, so that repeating the request does not repeat the effect.
 
-Two replicas both request a booking with the deduplication key `order-42`. In each, `Call.execute` does this:
+Two replicas both request a booking with the deduplication key `order-42`. From the key, both derive the same call_id.
+(Without a key, it comes from the model's message, or is random.) In each replica, `Call.execute` does this:
 
-1. Try to open the call in the shared log. The log lets only one of the two start the tool.
-2. That one starts the tool. The other joins the call.
-3. Both wait until the call succeeds (`Committed`), fails without an effect (`Failed`), or is aborted by its timeout.
-   An aborted call is undone in the background, unless it uses forward recovery, which retries it instead.
-4. The one that joined reuses a success. But if the booking was undone, it goes back to step 1 to book again. The log
-   accepts each call_id once, so every such *run* of the call has its own id.
-5. Record which outcome the caller received, so that the model can be told if it changes.
+1. Try to open that call_id in the shared log. The log lets only one request start the tool, and the other joins it.
+2. Wait until the tool succeeds (`Committed`), fails without an effect (`Failed`), or is aborted by its timeout.
+   An aborted call is fenced against late results and undone, unless forward recovery is finishing it by retries.
+3. The request that started the tool returns that outcome. The one that joined returns it too, unless the booking
+   failed or was undone. Then it goes back to step 1 with the next call_id. Each such pass is a *run* of the call.
+4. Record which outcome the caller received, so that the model can be told if it changes.
+
+If another tool, say `book_trip`, made the request, that parent must also learn of the call, so that it can undo it.
 """
 
 from collections.abc import Callable
 
-from epochfence.calls import used_keys
 from epochfence.calls.admission import Admission
 from epochfence.calls.advice.inputs import load_request_inputs
 from epochfence.calls.advice.rules import AbortedState, AdviceInputs
-from epochfence.calls.call_states import CallState, OpenedState, parse_call_kind, to_call_ref
+from epochfence.calls.call_states import CallState, OpenedState, parse_call_kind
 from epochfence.calls.finishing.retry_loop import RetryLoop
-from epochfence.calls.key_conflicts import KeyConflict, find_conflict, wait_until_key_is_free
+from epochfence.calls.key_conflicts import KeyConflict, find_conflict, wait_for_free_key_or_raise
 from epochfence.calls.nested_calls import wait_for_nested_undo
-from epochfence.calls.outcome_recorder import OutcomeRecorder, should_record_outcome
+from epochfence.calls.outcome_recorder import OutcomeRecorder
 from epochfence.calls.outcome_reuse import OutcomeReuse
 from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.registration import Registration
@@ -54,12 +55,15 @@ class Call:
         self._call_log = services.call_log
         self._on_open = on_open
 
-        self._runs = runs = RunSequence(services.call_log, request.identity)
-        self._admission = admission = Admission(services, request)  # waits for conflicting calls and a thread
-        self._registration = registration = Registration(services, request, runs)  # lets rollbacks find the call
-        self._wait = wait = RequestWait(services, registration)
+        runs = RunSequence(services.call_log, request.identity)
+        admission = Admission(services, request)
+        registration = Registration(services, request, runs)
+        wait = RequestWait(services, registration)
+        self._runs = runs
+        self._conversation_registration = registration
+        self._wait_for_others = wait
         self._opener = RunOpener(services, request, runs, admission, registration, wait)
-        self._prerequisites = Prerequisites(services, request, runs, admission, registration)
+        self._writes_before_start = Prerequisites(services, request, runs, admission, registration)
         self._outcome_reuse = OutcomeReuse(services, request, runs, wait)
 
         self.call_id: str | None = None
@@ -74,10 +78,11 @@ class Call:
         self._should_stop_waiting = False
 
     async def execute(self) -> CallResult:
-        """Return the outcome, with the tool's execution unless that was another request's.
+        """Return the outcome, with the tool's execution if that happened here.
 
-        Raises BusyError, OuterCallEndedError, KeyConflictError, errors from the request's callbacks and the planner,
-        and ClusterError if the log does not respond.
+        Raises if the tool cannot start: other calls block it for too long (BusyError), its parent has ended
+        (OuterCallEndedError), its key is taken (KeyConflictError), the request is invalid or one of its callbacks
+        fails. Raises ClusterError if the log does not respond.
         """
         if self._parent is not None:
             self._parent.has_nested_requests = True
@@ -85,54 +90,27 @@ class Call:
             try:
                 self.conflict = None
                 response = await self._opener.open()
-                is_key_in_use = self._runs.identity.is_key and not response.may_start_tool
-                if is_key_in_use:
-                    response = await self._check_key_conflict(response)
+                if self._runs.has_deduplication_key and not response.may_start_tool:
+                    response = await self._compare_with_key_holder(response)
                 runner = self._start_tool(response) if response.may_start_tool else await self._join(response.state)
-                call_result = await self._wait_for_outcome(response, runner)
+                run_result = await self._wait_for_outcome(response, runner)
             finally:
                 self._release_run()
 
-            if not await self._outcome_reuse.try_accept_own_outcome(response, call_result):
-                reused_outcome = await self._outcome_reuse.reuse_or_advance_to_next_run(call_result.outcome)
-                if reused_outcome is None:
-                    self._registration.reset()
-                    continue
-                call_result = CallResult(reused_outcome, None)
+            call_result = await self._outcome_reuse.accept_or_advance_to_next_run(
+                run_result, is_known_opener=response.is_known_opener
+            )
+            if call_result is None:
+                self._conversation_registration.reset()
+                continue
 
             outcome, execution = call_result
+            # A transaction is logged like a call, but has no tool that the model could be advised to retry.
             if isinstance(outcome, AbortedState) and parse_call_kind(outcome.call_id) != TRANSACTION:
                 self.advice_inputs = await load_request_inputs(self._services, self.request, outcome, execution)
-            if should_record_outcome(outcome):
-                await self._create_recorder().record(call_result)
+            await self._create_recorder().record(call_result)
             return call_result
         raise UsageError(f"{self.request.tool.name} was run {_MAX_RUNS:,} times for one call, without an effect")
-
-    async def _check_key_conflict(self, response: OpenResponse) -> OpenResponse:
-        """Compare the arguments with those of the call that has the key, and return that call's latest known state.
-
-        If they differ, the request still gets that call's outcome, unless its identity `refuses_conflicts`.
-        """
-        if not response.is_exact_match:
-            self.conflict = await find_conflict(self._call_log, self._runs.identity, response.state)
-        await self._runs.warn_if_expired_key_is_reused(response.state)
-        if not self._runs.identity.refuses_conflicts:
-            return response
-        if self.conflict is None:
-            # Until now, the call might have been another user's, which this conversation must not list.
-            await self._registration.register_if_deferred(response.state.call_id)
-            return response
-        self._opener.release()
-        self._wait.raise_if_cancelled()
-        state = await wait_until_key_is_free(
-            self._call_log,
-            self._wait.wait_until_settled_or_escalated,
-            self.conflict,
-            response.state,
-            self.request.tool.name,
-        )
-        self.conflict = None
-        return OpenResponse(state)
 
     def _start_tool(self, response: OpenResponse) -> _Runner:
         """Start the tool in its own task. Do not await between receiving `response` and calling this."""
@@ -142,7 +120,7 @@ class Call:
         runner = self._create_runner(state, event)
         if self._parent is not None:
             self._parent.nested_call_ids.append(state.call_id)
-        runner.start_first_attempt(self._admission.resources_to_lock, is_start_delayed=response.is_start_delayed)
+        runner.start_first_attempt(self._opener.admission.resources_to_lock, is_start_delayed=response.is_start_delayed)
         return runner
 
     async def _join(self, state: CallState) -> _Runner | None:
@@ -150,14 +128,16 @@ class Call:
 
         The stored labels determine whether it uses forward recovery, since the tool's options may have changed.
         """
-        self._opener.unsubscribe()
-        self._admission.release()
+        self._opener.leave_run_to_other_request()
         if isinstance(state, Cancelled) or (not isinstance(state, Running) and is_final(state)):
             return None
+        is_aborted = not isinstance(state, Running)
         event = await self._call_log.fetch_tool_call(state.call_id, state.incarnation)
-        if not isinstance(state, Running) and not uses_forward_recovery(event.labels):
-            return None
-        self._opener.subscribe(state.call_id, enforce_timeout=uses_forward_recovery(event.labels))
+        is_forward_recovery = uses_forward_recovery(event.labels)
+        if is_aborted and not is_forward_recovery:
+            return None  # it can no longer succeed
+        # At the timeout, forward recovery continues in this request. Any other run is aborted in the background.
+        self._opener.subscribe(state.call_id, enforce_timeout=is_forward_recovery)
         return self._create_runner(state, event)
 
     def _create_runner(self, state: OpenedState, event: ToolCall) -> _Runner:
@@ -165,19 +145,16 @@ class Call:
         assert subscription is not None, "the run is watched"
         request = self.request
         execution = ToolExecution(request.tool, state.call_id, self._parent, self._services.record_heartbeat)
-        execution.mark_opened(state.incarnation, self._runs.resumed_from)
+        self._runs.link_to_earlier_runs(execution, state.incarnation)
         execution.resources = frozenset(request.resources)
-        # A tool that stopped for user input resumes in a new run, which does not count as a rerun.
-        started_in_run = execution.lineage
-        execution.is_rerun = started_in_run.call_id != self._runs.identity.first_id
+        writes = self._writes_before_start
         if uses_forward_recovery(event.labels):
-            self._retry_loop = RetryLoop(self._services, request, self._prerequisites, event, execution, subscription)
+            self._retry_loop = RetryLoop(self._services, request, writes, event, execution, subscription)
             return self._retry_loop
         assert isinstance(state, Running), "only a finishing call is joined after it was fenced"
-        return SingleAttempt(self._services, request, self._prerequisites, event, execution, subscription, state)
+        return SingleAttempt(self._services, request, writes, event, execution, subscription, state)
 
     async def _wait_for_outcome(self, response: OpenResponse, runner: _Runner | None) -> CallResult:
-        """Wait for the outcome, and record it under the call's key and on its parent, if it has them."""
         state = response.state
         if runner is not None:
             self.call_id = state.call_id
@@ -189,23 +166,49 @@ class Call:
         assert not isinstance(state, Running), "an open run is waited for"
         self._release_run()
 
-        if runner is not None and self._runs.has_business_key and isinstance(state, Failed):
-            await used_keys.record_no_effect(self._call_log, to_call_ref(state))
+        if runner is not None and isinstance(state, Failed):
+            await self._runs.record_no_effect_under_key(state)
         if not self.is_cancelled:
+            # A parent must not continue while this call's undo could still erase its next write.
             state = await wait_for_nested_undo(self._services, self.request, state)
         is_forward_recovery = isinstance(runner, RetryLoop)
         if is_forward_recovery:
-            # Time spent on retries does not count against the timeout for waiting on other calls.
-            self._wait.restart_timeout()
-        may_still_change = is_forward_recovery and not is_final(state)  # by a late result
-        if self._parent is not None and not may_still_change:
+            self._wait_for_others.restart_timeout()  # time spent on retries must not count as waiting
+        may_still_succeed = is_forward_recovery and not is_final(state)
+        if self._parent is not None and not may_still_succeed:
+            # The parent may have to undo this call after the log has expired it.
             await record_nested_outcome(self._call_log, self._parent, self.request.tool.name, state)
 
-        if self._prerequisites.error_for_caller is not None:
-            raise self._prerequisites.error_for_caller
+        # A failed write, such as taking a lock, kept the tool from starting. Raising sooner would leave the run open.
+        if self._writes_before_start.error_for_caller is not None:
+            raise self._writes_before_start.error_for_caller
         # A request that joined may have taken over from a dead process.
         has_own_execution = response.may_start_tool or (isinstance(runner, SingleAttempt) and runner.has_run_tool)
         return CallResult(state, runner.execution if runner is not None and has_own_execution else None)
+
+    async def _compare_with_key_holder(self, response: OpenResponse) -> OpenResponse:
+        """Handle `charge(order=42, amount=20)` finding that `charge(order=42, amount=10)` already has its key.
+
+        By default, this only sets `conflict`, and the request shares that call. A request that refuses conflicts, since
+        the call may be another user's, waits for it to end instead. If it may have an effect, raise KeyConflictError.
+        """
+        holder = response.state
+        if not response.is_identical_request:
+            self.conflict = await find_conflict(self._call_log, self._runs.identity, holder)
+        await self._runs.warn_if_expired_key_is_reused(holder)
+        if not self._runs.identity.refuses_conflicts:
+            return response
+        if self.conflict is None:
+            # Only now is it safe to list the call in this user's conversation.
+            await self._conversation_registration.register_unless_started(holder.call_id)
+            return response
+        self._opener.release()
+        self._wait_for_others.raise_if_cancelled()
+        wait_for_call = self._wait_for_others.wait_until_settled_or_escalated
+        tool_name = self.request.tool.name
+        holder = await wait_for_free_key_or_raise(self._call_log, wait_for_call, self.conflict, holder, tool_name)
+        self.conflict = None
+        return OpenResponse(holder)
 
     def _cache_success(self, outcome: RunOutcome) -> None:
         """Spare the next identical call, or the next call on the same resource, a query to the log."""
@@ -229,23 +232,23 @@ class Call:
     @property
     def is_waiting(self) -> bool:
         """Whether the request is queued behind other calls."""
-        return self._wait.is_blocked
+        return self._wait_for_others.is_blocked
 
     @property
     def is_cancelled(self) -> bool:
-        return self._wait.is_cancelled
+        return self._wait_for_others.is_cancelled
 
     def mark_cancelled(self) -> None:
-        self._wait.is_cancelled = True
+        self._wait_for_others.is_cancelled = True
 
     def is_same_call(self, other: "Call") -> bool:
         """Return whether both requests are known to share a call."""
         if other.conflict is not None and other._runs.identity.refuses_conflicts:
             return False
-        is_identified_by_position = self._runs.identity.step and not self._runs.identity.is_key
-        if is_identified_by_position:  # such as "the second call of this model message", known only once it is open
+        first_id = self._runs.id_known_before_opening
+        if first_id is None:
             return self.call_id is not None and self.call_id == other.call_id
-        return self._runs.identity.first_id == other._runs.identity.first_id
+        return first_id == other._runs.identity.first_id
 
     def detach_forward_recovery(self) -> None:
         """Leave forward recovery, if any, to the background, and record that the model is still owed the outcome."""

@@ -2,6 +2,8 @@
 
 A booking times out, and the model is told that it is being undone. That outcome is only *interim*, so `InterimReported`
 records that the final one is still owed. If a repeated request delivers it, `OutcomeReported` cancels the debt.
+
+The same goes for a tool that finishes a timed-out call (forward recovery), where the model first hears "in progress".
 """
 
 from collections.abc import Iterable
@@ -32,28 +34,32 @@ class OutcomeRecorder:
 
     async def record(self, call_result: CallResult) -> None:
         outcome = call_result.outcome
+        if not _belongs_in_conversation(outcome):
+            return
         if not is_final(outcome):
             await self.append(self.build_interim_entry(outcome.call_id, outcome))
-        elif not self.is_caller_cancelled and self._may_follow_interim_outcome(call_result):
+        elif not self.is_caller_cancelled and self._may_be_owed(call_result):
             await self.append(OutcomeReported(outcome.call_id, self.services.agent, self.request.note))
 
-    def _may_follow_interim_outcome(self, call_result: CallResult) -> bool:
-        """Whether an earlier request may have left with one. Only aborted and `in_doubt="finish"` calls have them."""
-        is_aborted = not isinstance(call_result.outcome, Committed | Failed)
-        was_run_by_other_request = call_result.run is None
-        was_accepted_after_abort = isinstance(call_result.outcome, KeptAnswer | Kept)
-        return (was_run_by_other_request or was_accepted_after_abort) and (is_aborted or self.request.tool.finishes)
+    def _may_be_owed(self, call_result: CallResult) -> bool:
+        """Whether an earlier request for this call may have received an interim outcome."""
+        outcome, own_execution = call_result
+        is_late_effect_kept = isinstance(outcome, KeptAnswer | Kept)  # by forward recovery, or by an operator
+        if own_execution is not None and not is_late_effect_kept:
+            return False  # this request saw the call through from its start
+        is_aborted = not isinstance(outcome, Committed | Failed)
+        return is_aborted or self.request.tool.finishes
 
     def build_interim_entry(self, call_id: str, outcome: RunOutcome | None = None) -> InterimReported:
         """Build the entry for a caller that got an interim `outcome`. A cancelled caller got none."""
         request = self.request
-        parent_id = None if request.outer is None else request.outer.lineage.call_id
+        outer_call_id = None if request.outer is None else request.outer.lineage.call_id
         effect = classify_effect(outcome, self.advice_inputs) if isinstance(outcome, AbortedState) else None
         return InterimReported(
             call_id,
             request.tool.name,
             self.services.agent,
-            parent_id,
+            outer_call_id,
             request.note,
             expects_escalation=effect in (ReportedEffect.UNKNOWN, ReportedEffect.ESCALATED),
             says_not_done=effect in NOT_DONE_EFFECTS and not self.is_caller_cancelled,
@@ -62,14 +68,15 @@ class OutcomeRecorder:
     async def append(self, entry: InterimReported | OutcomeReported) -> None:
         if self.request.conversation is not None:
             conversation = self.services.call_log.ledger(ledgers.conversation(self.request.conversation))
+            # The entry is needed for as long as the call can still take effect.
             await conversation.append(entry, keep_ms=self.request.tool.quiet_ms)
 
 
-def should_record_outcome(outcome: RunOutcome) -> bool:
+def _belongs_in_conversation(outcome: RunOutcome) -> bool:
+    """A cancelled call never opened, a transaction is no tool call, and taking a call back writes its own entry."""
     if isinstance(outcome, Cancelled) or parse_call_kind(outcome.call_id) == TRANSACTION:
         return False
-    is_rolled_back = not isinstance(outcome, Committed | Failed) and outcome.reason == TAKEN_BACK
-    return not is_rolled_back  # a rollback writes its own conversation entry
+    return isinstance(outcome, Committed | Failed) or outcome.reason != TAKEN_BACK
 
 
 async def record_reported(
@@ -85,16 +92,15 @@ async def record_reported(
             await ledger.append(OutcomeReported(reported.call.call_id, agent, metadata=None))
         elif not isinstance(state, Running) and not is_final(state):
             # The outcome can still change, as with "is being undone". Have a later turn report how it ended.
-            await ledger.append(_build_interim_entry_for_lost_call(agent, conversation, reported))
+            await ledger.append(_build_interim_entry_for_missing_call(agent, conversation, reported))
 
 
-def _build_interim_entry_for_lost_call(agent: str, conversation: str, reported: LoggedCall) -> InterimReported:
-    """Record whether the model heard "needs an operator" or "was not done", so that it is not told so again."""
+def _build_interim_entry_for_missing_call(agent: str, conversation: str, reported: LoggedCall) -> InterimReported:
+    """For a call that was missing from the model's history, note what it has now heard, so as not to repeat it."""
     request = ledgers.conversation(conversation).parse(reported.entry)
     assert isinstance(request, CallRequested), "only a missing call is reported in an interim state"
     interim = InterimReported(request.call_id, request.tool, agent, request.parent_id, request.metadata)
-    state, advice_inputs = reported.state, reported.facts  # e.g. whether the tool has an undo
-    effect = classify_effect(state, advice_inputs) if isinstance(state, AbortedState) else None
+    effect = classify_effect(reported.state, reported.facts) if isinstance(reported.state, AbortedState) else None
     return replace(
         interim, expects_escalation=effect is ReportedEffect.ESCALATED, says_not_done=effect in NOT_DONE_EFFECTS
     )

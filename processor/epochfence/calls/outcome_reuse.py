@@ -1,13 +1,19 @@
 """Decide whether a request returns the outcome that it found in the log, or runs the tool again.
 
-A booking with the deduplication key `order-42` is requested a second time. What happens depends on the first run:
+A booking is requested a second time, with the same deduplication key or by an agent that replays a message after a
+crash. The log has the outcome of the first run, which decides what the second request does:
 
-    it succeeded         return its result
-    it is being undone   wait for the undo, and decide again
-    it left no effect    advance to the next run, which has a new call_id
-    it was escalated     return that outcome, since only an operator can tell whether the booking exists
+    Committed      it succeeded              return its result, unless it has been rolled back
+    Failed         it had no effect          advance to the next run, which has a new call_id
+    Compensating   it is being undone        wait for the undo, and decide again (*)
+    Compensated    it was undone             advance (*)
+    Cancelled      it never opened           advance (*)
+    Escalated      an operator must check    return that outcome
 
-`choose_action` has the exact rules. This module loads their inputs from the log.
+    (*) only if the call `may_rerun`, as one with a key may. Otherwise return that outcome.
+
+A run that timed out is undone under its own call_id. A success stays `Committed`: it is rolled back by a separate
+*undo call*, and the table then applies to the state of that call.
 
 Requests with the same key share one success, and one caller's rollback must not undo what another relies on. So each
 acquires a *hold* on the success before returning it, as in reference counting.
@@ -23,7 +29,7 @@ from epochfence.calls.finishing.rules import can_rerun
 from epochfence.calls.repetition_rules import CompletedRun, RunAction, RunOutcome
 from epochfence.calls.request import CallResult, Request, Services
 from epochfence.calls.rollback import TakenBackInPartError
-from epochfence.calls.run_opener import OpenResponse, RequestWait
+from epochfence.calls.run_opener import RequestWait
 from epochfence.calls.run_sequence import RunSequence
 from epochfence.calls.run_state import ExecutionPhase
 from epochfence.calls.step_progress import has_later_effect
@@ -32,6 +38,8 @@ from epochfence.protocol.conventions.relations import to_undo_id
 
 
 class OutcomeReuse:
+    """Loads the facts that `choose_action` needs to apply the table, and acts on its choice for one request."""
+
     def __init__(self, services: Services, request: Request, runs: RunSequence, wait: RequestWait) -> None:
         self._services = services
         self._call_log = services.call_log
@@ -39,35 +47,37 @@ class OutcomeReuse:
         self._parent = request.outer
         self._uses_forward_recovery = request.tool.finishes
         self._runs = runs
-        self._wait = wait
+        self._wait_for_others = wait
 
-    async def try_accept_own_outcome(self, response: OpenResponse, call_result: CallResult) -> bool:
-        """Return whether this request produced the outcome and can return it unchanged."""
-        outcome, execution = call_result
-        has_started = execution is not None and execution.phase is not ExecutionPhase.NOT_STARTED
-        if execution is None or not repetition_rules.is_own_outcome(outcome, has_started=has_started):
-            return False
-        if not isinstance(outcome, Committed):
-            may_rerun = self._runs.identity.is_key or self._uses_forward_recovery
-            self._record_permanent_failure(CompletedRun(outcome, may_rerun=may_rerun))
-            return True
-        # The request that opened the run has a hold already. A delayed start can mean that another request opened it,
-        # but never started the tool.
-        is_known_opener = response.may_start_tool and not response.is_start_delayed
-        if is_known_opener or not self._runs.identity.is_key:
-            return True
-        return await self._try_acquire_hold(outcome)
+    async def accept_or_advance_to_next_run(self, result: CallResult, *, is_known_opener: bool) -> CallResult | None:
+        """Return the caller's result, or None after advancing `runs` to the call_id that the request must try next.
 
-    async def reuse_or_advance_to_next_run(self, outcome: RunOutcome) -> RunOutcome | None:
-        """Return what the caller gets for another request's outcome, or None if a run must be opened instead."""
-        completed = await self._load_completed_run(outcome)
+        `is_known_opener`: this request certainly created the run in the log, which gave it the first hold.
+        """
+        if await self._try_accept_own_result(result, has_hold=is_known_opener):
+            return result
+        completed = await self._load_completed_run(result.outcome)
         action = repetition_rules.choose_action(completed)
-        if action is not RunAction.RETURN_OUTCOME and not self._wait.is_cancelled:
+        if action is not RunAction.RETURN_OUTCOME and not self._wait_for_others.is_cancelled:
             await self._runs.advance(action, completed)
             return None
         caller_outcome = await self._load_caller_outcome(completed)
         self._record_permanent_failure(completed)
-        return caller_outcome
+        return CallResult(caller_outcome, None)
+
+    async def _try_accept_own_result(self, result: CallResult, *, has_hold: bool) -> bool:
+        """A request that ran the tool itself skips the table, unless a rollback keeps it from holding its success."""
+        outcome, execution = result
+        if execution is None:  # another request ran the tool
+            return False
+        if not repetition_rules.is_own_outcome(outcome, has_started=execution.phase is not ExecutionPhase.NOT_STARTED):
+            return False
+        if isinstance(outcome, Committed):
+            needs_hold = self._runs.has_deduplication_key and not has_hold
+            return not needs_hold or await self._try_acquire_hold(outcome)
+        may_rerun = self._runs.has_deduplication_key or self._uses_forward_recovery
+        self._record_permanent_failure(CompletedRun(outcome, may_rerun=may_rerun))
+        return True
 
     async def _load_completed_run(self, outcome: RunOutcome) -> CompletedRun:
         """Load the inputs that `repetition_rules.choose_action` asks for, until it can decide."""
@@ -77,18 +87,18 @@ class OutcomeReuse:
             if action is RunAction.WAIT_FOR_UNDO:
                 completed = await self._wait_for_undo(completed)
             elif action is RunAction.CHECK_STEP:
-                completed = replace(completed, has_step_advanced=await self._has_agent_moved_on(completed.outcome))
+                completed = replace(completed, has_step_advanced=await self._has_step_advanced(completed.outcome))
             else:
                 return completed
 
     async def _inspect_outcome(self, outcome: RunOutcome) -> CompletedRun:
         """Return the initial rule inputs: the run's undo, if any, and whether the call may run again after one."""
-        has_key = self._runs.identity.is_key
+        has_key = self._runs.has_deduplication_key
         if isinstance(outcome, Committed):
             if has_key:
                 await self._hold_or_wait_for_undo_call(outcome)
-            current_state, undo = await self._call_log.fetch_with_undo(outcome)
-            return CompletedRun(outcome, undo, is_expired=current_state is None, may_rerun=has_key)
+            current_state, undo_call = await self._call_log.fetch_with_undo(outcome)
+            return CompletedRun(outcome, undo=undo_call, is_expired=current_state is None, may_rerun=has_key)
         if has_key or isinstance(outcome, Failed | Cancelled) or not self._uses_forward_recovery:
             return CompletedRun(outcome, may_rerun=has_key)
         # Forward recovery retries a timed-out call. How those attempts ended decides whether it may run again.
@@ -102,26 +112,30 @@ class OutcomeReuse:
         """
         if await self._try_acquire_hold(success):
             return
-        if await self._call_log.fetch_with_undo(success) != (success, None):
+        if not await self._call_log.is_still_in_effect(success):
             return  # the undo call exists already, or the call has expired
         if self._request.tool.undo is None:
             raise TakenBackInPartError(success.call_id, has_undo=False)
-        undo = await self._wait.wait_for_state(to_undo_id(success.call_id), _is_opened)
-        if not _is_opened(undo):
+        undo_call = await self._wait_for_others.wait_for_state(to_undo_id(success.call_id), _is_opened)
+        if not _is_opened(undo_call):
             raise TakenBackInPartError(success.call_id, has_undo=True)
 
     async def _wait_for_undo(self, completed: CompletedRun) -> CompletedRun:
-        state = await self._wait.wait_until_settled_or_escalated(completed.effective_state.call_id)
-        # With forward recovery, a late result turns a timed-out call into a success.
-        if isinstance(state, Committed):
+        """Wait on the undo call if there is one, or else on the aborted run, and update that one's state."""
+        state = await self._wait_for_others.wait_until_settled_or_escalated(completed.undo_or_outcome.call_id)
+        if isinstance(state, Committed):  # forward recovery has turned the timed-out run into a success
             return await self._inspect_outcome(state)
-        if completed.undo is not None and not isinstance(state, Cancelled):
-            return replace(completed, undo=state or completed.undo, has_waited_for_undo=True)
+        completed = replace(completed, has_waited_for_undo=True)
+        if state is None:  # it has expired from the log, so the last known state stands
+            return completed
+        has_undo_call = completed.undo is not None
+        if has_undo_call and not isinstance(state, Cancelled):
+            return replace(completed, undo=state)
         assert not isinstance(state, Running), "an aborted call cannot be open"
-        return replace(completed, outcome=state or completed.outcome, has_waited_for_undo=True)
+        return replace(completed, outcome=state)
 
-    async def _has_agent_moved_on(self, outcome: RunOutcome) -> bool:
-        """Return whether the agent reacted to this failure with a different call that had an effect.
+    async def _has_step_advanced(self, outcome: RunOutcome) -> bool:
+        """Return whether the agent's replayed step went on after this failure, to another call that had an effect.
 
         If hotel A failed and the agent booked hotel B, a replay after a crash must not book A too.
         """
@@ -134,9 +148,10 @@ class OutcomeReuse:
         return await self._call_log.fetch_state(next_run_id) is None
 
     async def _load_caller_outcome(self, completed: CompletedRun) -> RunOutcome:
-        state = completed.effective_state
+        """Report an undone run as escalated if it took effect again afterwards, and a second undo was refused."""
+        state = completed.undo_or_outcome
         is_undo_refused = False
-        if isinstance(state, Compensated) and state.unsettled:  # a result arrived after the undo
+        if isinstance(state, Compensated) and state.unsettled:
             is_undo_refused = await undo_refusals.fetch_reason(self._call_log, state) is not None
         return repetition_rules.to_caller_outcome(completed, is_undo_refused=is_undo_refused)
 
@@ -145,7 +160,7 @@ class OutcomeReuse:
         return await self._services.rollback.acquire_hold(success, self._request.conversation, self._parent)
 
     def _record_permanent_failure(self, completed: CompletedRun) -> None:
-        """Flag this call on its parent if every retry of the parent's tool would get the same failure."""
+        """If another tool made this call, tell that parent when retrying it would only meet the same failure."""
         if self._parent is not None and repetition_rules.is_permanent_failure(completed):
             self._parent.failed_nested_ids.add(completed.outcome.call_id)
 

@@ -4,12 +4,11 @@ Suppose a tool changes a seat from 12 to 14, and its process dies. Another repli
 
 1. the call was registered under its conversation and its parent call;
 2. the use of its deduplication key, if any, was recorded;
-3. the booking was locked, and its old value, 12, was stored.
+3. the booking was locked, and its value before the change, 12, was stored.
 
 Each write goes to a ledger, an append-only list in the shared log. If one is rejected, the tool does not start.
 """
 
-from epochfence.calls import used_keys
 from epochfence.calls.admission import Admission
 from epochfence.calls.legacy.undo_barrier import try_block_undo_by_old_replicas
 from epochfence.calls.open_calls import compute_target
@@ -25,6 +24,8 @@ from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD
 
 
 class Prerequisites:
+    """Makes the writes for one request, after `admission` has waited for other calls on the same booking to end."""
+
     def __init__(
         self, services: Services, request: Request, runs: RunSequence, admission: Admission, registration: Registration
     ) -> None:
@@ -41,19 +42,19 @@ class Prerequisites:
     async def prepare_first_attempt(
         self, execution: ToolExecution, resources_to_lock: list[FreeResource]
     ) -> bytes | None:
-        """Make all writes, and return the old value, if any. Raise NoEffect if the tool must not start."""
+        """Make all writes, and return the value before the change. Raise NoEffect if the tool must not start."""
         start_entry = None
         try:
             start_entry = await self._write_all(execution, resources_to_lock)
-        except Exception as error:  # noqa: BLE001 - user code reads the old value
+        except Exception as error:  # noqa: BLE001 - `request.before` is user code
             self.error_for_caller = error
-        is_aborted_or_overdue = execution.is_late
-        if is_aborted_or_overdue:
+        if execution.is_late:  # the writes outlasted the call
             execution.apply(ExecutionEvent.ABORTED)
         elif start_entry is None:
             execution.apply(ExecutionEvent.REFUSED)
         else:
             execution.apply(ExecutionEvent.PREPARED)
+        # PREPARED leads to RUNNING only if nothing else has ended the execution during the writes.
         if start_entry is not None and execution.phase is ExecutionPhase.RUNNING:
             return start_entry.before
         if self.registration.duplicate_of_id is not None:
@@ -61,7 +62,7 @@ class Prerequisites:
         raise NoEffect(NOT_STARTED_PAYLOAD)
 
     async def prepare_retry(self, execution: ToolExecution) -> bool:
-        """Return whether another attempt may start."""
+        """Return whether the tool may be tried again after a timeout. This repeats only steps 1 and 2."""
         # A rollback cancels this call only after undoing newer ones, so the call may still look live. But it closes the
         # call's list of nested calls first.
         nested_calls = self._call_log.ledger(ledgers.nested_calls(str(execution.lineage)))
@@ -69,46 +70,38 @@ class Prerequisites:
         if is_in_rollback or not await self.registration.try_register(execution.call_id):
             return False
         # The process that opened the call may have died before recording this.
-        await self._record_key_use(execution)
+        await self._runs.record_key_use(execution)
         return True
 
     async def _write_all(self, execution: ToolExecution, resources_to_lock: list[FreeResource]) -> StartEntry | None:
-        """Return the locks and the old value once they are stored, or None if the tool must not start."""
+        """Return the locks and the value before the change once stored, or None if the tool must not start."""
         if not await self.registration.finish_registering(execution.call_id):
             return None
-        await self._record_key_use(execution)
+        await self._runs.record_key_use(execution)
+        # During an upgrade, a 0.3.0 replica would undo a timed-out call that this version retries.
         old_replicas = self._services.open_calls.older_replicas
         if not await try_block_undo_by_old_replicas(self._call_log, old_replicas, execution):
             return None
         if resources_to_lock:
-            return await self._lock_and_store_old_value(execution, resources_to_lock)
+            return await self._lock_and_store_value_before(execution, resources_to_lock)
         await self._protect_from_late_undo(execution)  # only needed without locks, which reveal later writers
         return StartEntry(claims={})
 
-    async def _lock_and_store_old_value(
+    async def _lock_and_store_value_before(
         self, execution: ToolExecution, resources_to_lock: list[FreeResource]
     ) -> StartEntry | None:
         """Return None if a lock is refused, or if an undo has closed the ledger to keep the tool from starting."""
         locks = await self._services.resources.claim(execution, resources_to_lock)
         if locks is None:
             return None
-        read_old_value = self._request.before
-        old_value = None if read_old_value is None else await read_old_value()
-        start_entry = StartEntry(claims=locks, before=old_value)
+        value_before = None if self._request.before is None else await self._request.before()
+        start_entry = StartEntry(claims=locks, before=value_before)
         start_ledger = self._call_log.ledger(ledgers.tool_start(execution.ref))
         response = await start_ledger.append(start_entry, keep_ms=compute_retention_for_undo_ms(execution))
         return start_entry if response is not None and response.accepted else None
 
-    async def _record_key_use(self, execution: ToolExecution) -> None:
-        """Record the use of a key such as `order-42`, and learn whether an expired call has used it before.
-
-        Both would send the backend the same idempotency key, so undoing this call could remove the older effect.
-        """
-        if self._runs.has_business_key and execution.key_has_earlier_effect is None:  # None: not recorded yet
-            execution.key_has_earlier_effect = await used_keys.record_start(self._call_log, execution.ref)
-
     async def _protect_from_late_undo(self, execution: ToolExecution) -> None:
-        """Keep the undo of an earlier, equal call from removing this call's effect.
+        """Keep the undo of an earlier call with equal arguments from removing this call's effect.
 
         Suppose "book seat 12" timed out and was undone, and this call books it again. A late result of the first call
         triggers another undo, possibly in a process that has not seen this call yet. So list this call under the
@@ -121,5 +114,4 @@ class Prerequisites:
         target = compute_target(self._tool, arguments)
         if target is not None:
             target_ledger = self._call_log.ledger(ledgers.equal_calls(*target))  # never closed, so it rejects no append
-            max_effect_delay_ms = self._tool.quiet_ms
-            await target_ledger.append(EqualCall(execution.call_id), keep_ms=max_effect_delay_ms)
+            await target_ledger.append(EqualCall(execution.call_id), keep_ms=self._tool.quiet_ms)

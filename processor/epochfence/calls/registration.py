@@ -4,10 +4,11 @@ Say `book_trip` calls `book_seat(12)`. While that call is being opened in the lo
 to two ledgers (append-only lists in the log): the conversation's and that of `book_trip`. Just before the tool starts,
 `finish_registering` awaits both writes. Their responses also reveal whether the tool must not start, because:
 
-- `book_trip` has ended, or the conversation was rolled back (both raise OuterCallEndedError);
-- a newer agent turn has taken over the conversation (SupersededError);
-- the call duplicates an earlier `book_seat(12)` that forward recovery completes after its timeout. The duplicate then
-  fails with an error that names the original, whose result its caller gets instead.
+- `book_trip` has ended, or the conversation was rolled back. Both enclose the call, and raise OuterCallEndedError;
+- a newer turn of the agent has taken exclusive use of the conversation (SupersededError);
+- the call has a newer *run*: it left no effect, and another request has made it again under a new call_id;
+- it duplicates an earlier `book_seat(12)` that is being retried after a timeout. The duplicate then fails with an error
+  that names the original, and the request switches to that call.
 
 A ledger operation returns the ledger's head, with its length, or None if the log is too old to support ledgers.
 """
@@ -30,30 +31,32 @@ from epochfence.protocol.conventions.no_effect import SAME_AS_FIELD
 
 
 class Registration:
+    """Registers one request's current run. Whichever method starts `_task`, the others await it, until `reset`."""
+
     def __init__(self, services: Services, request: Request, runs: RunSequence) -> None:
         self._services = services
         self._call_log = services.call_log
         self._request = request
         self._tool = request.tool
         self._parent = request.outer
-        self._max_effect_delay_ms = request.tool.quiet_ms
-        self._runs = runs  # a call that left no effect can run again, under a new call_id
+        self._keep_entries_ms = request.tool.quiet_ms  # until the call can no longer take effect
+        self._runs = runs
         self.duplicate_of_id: str | None = None
         self._task: asyncio.Task[bool] | None = None
-        self._has_used_background = False
+        self._has_started_early = False
         self._entry_sent_s = 0.0
         self._wait_entry_number: int | None = None
 
     def register_in_background(self, call_id: str) -> None:
         """Start the writes without waiting for the call to open, which saves a round trip.
 
-        Only the first run that the request tries is registered this early. If the log already had that run, it may have
-        the next ones too, so those are registered only when the tool is about to start.
+        This works once per request. A request that needs a second call_id is probably passing over old runs, so it
+        leaves the writes to `finish_registering`.
         """
         self._task = None
-        if not self._has_used_background:
+        if not self._has_started_early:
             self._task = self._services.spawn(self._register_and_check(call_id))
-        self._has_used_background = True
+        self._has_started_early = True
 
     async def finish_registering(self, call_id: str) -> bool:
         """Return whether the tool may start. Raises OuterCallEndedError or SupersededError."""
@@ -73,9 +76,9 @@ class Registration:
         except (OuterCallEndedError, SupersededError):
             return False
 
-    async def register_if_deferred(self, call_id: str) -> None:
-        """Register now, if `register_in_background` was skipped to compare arguments with an existing call first."""
-        if not self._has_used_background:
+    async def register_unless_started(self, call_id: str) -> None:
+        """Register an existing call that the request joins, unless `register_in_background` has been called."""
+        if not self._has_started_early:
             self.register_in_background(call_id)
             await self.try_register(call_id)
 
@@ -89,7 +92,7 @@ class Registration:
             return
         conversation = self._call_log.ledger(ledgers.conversation(self._request.conversation))
         wait_entry = CallWaiting(self._tool.name, self._services.agent)
-        head = await conversation.append(wait_entry, keep_ms=self._max_effect_delay_ms)
+        head = await conversation.append(wait_entry, keep_ms=self._keep_entries_ms)
         self._wait_entry_number = None if head is None else head.count
         await self._raise_if_superseded(head)
 
@@ -105,8 +108,7 @@ class Registration:
             round_trips.append(self._register_with_parent(call_id, self._parent))
         if self._request.conversation is not None:
             round_trips.append(self._register_in_conversation(call_id, self._request.conversation))
-        has_deduplication_key = self._runs.identity.is_key
-        if has_deduplication_key and self._runs.number == 0:
+        if self._runs.has_deduplication_key and self._runs.number == 0:
             # A key's first run looks unused once it has expired from the log, although later runs may exist.
             round_trips.append(self._runs.load_newest_number())
         if len(round_trips) == 1:
@@ -117,11 +119,10 @@ class Registration:
         return not has_newer_run and self.duplicate_of_id is None
 
     async def _register_with_parent(self, call_id: str, parent: ToolExecution) -> None:
-        # A parent that stops for user input resumes under a new call_id, but keeps its first ledger.
-        ledger_owner = parent.lineage
-        nested_ledger = self._call_log.ledger(ledgers.nested_calls(str(ledger_owner)))
+        # A parent that stops for user input resumes under a new call_id. The whole lineage shares one ledger.
+        nested_ledger = self._call_log.ledger(ledgers.nested_calls(str(parent.lineage)))
         keep_ms = compute_retention_for_undo_ms(parent)
-        entry = NestedCallEntry(call_id, self._tool.name, ledger_owner.call_id)
+        entry = NestedCallEntry(call_id, self._tool.name, parent.lineage.call_id)
         response = await nested_ledger.append(entry, keep_ms=keep_ms)
         if response is not None and not response.accepted:  # the parent's ledger is closed
             raise OuterCallEndedError
@@ -130,7 +131,7 @@ class Registration:
         conversation = self._call_log.ledger(ledgers.conversation(name))
         request_entry = self._build_request_entry(call_id)
         self._entry_sent_s = asyncio.get_running_loop().time()
-        head = await conversation.append(request_entry, keep_ms=self._max_effect_delay_ms)
+        head = await conversation.append(request_entry, keep_ms=self._keep_entries_ms)
         await self._raise_if_superseded(head)
         if self._wait_entry_number is not None:
             for record in await conversation.read_records(head, self._wait_entry_number):
@@ -141,9 +142,8 @@ class Registration:
 
     async def _raise_if_superseded(self, head: LedgerHead | None) -> None:
         """Raise SupersededError if a newer turn or rollback took over the conversation. A missing head is fetched."""
-        agent_turn = self._request.exclusive_run
-        if agent_turn is not None:
-            await agent_turn.check(head)
+        if self._request.exclusive_run is not None:
+            await self._request.exclusive_run.check(head)
 
     def _build_request_entry(self, call_id: str) -> CallRequested:
         request, identity = self._request, self._runs.identity
@@ -187,13 +187,14 @@ class Registration:
         return self.build_duplicate_error()
 
     def _compute_digest(self) -> str | None:
-        """Return the value that identical requests share, or None if an undo or a key already prevents duplicates."""
+        """Hash the call's target, such as seat 12, if duplicates must be looked for.
+
+        That is so if the tool finishes a timed-out call instead of undoing it, and no key deduplicates it.
+        """
         request = self._request
-        uses_forward_recovery = request.tool.finishes
-        if not uses_forward_recovery or self._runs.identity.is_key:
+        if not request.tool.finishes or self._runs.has_deduplication_key:
             return None
-        identifying_arguments = request.target or request.tool.target(request.arguments)
-        return target_digest(identifying_arguments)
+        return target_digest(request.target or request.tool.target(request.arguments))
 
     async def _find_original(self, entry: CallRequested, head: LedgerHead | None) -> None:
         """Set `duplicate_of_id` by searching the conversation's list of calls, which ends at `head`."""
@@ -203,6 +204,7 @@ class Registration:
         duplicate_of_id = await self._services.duplicate_calls.find_original(
             conversation, head, entry, self._request.tool, self._runs.undone_run_id
         )
+        # This may be a background task, during which the request can find its id taken and choose another.
         has_id_changed_meanwhile = entry.base_id != self._runs.identity.first_id
         if not has_id_changed_meanwhile:
             self.duplicate_of_id = duplicate_of_id

@@ -43,17 +43,17 @@ class CompletedRun:
     """Whether the step has had a later effect. None until checked."""
 
     @property
-    def effective_state(self) -> CallState:
+    def undo_or_outcome(self) -> CallState:
         return self.outcome if self.undo is None else self.undo
 
     @property
     def needs_operator(self) -> bool:
-        return isinstance(self.effective_state, Escalated)
+        return isinstance(self.undo_or_outcome, Escalated)
 
     @property
     def may_still_succeed(self) -> bool:
         """Whether the run was aborted, but a late result would be kept rather than undone."""
-        return isinstance(self.effective_state, UnderWay)  # a subclass of Compensating
+        return isinstance(self.undo_or_outcome, UnderWay)  # a subclass of Compensating
 
 
 class RunAction(Enum):
@@ -99,7 +99,7 @@ def _choose_after_abort_or_rollback(completed: CompletedRun) -> RunAction:
         return RunAction.RETURN_OUTCOME
     if completed.needs_operator or completed.may_still_succeed:  # no undo is coming
         return RunAction.RETURN_OUTCOME
-    if has_no_effect(completed.effective_state):
+    if has_no_effect(completed.undo_or_outcome):
         return _rerun_unless_step_advanced(completed)
     return RunAction.RETURN_OUTCOME if completed.has_waited_for_undo else RunAction.WAIT_FOR_UNDO
 
@@ -113,7 +113,7 @@ def _rerun_unless_step_advanced(completed: CompletedRun) -> RunAction:
 
 def to_caller_outcome(completed: CompletedRun, *, is_undo_refused: bool) -> RunOutcome:
     """Return the caller's outcome. A rolled-back success shows its undo's state under the original call_id."""
-    state = completed.effective_state
+    state = completed.undo_or_outcome
     if isinstance(state, Compensated) and is_undo_refused:  # undone, but a late effect could not be removed
         state = Escalated(state.call_id, state.incarnation, state.epoch, state.reason)
     if isinstance(state, Running):  # the undo call is still open
@@ -125,7 +125,7 @@ def to_caller_outcome(completed: CompletedRun, *, is_undo_refused: bool) -> RunO
 
 def is_permanent_failure(completed: CompletedRun) -> bool:
     """Return whether the caller gets a failure that no repeated request can fix without an operator."""
-    if isinstance(completed.effective_state, Committed) or completed.may_still_succeed:
+    if isinstance(completed.undo_or_outcome, Committed) or completed.may_still_succeed:
         return False
     if completed.has_step_advanced or completed.needs_operator:
         return True

@@ -3,8 +3,13 @@
     request = Request(change_seat, b'{"seat": 14}', execute, resources=["booking/7"], before=read_seat)
     outcome, _ = await runtime.run(request)
 
-The runtime waits for conflicting calls, opens the call in the log and locks "booking/7". It stores the seat from before
-the change, which an undo would restore, and then awaits `execute`. Requests with the same `identity` share one call.
+The runtime opens the call in the log, locks "booking/7", stores the seat from before the change, and awaits `execute`.
+
+First, though, it waits for earlier calls whose undo could erase this call's effect. A request chooses which:
+
+- By default, aborted calls with the same *target*: what the undo would affect, normally the tool and its arguments.
+- With `alone_on`, all unfinished calls on those targets. Nothing is locked, so two processes can still race.
+- With `resources`, the calls that hold those locks, whatever their tool or process.
 """
 
 import asyncio
@@ -44,28 +49,27 @@ class Request:
     tool: Tool
     arguments: bytes
     execute: Callable[[ExecutionContext], Awaitable[bytes]]
-    """Calls the tool. Raises NoEffect if it did nothing. The payload `{"asks": true}` means that it asks for user
-    input, so the calls nested in it are kept for when it resumes."""
+    """Calls the tool, and raises NoEffect if it did nothing. `NoEffect('{"asks": true}')` means that it has stopped to
+    ask for user input, so the calls nested in it are kept for when it resumes."""
     identity: Identity = field(default_factory=Identity)
+    """Requests with the same identity share one call."""
     conversation: str | None = None
     outer: ToolExecution | None = None
     """The running tool or transaction in which this call is nested."""
     resources: Collection[str] = ()
-    """Names to lock through the log, such as "seat/12"."""
     before: Callable[[], Awaitable[bytes]] | None = None
-    """Returns UTF-8. Called once `resources` are locked."""
+    """Reads the state of the locked `resources` before the tool changes it, as UTF-8, for the undo to restore."""
     labels: Mapping[str, str] = field(default_factory=dict)
     note: Mapping[str, Any] = field(default_factory=dict)
     """Stored with the call's entry in the conversation's list of calls."""
     undo_if_cancelled: bool = False
     """Abort the call when the last request waiting for it is cancelled."""
     alone_on: Sequence[bytes] = ()
-    """The call waits until it is alone on these targets, such as b"seat 14": no other call on them is unfinished. Its
-    own `target` comes first. Unlike `resources`, they are not locked in the log, so two processes can still race."""
+    """The targets that the call must be alone on, starting with its own."""
     last_arguments: Callable[[], Awaitable[bytes]] | None = None
     """Recomputes `arguments` at the last moment, since the calls that this one waited for may have changed them."""
     target: bytes | None = None
-    """What the call's undo would affect. Caches `tool.target(arguments)`."""
+    """Caches `tool.target(arguments)`."""
     needs_thread: bool = False
     exclusive_run: ExclusiveRun | None = None
     """Set if only the newest run of the agent may make calls. The tool does not start once this one is superseded."""
@@ -75,7 +79,7 @@ class Ended(NamedTuple):
     """How a request ended."""
 
     outcome: RunOutcome  # the call's state in the log, such as Committed or Failed
-    run: ToolExecution | None  # None if the request shared a call that another request opened
+    run: ToolExecution | None  # None if another request ran the tool
 
 
 CallResult = Ended  # `Ended` is the released name and must stay. Internal code uses `CallResult`.
@@ -103,8 +107,8 @@ class Services:
         if not request.needs_thread:
             return None
         # Each depth has its own slots, or outer calls could hold them all while waiting for their nested calls.
-        ancestors = [] if request.outer is None else request.outer.chain
-        depth = sum(ancestor.slot is not None for ancestor in ancestors)
+        outer_calls = [] if request.outer is None else request.outer.chain
+        depth = sum(outer.slot is not None for outer in outer_calls)
         return self.thread_slots.request(request.tool.name, depth, has_priority=is_retry)
 
     def spawn(self, coroutine: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
@@ -124,5 +128,5 @@ class Services:
         """Notify other replicas that the tool is still running, and by how much its deadline has been extended."""
         heartbeat = Heartbeat(round(execution.deadline.paused_s * 1000))  # the timeout pauses during nested undos
         ledger = self.call_log.ledger(ledgers.heartbeats(execution.ref))
-        max_effect_delay_ms = execution.tool.quiet_ms  # heartbeats matter for as long as the call may take effect
-        self.spawn(ledger.append(heartbeat, keep_ms=max_effect_delay_ms))
+        # Heartbeats matter for as long as the call may take effect.
+        self.spawn(ledger.append(heartbeat, keep_ms=execution.tool.quiet_ms))

@@ -1,8 +1,12 @@
 """Open a request's call in the log, or find that another request already has.
 
-Two replicas request the same booking. Each waits until no conflicting call is unfinished, and then sends a ToolCall
-event with the same call_id. The first event opens the call, and only its sender may start the tool. The other replica
-just learns the call's state.
+Two replicas request `book(seat=12)`. Each does the following:
+
+1. Choose a call_id. Ids such as "first call of this model message" can turn out to be taken by a different call, so
+   the choice counts only once the log's call is known to be ours.
+2. Wait for admission: no call that conflicts, such as an earlier booking of seat 12 that is being undone, is left.
+3. Send a ToolCall event. The first one opens the call.
+4. Compete to start the tool. One sender of that same event wins: normally the first, but another if that has died.
 
 A call that left no effect can be made again. Each such *run* has its own call_id, derived from that of run 0.
 """
@@ -10,7 +14,6 @@ A call that left no effect can be made again. Each such *run* has its own call_i
 import asyncio
 from collections.abc import Callable
 from contextlib import aclosing, nullcontext
-from functools import partial
 from typing import NamedTuple
 
 from epochfence.calls.admission import Admission
@@ -21,7 +24,7 @@ from epochfence.calls.registration import Registration
 from epochfence.calls.request import OuterCallEndedError, Request, Services
 from epochfence.calls.run_sequence import RunSequence
 from epochfence.clients.call_state import CallSubscription
-from epochfence.clients.outcomes import Cancelled, Escalated, Kept, Running
+from epochfence.clients.outcomes import Cancelled, Escalated, Running
 from epochfence.clients.planner_call import CallDriver
 from epochfence.clients.round_trip import CallConflictError
 from epochfence.protocol.events import ToolCall
@@ -36,8 +39,12 @@ class OpenResponse(NamedTuple):
     """Whether the tool may be starting well after the call opened, so that other replicas cannot infer when."""
 
     @property
-    def is_exact_match(self) -> bool:
+    def is_identical_request(self) -> bool:
         return self.accepted_event is not None
+
+    @property
+    def is_known_opener(self) -> bool:
+        return self.may_start_tool and not self.is_start_delayed
 
 
 class RunOpener:
@@ -57,8 +64,8 @@ class RunOpener:
         self._request = request
         self._parent = request.outer
         self._runs = runs
-        self._admission = admission  # holds the request back while conflicting calls are unfinished
-        self._registration = registration  # lists the call in its conversation
+        self.admission = admission
+        self._conversation_registration = registration
         self._wait = wait
         self.subscription: CallSubscription | None = None
         self._timeout_enforced_for_id: str | None = None
@@ -73,18 +80,17 @@ class RunOpener:
         must_choose_id = self._runs.number == 0
         is_admitted = False
         while True:
-            id_lock = identity.choosing() if must_choose_id else nullcontext()
-            async with id_lock:
+            async with identity.choosing() if must_choose_id else nullcontext():  # one request chooses at a time
                 if must_choose_id:
                     await identity.choose(self._call_log)
                 call_id = identity.run_id(self._runs.number)
-                is_admitted = is_admitted or await self._admission.try_admit(call_id)
+                is_admitted = is_admitted or await self.admission.try_admit(call_id)
                 has_parent_ended = self._parent is not None and self._parent.rejects_nested_calls
                 self.unsubscribe()
                 may_open = is_admitted and not has_parent_ended
                 response = await self._send_tool_call(call_id) if may_open else await self._find_run(call_id)
                 if response is not None:
-                    if must_choose_id and not await self._try_confirm_id(response):
+                    if must_choose_id and not await self._mark_opened_if_ours(response):
                         continue  # a different call has this id, and the identity will now choose another
                     return response
             # The run does not exist, and this request may not open it now.
@@ -92,17 +98,15 @@ class RunOpener:
                 raise OuterCallEndedError
             is_admitted = await self._wait_for_admission(call_id)
 
-    async def _try_confirm_id(self, response: OpenResponse) -> bool:
-        """Confirm the proposed call_id to the identity, unless a different call already has it."""
-        if not response.is_exact_match and not await self._is_our_call(response.state):
+    async def _mark_opened_if_ours(self, response: OpenResponse) -> bool:
+        if not response.is_identical_request and not await self._is_our_call(response.state):
             return False
         self._runs.identity.opened(self._request.tool.name, is_new=response.may_start_tool)
         return True
 
     async def _is_our_call(self, state: CallState) -> bool:
         """Whether the stored call is ours: byte for byte, or else by the identity's own comparison."""
-        has_deduplication_key = self._runs.identity.is_key  # which identifies the call whatever its arguments
-        if not isinstance(state, Cancelled) and not has_deduplication_key:
+        if not isinstance(state, Cancelled) and not self._runs.has_deduplication_key:  # a key ignores arguments
             call = await self._call_log.fetch_tool_call(state.call_id, state.incarnation)
             if (call.tool, call.arguments) == (self._request.tool.name, self._request.arguments):
                 return True
@@ -113,29 +117,31 @@ class RunOpener:
         return None if state is None else OpenResponse(state)
 
     async def _send_tool_call(self, call_id: str) -> OpenResponse:
-        recompute_arguments = self._request.last_arguments
-        if recompute_arguments is not None:  # they may depend on the calls that this request waited for
-            self._request.arguments = await recompute_arguments()
+        """Send the event, which includes the idempotency key that the tool will pass to its backend."""
+        if self._request.last_arguments is not None:  # computed last: they may depend on the calls that were waited for
+            self._request.arguments = await self._request.last_arguments()
+        # A failed run may have forwarded its key to this one. With None, the event gets its own.
         idempotency_key = await self._runs.fetch_forwarded_idempotency_key(call_id) if self._runs.number > 0 else None
         driver = self._services.create_driver(self.subscribe(call_id))
-        # A call with this id but other arguments may be someone else's, which this conversation must not list.
-        must_compare_arguments_first = self._runs.identity.refuses_conflicts
-        if not must_compare_arguments_first:
-            self._registration.register_in_background(call_id)
-        build_event = partial(
-            build_opening_event, self._call_log, self._request, self._runs.identity, self._runs.number
-        )
-        event = build_event(self._runs.resumed_from, idempotency_key)
+        # A request that may yet refuse the stored call, for its other arguments, must not list it in its conversation.
+        if not self._runs.identity.refuses_conflicts:
+            self._conversation_registration.register_in_background(call_id)
+        event = self._build_event(idempotency_key)
         response = await self._compete_to_start(driver, event)
-        may_have_random_idempotency_key = not self._runs.identity.is_key
-        if may_have_random_idempotency_key and isinstance(response.state, Running) and not response.is_exact_match:
-            # An identical request may have opened the run but never started the tool. Only the sender of a matching
-            # event may start it instead, so resend with the stored idempotency key.
+        may_differ_by_chance = not response.is_identical_request and not self._runs.has_deduplication_key
+        if may_differ_by_chance and isinstance(response.state, Running):
+            # With no deduplication key to derive it from, the idempotency key may be random, and the only difference.
+            # Compete again with the stored one, in case its sender never started the tool.
             stored_event = await self._call_log.fetch_tool_call(call_id, response.state.incarnation)
             if (stored_event.tool, stored_event.arguments) == (event.tool, event.arguments):
-                event = build_event(self._runs.resumed_from, stored_event.idempotency_key)
-                return await self._compete_to_start(driver, event)
+                return await self._compete_to_start(driver, self._build_event(stored_event.idempotency_key))
         return response
+
+    def _build_event(self, idempotency_key: str | None) -> ToolCall:
+        runs = self._runs
+        return build_opening_event(
+            self._call_log, self._request, runs.identity, runs.number, runs.resumed_from, idempotency_key
+        )
 
     async def _compete_to_start(self, driver: CallDriver, event: ToolCall) -> OpenResponse:
         loop = asyncio.get_running_loop()
@@ -156,14 +162,14 @@ class RunOpener:
 
     async def _wait_for_admission(self, call_id: str) -> bool:
         """Wait for conflicting calls. Return False if admission must be tried again."""
-        if await self._registration.check_for_duplicate(call_id):
-            self._admission.bypass()  # it gets an earlier call's result and starts no tool, so it cannot conflict
+        if await self._conversation_registration.check_for_duplicate(call_id):
+            self.admission.bypass()  # it gets an earlier call's result and starts no tool, so it cannot conflict
             return True
-        await self._registration.record_wait_start()
+        await self._conversation_registration.record_wait_start()
         self._wait.raise_if_cancelled()
         self._wait.is_blocked = True
         try:
-            return await self._admission.wait_to_admit(call_id, self._wait.deadline_s)
+            return await self.admission.wait_to_admit(call_id, self._wait.deadline_s)
         finally:
             self._wait.is_blocked = False
 
@@ -183,8 +189,12 @@ class RunOpener:
         self.subscription = None
         self._timeout_enforced_for_id = None
 
+    def leave_run_to_other_request(self) -> None:
+        self.unsubscribe()
+        self.admission.release()
+
     def release(self) -> None:
-        self._admission.release()
+        self.admission.release()
         self.unsubscribe()
 
 
@@ -193,7 +203,7 @@ class RequestWait:
 
     def __init__(self, services: Services, registration: Registration) -> None:
         self._services = services
-        self._registration = registration
+        self._conversation_registration = registration
         self.is_cancelled = False
         """Whether the caller has left."""
         self.is_blocked = False
@@ -212,7 +222,7 @@ class RequestWait:
 
     async def wait_for_state(self, call_id: str, predicate: Callable[[CallState | None], bool]) -> CallState | None:
         """Return the first state that satisfies `predicate`, or the last state seen before the wait deadline."""
-        await self._registration.record_wait_start()
+        await self._conversation_registration.record_wait_start()
         state = None
         self.is_blocked = True
         try:
@@ -228,4 +238,4 @@ class RequestWait:
 
 def is_settled_or_escalated(state: CallState | None) -> bool:
     """Whether neither the tool nor its undo has work left, or an operator has to decide."""
-    return is_settled(state) or isinstance(state, Escalated | Kept)
+    return is_settled(state) or isinstance(state, Escalated)

@@ -11,7 +11,7 @@ from epochfence.calls.call_states import CallState, has_no_effect, parse_call_ki
 from epochfence.calls.identity import Identity
 from epochfence.calls.repetition_rules import CompletedRun, RunAction, RunOutcome
 from epochfence.calls.run_numbers import advance_newest_run, fetch_newest_run
-from epochfence.calls.run_state import Lineage
+from epochfence.calls.run_state import Lineage, ToolExecution
 from epochfence.clients.outcomes import Cancelled, Failed
 from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
 from epochfence.protocol.conventions.relations import TRANSACTION
@@ -22,6 +22,7 @@ class RunSequence:
         self._call_log = call_log
         self.identity = identity
         """Maps run numbers to call_ids. Its `first_id` is that of run 0."""
+        self.has_deduplication_key = identity.is_key
         self.number = 0
         self.newest_stored_number = 0
         self.undone_run_id: str | None = None
@@ -30,12 +31,34 @@ class RunSequence:
         """An earlier run whose tool stopped to ask for user input. This run reuses the calls that the tool had made."""
 
     @property
-    def has_business_key(self) -> bool:
-        """Whether the id comes from a key such as `order-42`. A transaction's key is none: it reaches no backend."""
-        return self.identity.is_key and parse_call_kind(self.identity.first_id) != TRANSACTION
+    def _is_key_sent_to_backend(self) -> bool:
+        """A tool's deduplication key yields the backend's idempotency key. A transaction calls no backend itself."""
+        return self.has_deduplication_key and parse_call_kind(self.identity.first_id) != TRANSACTION
+
+    @property
+    def id_known_before_opening(self) -> str | None:
+        """The call_id of run 0, or None if it depends on the call's position in a model message."""
+        return None if self.identity.step and not self.has_deduplication_key else self.identity.first_id
+
+    def link_to_earlier_runs(self, execution: ToolExecution, incarnation: int) -> None:
+        """Mark the execution as opened. Resuming run 0 after user input does not count as a rerun."""
+        execution.mark_opened(incarnation, self.resumed_from)
+        execution.is_rerun = execution.lineage.call_id != self.identity.first_id
+
+    async def record_key_use(self, execution: ToolExecution) -> None:
+        """Record the use of the key, if any, and learn whether an expired call has used it before.
+
+        Both would send the backend the same idempotency key, so undoing this call could remove the older effect.
+        """
+        if self._is_key_sent_to_backend and execution.key_has_earlier_effect is None:  # None: not recorded yet
+            execution.key_has_earlier_effect = await used_keys.record_start(self._call_log, execution.ref)
+
+    async def record_no_effect_under_key(self, failure: Failed) -> None:
+        if self._is_key_sent_to_backend:
+            await used_keys.record_no_effect(self._call_log, to_call_ref(failure))
 
     async def warn_if_expired_key_is_reused(self, state: CallState) -> None:
-        if self.has_business_key and not has_no_effect(state) and not isinstance(state, Cancelled):
+        if self._is_key_sent_to_backend and not has_no_effect(state) and not isinstance(state, Cancelled):
             await used_keys.warn_if_reused(self._call_log, to_call_ref(state))
 
     async def load_newest_number(self) -> None:
@@ -54,16 +77,17 @@ class RunSequence:
         number = self.number
         if action is RunAction.FOLLOW_DUPLICATE and failure is not None:
             self.identity = Identity(call_id=failure.text, is_same=lambda _: True)
+            self.has_deduplication_key = False
             number = 0
         elif action is RunAction.NEXT_RUN:
             await self._forward_idempotency_key(outcome)
             number += 1
         number = max(number, self.newest_stored_number)
-        if self.identity.is_key and number > 0:
+        if self.has_deduplication_key and number > 0:
             number = await advance_newest_run(self._call_log, self.identity.first_id, number)
         self.number = number
         self._update_resumed_from(action, outcome, None if failure is None else failure.kind)
-        is_undone = failure is None and has_no_effect(completed.effective_state)
+        is_undone = failure is None and has_no_effect(completed.undo_or_outcome)
         self.undone_run_id = outcome.call_id if is_undone else None
 
     def _update_resumed_from(self, action: RunAction, outcome: RunOutcome, failure_kind: NoEffectKind | None) -> None:
@@ -79,7 +103,7 @@ class RunSequence:
         Say a payment succeeded, expired from the log and was requested again, and that run failed. The payment still
         exists, and the backend recognizes it only by the old key.
         """
-        if not isinstance(outcome, Failed) or not self.has_business_key:
+        if not isinstance(outcome, Failed) or not self._is_key_sent_to_backend:
             return
         is_newest_run = await fetch_newest_run(self._call_log, self.identity.first_id) <= self.number
         if is_newest_run:  # otherwise another request has already set up the next run
@@ -87,4 +111,4 @@ class RunSequence:
             await used_keys.forward_idempotency_key(self._call_log, to_call_ref(outcome), next_id)
 
     async def fetch_forwarded_idempotency_key(self, call_id: str) -> str | None:
-        return await used_keys.fetch_inherited_key(self._call_log, call_id) if self.has_business_key else None
+        return await used_keys.fetch_inherited_key(self._call_log, call_id) if self._is_key_sent_to_backend else None

@@ -209,8 +209,8 @@ class Calls:
     async def run(self, request: Request) -> CallResult:
         """Run a call, or return the result of an earlier request for the same call.
 
-        Raises BusyError, OuterCallEndedError, or whatever `request.before` raises. On cancellation, an open call keeps
-        running unless `request.undo_if_cancelled` is set.
+        The tool does not start if conflicting calls block it for too long (BusyError), if the call in which it is
+        nested has ended (OuterCallEndedError), or if one of the request's callbacks raises.
         """
         return await self.wait(self.start(request))
 
@@ -219,7 +219,7 @@ class Calls:
         return Started(*self._requests.start(request))
 
     async def wait(self, started: Started) -> CallResult:
-        """Return the result of a started request. Cancellation behaves as in `run`."""
+        """Return the result of a started request. If cancelled, an open call continues unless `undo_if_cancelled`."""
         try:
             return await _await_shielded(started.task)
         except asyncio.CancelledError:
@@ -302,6 +302,7 @@ class Calls:
     ) -> RollbackReport:
         """Undo a conversation's calls, newest first: all of them, or those after a call or a bookmark.
 
+        A bookmark is a position in the conversation, as returned by `unseen`.
         `asking` lists the calls whose tools are waiting for this rollback. They are not rolled back.
         """
         require_type(str, conversation=conversation, example="str(thread_id)")
@@ -335,7 +336,7 @@ class Calls:
         head: LedgerHead | None = None,
         reader: ExclusiveRun | None = None,
     ) -> conversations.ConversationUpdates:
-        """Return what the model has not seen: calls lost from its history, new outcomes and rollbacks.
+        """Return what the model has not seen: calls lost from its history, the ends of pending calls, and rollbacks.
 
             updates = await runtime.unseen("chat-7", saved_bookmark, is_lost)
             ...  # tell the model, and save `updates.bookmark` with its history
@@ -346,6 +347,7 @@ class Calls:
         a query. If the conversation allows only one agent run at a time, pass that run as the `reader`.
         """
         timeout_ms = self._services.wait_timeout_ms
+        # A call that resumed after user input has a new call_id, but is known by the first one of its lineage.
         parent_ids = [] if within is None else [ancestor.lineage.call_id for ancestor in within.chain]
         return await conversation_updates.fetch_updates(
             self.log, self._services.agent, conversation, bookmark, is_lost, parent_ids, timeout_ms, head, reader
@@ -359,7 +361,7 @@ class Calls:
         return seen._replace(facts=await load_call_inputs(self._services, tool, seen.state))
 
     async def record_told(self, conversation: str, told: Iterable[conversations.LoggedCall]) -> None:
-        """Record that the model was told about these lost calls and new outcomes.
+        """Record that the model was told about these lost or ended calls.
 
         With forward recovery, an identical request counts as a new call once the result is reported. A call without
         a final outcome is reported again later.

@@ -17,7 +17,7 @@ from contextlib import AbstractAsyncContextManager
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState
-from epochfence.calls.identity import AmbiguityCheck, Identity, IsSame, find_ambiguity_error
+from epochfence.calls.identity import DoubtCheck, Identity, IsSame, find_doubt
 from epochfence.clients.outcomes import Cancelled
 from epochfence.logger import Logger
 from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
@@ -64,9 +64,9 @@ class StepIdentity(Identity):
     """
 
     def __init__(
-        self, slots: StepSlots, fingerprint: Hashable, is_same: IsSame, check_ambiguity: AmbiguityCheck = lambda _: None
+        self, slots: StepSlots, fingerprint: Hashable, is_same: IsSame, doubt_about: DoubtCheck = lambda _: None
     ) -> None:
-        super().__init__(slots.slot_id(0), is_same=is_same, doubt_about=check_ambiguity)
+        super().__init__(slots.slot_id(0), is_same=is_same, doubt_about=doubt_about)
         self._slots = slots
         self._fingerprint = fingerprint
         self._slot = 0
@@ -79,12 +79,12 @@ class StepIdentity(Identity):
     async def choose(self, calls: CallLog) -> None:
         """Choose a slot known to hold this call, or else `first_free`, which `is_ours` checks if it proves taken."""
         await self._legacy_scan_past_gap(calls)
-        slot = await self._find_match_or_rule_out_ambiguity(calls)
+        slot = await self._find_match_or_rule_out_doubt(calls)
         self._is_known_match = slot is not None
         self._slot = self._slots.first_free if slot is None else slot
         self.first_id = self._slots.slot_id(self._slot)
 
-    async def _find_match_or_rule_out_ambiguity(self, call_log: CallLog) -> int | None:
+    async def _find_match_or_rule_out_doubt(self, call_log: CallLog) -> int | None:
         """Return the slot that holds this call, or None if it is safe to try a free slot.
 
         That is unsafe if an unmatched call might be this one, say because the tool's parameters have changed since the
@@ -92,7 +92,7 @@ class StepIdentity(Identity):
         """
         while (slot := self._find_matching_slot()) is None:
             unmatched = list(self._slots.unmatched_calls.values())
-            error = await find_ambiguity_error(call_log, self._check_ambiguity, unmatched)
+            error = await find_doubt(call_log, self._doubt_about, unmatched)
             if error is None:
                 return None
             if await self._load_slot(call_log, self._slots.first_free) is None:
