@@ -42,7 +42,7 @@ def test_the_judge_notices_a_refusal_that_is_taken_for_the_whole_call():
     second_request = Scene("finish", "keys", True, "second request invalid", "obeys")
     key_in_use = Scene("finish", "keys", True, "lost, then in use", "obeys")
     assert wrong(explore([second_request, key_in_use], every=11)) == []
-    with mock.patch.object(attempt_state, "mark_unknown", attempt_state.mark_no_effect):
+    with mock.patch.object(attempt_state, "mark_given_up", attempt_state.mark_no_effect):
         assert wrong(explore([second_request], every=1_001))
     with mock.patch.object(attempt, "choose_failure_action", return_value=attempt.FailureAction.STOP_WAITING):
         assert wrong(explore([key_in_use], every=1_001))

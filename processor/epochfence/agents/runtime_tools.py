@@ -22,8 +22,8 @@ from epochfence.agents.values.stored_arguments import SECRETS_DIGEST_KEY, Stored
 from epochfence.agents.values.undo_arguments import UndoArguments
 from epochfence.calls import Effect, Tool
 from epochfence.clients.bodies import NoBodyError
-from epochfence.clients.function_runner import NoEffect, call_function, use_owner_threads
-from epochfence.clients.lazy_results import require_has_run, to_sync_bool
+from epochfence.clients.function_runner import NoEffect, call_function, use_dedicated_threads
+from epochfence.clients.lazy_results import reject_lazy_result, to_sync_bool
 from epochfence.clients.tool_errors.api_hints import suggest_fix
 from epochfence.clients.tool_errors.messages import withhold_message
 from epochfence.errors import UsageError
@@ -39,14 +39,14 @@ def to_runtime_tool(tool: FencedTool, agent_prefix: str) -> Tool:
         result = await _run_callback(tool.undo, tool, effect)
         if inspect.isgenerator(result) or inspect.isasyncgen(result):
             raise UsageError("the undo has returned a generator, so nothing has run")
-        require_has_run(tool.undo, result)
+        reject_lazy_result(tool.undo, result)
         warn_if_undo_returned_function(tool, result)
 
     async def run_lookup(effect: Effect) -> bytes | None:
         assert tool.lookup is not None
         # A sync lookup may wait for a thread, and no longer be needed when it gets one, so it gets a last check then.
         # An undo is given its thread by the runtime.
-        with use_owner_threads(owner=run_lookup, pre_start_check=effect.check_last):
+        with use_dedicated_threads(owner=run_lookup, pre_start_check=effect.check_last):
             answer = await _run_callback(tool.lookup, tool, effect)
         return None if answer is None else _validate_and_serialize_answer(tool, answer)
 

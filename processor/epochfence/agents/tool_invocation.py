@@ -41,7 +41,7 @@ from epochfence.agents.values.answers import (
 from epochfence.agents.values.arguments import CallArguments
 from epochfence.calls.run_state import ExecutionContext, ToolExecution
 from epochfence.clients.function_runner import NoEffect, should_record_messages
-from epochfence.clients.lazy_results import await_fully, require_has_run, to_sync_bool
+from epochfence.clients.lazy_results import await_fully, reject_lazy_result, to_sync_bool
 from epochfence.clients.tool_errors.messages import withhold_message
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD
@@ -166,7 +166,7 @@ class ToolInvocation:
     def _record_and_serialize(self, value: Any, *, was_awaitable: bool = False) -> bytes:
         """Keep the return value and return its payload, or raise NoEffect as in the module's table."""
         try:
-            require_has_run(self.tool.function, value)  # rejects e.g. a coroutine that was never awaited
+            reject_lazy_result(self.tool.function, value)  # rejects e.g. a coroutine that was never awaited
         except UsageError as error:
             self.error = error
             raise

@@ -27,7 +27,7 @@ from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRequested, CallWaiting, NestedCallEntry, RollbackStarted
-from epochfence.protocol.conventions.no_effect import SAME_AS_FIELD
+from epochfence.protocol.conventions.no_effect import DUPLICATE_OF_FIELD
 
 
 class Registration:
@@ -210,4 +210,4 @@ class Registration:
             self.duplicate_of_id = duplicate_of_id
 
     def build_duplicate_error(self) -> NoEffect:
-        return NoEffect(json.dumps({SAME_AS_FIELD: self.duplicate_of_id}))
+        return NoEffect(json.dumps({DUPLICATE_OF_FIELD: self.duplicate_of_id}))

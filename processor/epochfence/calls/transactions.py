@@ -182,13 +182,13 @@ class Transaction:
             transaction._all_calls.append(call)
             transaction = transaction.enclosing
 
-    def abandon(self, call: NestedCall, *, model_may_retry: bool) -> None:
+    def abandon(self, call: NestedCall, *, may_be_repeated: bool) -> None:
         """Roll back a call whose caller stopped waiting.
 
         If a model may repeat the request and so get the result after all, defer the rollback until `end`.
         """
         call.is_abandoned = True
-        if not model_may_retry and self._is_undecided:
+        if not may_be_repeated and self._is_undecided:
             self._direct_calls.start_rollback(call)
 
     @property

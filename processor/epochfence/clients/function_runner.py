@@ -11,7 +11,7 @@ for a thread when cancelled, and limits its threads per *owner* (any hashable ke
 function cannot starve the others. The enclosing block decides how a synchronous function gets a thread:
 
     (none)                              each call waits for one, and the function is its own owner
-    with use_owner_threads(owner, ...)  each call waits for one of that owner's
+    with use_dedicated_threads(owner, ...)  each call waits for one of that owner's
     async with reserved_thread(owner)   the block waits once, on entry, and its calls start immediately
 """
 
@@ -360,7 +360,7 @@ async def reserved_thread(owner: Hashable) -> AsyncIterator[None]:
 
 
 @contextmanager
-def use_owner_threads(owner: Hashable, pre_start_check: PreStartCheck) -> Iterator[None]:
+def use_dedicated_threads(owner: Hashable, pre_start_check: PreStartCheck) -> Iterator[None]:
     """Make `call_function` use the owner's threads. An enclosing block takes precedence."""
     with _use_strategy(_THREAD_STRATEGY.get() or partial(run_in_owner_thread, owner, pre_start_check=pre_start_check)):
         yield

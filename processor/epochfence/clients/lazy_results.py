@@ -28,7 +28,7 @@ async def await_fully(result: Any) -> Any:
     return result
 
 
-def require_has_run(function: Callable[..., Any], result: object) -> None:
+def reject_lazy_result(function: Callable[..., Any], result: object) -> None:
     """Raise NoBodyError if the function is a generator, or its result contains an unstarted coroutine."""
     for lazy_value in _find_lazy_values(result, _MAX_DEPTH):
         if _is_own_generator(function, lazy_value):

@@ -182,7 +182,8 @@ FORMER_NAMES = {
     "mcp_proxy.fence.accounts": "account_of=identify_account",
     "mcp_proxy.fence.bodies": """Bodies=BodyStore REMEMBER_S=UNREFERENCED_RETENTION_S
         as_canonical=try_encode_canonical""",
-    "mcp_proxy.fence.runtime_mapping": "target_of=compute_target undo_target=compute_undo_digest",
+    "mcp_proxy.fence.runtime_mapping": """target_of=compute_conflict_key undo_target=compute_undo_digest
+        PausingTool=ExtendableTimeoutTool""",
     "mcp_proxy.fence.task_recovery": """EarlierTask=RecoveredTask earlier_task=recover_task
         enter_task=record_task""",
     "mcp_proxy.fence.model_messages": """EXCERPT_CHARACTERS=MAX_EXCERPT_CHARS

@@ -13,7 +13,7 @@ from typing import Any
 from epochfence.engine.history import Bounds, LogRecord
 from epochfence.engine.recovery import Recovery
 
-from epochfence.engine.task import PartitionTask, TopicLayout, event_decoders
+from epochfence.engine.task import PartitionTask, TopicFacts, event_decoders
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Timeout
 from epochfence.protocol.vocabulary import Cause
@@ -51,7 +51,7 @@ class Log:
 class Sink:
     """Where the task writes."""
 
-    def __init__(self, log: Log, facts: TopicLayout, now_ms: int) -> None:
+    def __init__(self, log: Log, facts: TopicFacts, now_ms: int) -> None:
         self.log, self.facts, self.now_ms = log, facts, now_ms
 
     def decision(self, partition: int, key: bytes, value: bytes) -> None:
@@ -74,7 +74,7 @@ class Registered(NoLookup):
 def take_over(path: Path, call_id: str, epoch: int) -> None:
     """Recover the partition, and decide a timeout."""
     told = pickle.loads(path.read_bytes())  # written by the test that has started this
-    log, facts, now_ms = Log(told["topics"]), TopicLayout(*told["facts"]), told["now_ms"]
+    log, facts, now_ms = Log(told["topics"]), TopicFacts(*told["facts"]), told["now_ms"]
     sink, lookup = Sink(log, facts, now_ms), Registered(told["schemas"])
     decoders, outputs = event_decoders(lookup), OutputDecoder(lookup)
     recovered = Recovery(0, log, facts, Parameters(), decoders, outputs, (0,) * 4).run()

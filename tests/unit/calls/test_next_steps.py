@@ -30,8 +30,8 @@ def removal_of(facts):
     ("facts", "times"),
     [
         ({"tool_ended_ms": 200}, [0, None, 205]),
-        ({"other_attempts_in_flight_until_ms": 104}, [0, None, 105]),
-        ({"other_attempts_in_flight_until_ms": 106}, [0, None, 106]),
+        ({"other_attempts_settled_at_ms": 104}, [0, None, 105]),
+        ({"other_attempts_settled_at_ms": 106}, [0, None, 106]),
         ({"linger_until_ms": 200}, [200, None, 200]),
         ({"linger_until_ms": 200, "tool_ended_ms": 10}, [0, None, 105]),
         ({"linger_until_ms": 20, "head_start_ms": 1, "is_effect_found": True}, [21, 0, 106]),
@@ -39,9 +39,9 @@ def removal_of(facts):
         ({"tool_ended_ms": 10, "deadline_ms": 5_011}, [0, 15, 5_016]),
         ({"tool_ended_ms": 10, "deadline_ms": 5_011, "has_undo": False, "is_effect_found": True}, [None, None, 5_016]),
         ({"has_result": True, "linger_until_ms": 200, "head_start_ms": 1}, [0, None, 0]),
-        ({"has_result": True, "other_attempts_in_flight_until_ms": 70}, [0, None, 70]),
-        ({"has_result": True, "other_attempts_in_flight_until_ms": 70, "settles_after_result": True}, [0, None, 105]),
-        ({"has_result": True, "other_attempts_in_flight_until_ms": 200, "settles_after_result": True}, [0, None, 200]),
+        ({"has_result": True, "other_attempts_settled_at_ms": 70}, [0, None, 70]),
+        ({"has_result": True, "other_attempts_settled_at_ms": 70, "settles_after_result": True}, [0, None, 105]),
+        ({"has_result": True, "other_attempts_settled_at_ms": 200, "settles_after_result": True}, [0, None, 200]),
     ],
 )
 def test_the_times_of_an_undos_stages(facts, times):
@@ -64,7 +64,7 @@ def test_the_times_of_an_undos_stages(facts, times):
         ({"completed_stage": 2, "next_lookup_ms": 0}, "WAIT 105 of 105"),
         ({"completed_stage": 1, "next_lookup_ms": 0, "has_lookup": False}, "WAIT 105 of 105"),
         (
-            {"completed_stage": 1, "next_lookup_ms": 0, "has_result": True, "other_attempts_in_flight_until_ms": 70},
+            {"completed_stage": 1, "next_lookup_ms": 0, "has_result": True, "other_attempts_settled_at_ms": 70},
             "WAIT 70 of 70",
         ),
         ({"next_lookup_ms": 0, "linger_until_ms": 60}, "WAIT 60 of 105"),

@@ -95,7 +95,7 @@ def test_an_older_attempt_shortens_no_time_and_ends_nothing():
         == attempt_state.end_attempt(tries, 1, 99, 99)
         == tries
     )
-    assert attempt_state.mark_no_effect(tries, 1) == attempt_state.mark_unknown(tries, 1) == tries
+    assert attempt_state.mark_no_effect(tries, 1) == attempt_state.mark_given_up(tries, 1) == tries
     assert attempt_state.start_attempt(tries, 200, settle_ms=5) == Attempts(3, 200, 105)
 
 

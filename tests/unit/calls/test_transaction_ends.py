@@ -48,7 +48,7 @@ async def test_each_part_of_its_place_tells_a_transaction_apart(fleet, name):
 async def test_an_abandoned_call_stays_only_if_a_repetition_has_got_its_answer(fleet, is_answered):
     replica = await fleet.replica()
     transaction = await begin(replica)
-    transaction.abandon(start(replica, transaction, "a"), model_may_retry=True)
+    transaction.abandon(start(replica, transaction, "a"), may_be_repeated=True)
     await asyncio.sleep(1)
     if is_answered:
         await start(replica, transaction, "a").task
@@ -63,7 +63,7 @@ async def test_a_call_that_is_abandoned_after_the_commit_stays(fleet):
     transaction = await begin(replica)
     call = start(replica, transaction, "a")
     await transaction.end(None)
-    transaction.abandon(call, model_may_retry=False)
+    transaction.abandon(call, may_be_repeated=False)
     await asyncio.sleep(1)
     assert fleet.seats == ["a"]
 

@@ -26,7 +26,7 @@ async def begin_with_abandoned_call(replica):
     inner = NestedCall("book", started.task, partial(replica.calls.take_back, started))
     transaction.add(inner)
     await started.task
-    transaction.abandon(inner, model_may_retry=True)
+    transaction.abandon(inner, may_be_repeated=True)
     return transaction
 
 

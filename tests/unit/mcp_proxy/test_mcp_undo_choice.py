@@ -117,7 +117,7 @@ async def test_a_short_old_value_is_compared_with_that_of_a_made_up_name_and_res
 def test_calls_share_a_target_only_if_their_undos_meet_in_one_account():
     def target(table, key, account="ada", value="v"):
         body = {"arguments": {"key": key, "value": value}, "account": account}
-        return runtime_mapping.compute_target("put", ToolConfig(**table), body)
+        return runtime_mapping.compute_conflict_key("put", ToolConfig(**table), body)
 
     for table in (
         REMOVE,

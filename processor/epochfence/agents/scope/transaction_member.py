@@ -68,7 +68,7 @@ class TransactionMember:
         call = self._call
         self._call = None
         if call is not None and not self._has_other_callers():
-            self.transaction.abandon(call, model_may_retry=self._should_defer_rollback)
+            self.transaction.abandon(call, may_be_repeated=self._should_defer_rollback)
 
 
 def _create_tracker(transaction: Transaction) -> WaiterTracker | None:

@@ -101,7 +101,7 @@ class AttemptReporter:
 
         def transition(attempts: Attempts) -> Attempts:
             updated = attempt_state.end_attempt(attempts, attempt_number, until_ms, schedule.retry_after_ends_ms)
-            return attempt_state.mark_unknown(updated, attempt_number) if give_up else updated
+            return attempt_state.mark_given_up(updated, attempt_number) if give_up else updated
 
         return await retry(partial(self._call.ledger.update, transition))
 

@@ -78,7 +78,7 @@ def mark_no_effect(attempts: Attempts, attempt_number: int) -> Attempts:
     return set_outcome(attempts, AttemptOutcome.NO_EFFECT) if attempt_number == attempts.started_count else attempts
 
 
-def mark_unknown(attempts: Attempts, attempt_number: int) -> Attempts:
+def mark_given_up(attempts: Attempts, attempt_number: int) -> Attempts:
     """Stop trying to find out the outcome, unless a newer attempt has started and may still succeed."""
     return set_outcome(attempts, AttemptOutcome.UNKNOWN) if attempt_number == attempts.started_count else attempts
 

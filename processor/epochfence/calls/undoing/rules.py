@@ -48,7 +48,7 @@ class UndoInputs:
     """If the tool is still running, the first undo is delayed until this time."""
     tool_ended_ms: int | None = None
     """When the tool returned or raised."""
-    other_attempts_in_flight_until_ms: int = 0
+    other_attempts_settled_at_ms: int = 0
     """Requests from the call's other attempts may land until this time."""
     has_result: bool = False
     settles_after_result: bool = False
@@ -115,7 +115,7 @@ def schedule_stages(inputs: UndoInputs) -> dict[UndoStage, int]:
         result_lands_ms = lands_until_ms if inputs.settles_after_result else 0
         schedule = {
             UndoStage.IMMEDIATE: 0,
-            UndoStage.FINAL: max(inputs.other_attempts_in_flight_until_ms, result_lands_ms),
+            UndoStage.FINAL: max(inputs.other_attempts_settled_at_ms, result_lands_ms),
         }
     else:
         schedule = _schedule_without_result(inputs, lands_until_ms)
@@ -124,7 +124,7 @@ def schedule_stages(inputs: UndoInputs) -> dict[UndoStage, int]:
 
 def _schedule_without_result(inputs: UndoInputs, lands_until_ms: int) -> dict[UndoStage, int]:
     first_undo_ms = inputs.linger_until_ms if inputs.tool_ended_ms is None else 0
-    final_ms = max(lands_until_ms, inputs.other_attempts_in_flight_until_ms, first_undo_ms)
+    final_ms = max(lands_until_ms, inputs.other_attempts_settled_at_ms, first_undo_ms)
     if not inputs.has_undo:
         return {UndoStage.FINAL: final_ms}
     schedule = {UndoStage.FINAL: final_ms, UndoStage.IMMEDIATE: first_undo_ms}

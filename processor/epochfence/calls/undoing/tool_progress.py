@@ -104,7 +104,7 @@ class ToolProgress:
         # Only an idempotent tool is retried before an earlier request has settled.
         may_have_overlapped = attempts.started_count > 1 and self._tool.idempotent
         must_wait = not inputs.has_result or may_have_overlapped
-        return replace(inputs, other_attempts_in_flight_until_ms=all_settled_at_ms if must_wait else _ALREADY_PASSED_MS)
+        return replace(inputs, other_attempts_settled_at_ms=all_settled_at_ms if must_wait else _ALREADY_PASSED_MS)
 
     def _have_all_attempts_failed(self, attempts: Attempts) -> bool:
         is_one_failure_enough = not self._target.uses_forward_recovery and attempts.started_count == 1

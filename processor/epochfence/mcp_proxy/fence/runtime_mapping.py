@@ -95,7 +95,7 @@ def compute_undo_digest(tool: ToolConfig, call_values: CallValues) -> bytes | No
     return hash_normalized([undo_tool, fill_template(request_template, call_values), call_values.get("account")])
 
 
-def compute_target(name: str, tool: ToolConfig, call_values: CallValues) -> bytes:
+def compute_conflict_key(name: str, tool: ToolConfig, call_values: CallValues) -> bytes:
     """Return the undo's digest, or else the call's own. A new call waits for aborted calls with the same one."""
     return compute_undo_digest(tool, call_values) or hash_normalized(
         [name, call_values.get("arguments"), call_values.get("account")]

@@ -47,7 +47,9 @@ class ToolRegistry:
             f"{config.server.name}/{name}",
             partial(undoer.undo, tool_config) if tool_config.has_undo else None,
             lookup=partial(undoer.look_up_effect, config.server, tool_config) if tool_config.lookup else None,
-            target=lambda arguments: runtime_mapping.compute_target(name, tool_config, self._read_body(arguments)),
+            target=lambda arguments: runtime_mapping.compute_conflict_key(
+                name, tool_config, self._read_body(arguments)
+            ),
             can_undo=lambda effect, call_id: undoer.poll_undo_readiness(
                 self._get_runtime(), config.server, effect, call_id
             ),

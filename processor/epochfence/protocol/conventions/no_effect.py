@@ -5,7 +5,7 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 NOT_STARTED_PAYLOAD = b'{"not_started":true}'
-SAME_AS_FIELD = "same_as"
+DUPLICATE_OF_FIELD = "same_as"
 """Holds the id of an earlier identical call. This call only waited for that call's result."""
 
 

@@ -27,7 +27,7 @@ from epochfence.clients.attempt_verdict import AttemptVerdict, classify_attempt
 from epochfence.clients.bodies import as_bytes
 from epochfence.clients.compensator import CompensationRun
 from epochfence.clients.function_runner import NoEffect
-from epochfence.clients.lazy_results import await_fully, require_has_run
+from epochfence.clients.lazy_results import await_fully, reject_lazy_result
 from epochfence.clients.token import FenceToken
 from epochfence.errors import MisplacedError
 from epochfence.system.event_loops import find_running_loop
@@ -152,7 +152,7 @@ class ProbedCall:
                 # annotation, a list might not match the declared type, so the value is left as it is.
                 if is_lazy and not self._result_codec.is_annotated:
                     self.return_value = list(self.return_value)
-            require_has_run(self.tool.function, self.return_value)  # rejects, say, a coroutine that was not awaited
+            reject_lazy_result(self.tool.function, self.return_value)  # rejects, say, a coroutine that was not awaited
             self.declares_no_effect = self.tool.refused is not None and bool(self.tool.refused(self.return_value))
             if not self.declares_no_effect:
                 _, self.stored_result = serialize_result(self._result_codec, self.return_value)
