@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from epochfence.engine.closed_calls_in_memory import MemoryTable
+from epochfence.engine.closed_calls_in_memory import MemoryCallStore
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.log.interface import TopicLayout
 from epochfence.log.running_hash import INITIAL_CHAIN, RunningChain
@@ -81,7 +81,7 @@ class Recorder:
             partition_count,
         )
         self._partition = Partition(self.parameters)
-        self._chain, self._closed = RunningChain(INITIAL_CHAIN), MemoryTable()
+        self._chain, self._closed = RunningChain(INITIAL_CHAIN), MemoryCallStore()
         self._task = self._taken_over([0] * len(INPUT_TOPICS))
         self._ends = dict.fromkeys(INPUT_TOPICS, 0)
         self._now_ms = START_MS

@@ -102,7 +102,7 @@ class _SlotIndex:
         self._free_slots.append(slot)
 
 
-class MemoryTable:
+class MemoryCallStore:
     """An in-memory TransactionalCallStore.
 
     Every allocated slot is in exactly one expiry queue: `_slots_by_period`, `_expiring_soon` or `_expiring_now`. A slot

@@ -19,7 +19,7 @@ torn one are safely decided again.
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
-from epochfence.engine.closed_calls_in_memory import MemoryTable
+from epochfence.engine.closed_calls_in_memory import MemoryCallStore
 from epochfence.engine.closed_calls_on_disk import TableStore, write_to_store
 from epochfence.engine.decisions_topic import RESTORE_HINT, DecisionsTopic
 from epochfence.engine.table_catch_up import TableReplayer
@@ -239,7 +239,7 @@ class Recovery:
         """
         cut = self._find_archive_cut(bounds, target)
         if cut is not None and (runs := self._decisions.find_runs_after(cut, bounds)) is not None:
-            state_at_cut = self._build_state(cut, LoadedTable(cut, {}, MemoryTable()))
+            state_at_cut = self._build_state(cut, LoadedTable(cut, {}, MemoryCallStore()))
             return self._roll_forward(state_at_cut, table.collect_records(), runs, target, cut)
         state = TaskState(Partition(self._parameters), RunningChain(INITIAL_CHAIN), [0] * len(INPUT_TOPICS))
         stale = table.collect_records()

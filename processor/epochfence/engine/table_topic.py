@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from itertools import chain
 from typing import Final
 
-from epochfence.engine.closed_calls_in_memory import MemoryTable
+from epochfence.engine.closed_calls_in_memory import MemoryCallStore
 from epochfence.engine.closed_calls_on_disk import TableStore, TransactionalCallStore
 from epochfence.engine.fused.reading import AvroReader
 from epochfence.engine.fused.rows import peek_closed_at_ms
@@ -42,7 +42,7 @@ class LoadedTable:
 
     def collect_records(self) -> dict[str, CallRecord]:
         """Return the open calls, plus the closed ones if they are in memory."""
-        closed = self.store.iter_records() if isinstance(self.store, MemoryTable) else ()
+        closed = self.store.iter_records() if isinstance(self.store, MemoryCallStore) else ()
         return {**{record.call_id: record for record in closed}, **self.open_records}
 
 
@@ -68,7 +68,7 @@ class TableTopic:
     def load(self, *, trust_records: bool) -> LoadedTable:
         """Load the table into memory, or only its checkpoint if not `trust_records`. Raises TableFaultError."""
         open_records: dict[str, CallRecord] = {}
-        store = MemoryTable()
+        store = MemoryCallStore()
         checkpoint_bytes: bytes | None = None
         errors_by_key: dict[bytes, Exception] = {}  # a later row of the topic may replace these
         for batch in self._read_batches():
@@ -94,7 +94,7 @@ class TableTopic:
             raise self._invalid_record_error(error) from None
 
     def _apply_row(
-        self, key: bytes, value: bytes | None, open_records: dict[str, CallRecord], store: MemoryTable
+        self, key: bytes, value: bytes | None, open_records: dict[str, CallRecord], store: MemoryCallStore
     ) -> None:
         call_id = key.decode()
         if open_records:

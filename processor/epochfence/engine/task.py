@@ -10,8 +10,9 @@ The owner (process/worker.py or file/partition.py) drives each transaction:
    decisions. Any decision may turn out to be the last, so step 2 always holds the newest one back.
 4. The owner commits and calls `on_commit`, or calls `abort`, which restores the previous state.
 
-The state's changelog is the *table*, the compacted topic `epoch-table`. It may lag, because a restart replays the
-decisions that it is missing, so most transactions only buffer their changes to it. In decision sequence numbers:
+The open calls are in a `Partition`, and the closed ones in a store, in memory or on disk. Both are backed up to the
+*table*, the compacted topic `epoch-table`. The table may lag, because a restart replays the decisions that it is
+missing, so most transactions only buffer their changes to it. In decision sequence numbers:
 
     _table_seq (in the table)  <=  _committed_seq (committed)  <=  seq (decided)
 """
@@ -21,7 +22,7 @@ from dataclasses import dataclass, field
 from itertools import chain
 from typing import Final, NamedTuple
 
-from epochfence.engine.closed_calls_in_memory import MemoryTable
+from epochfence.engine.closed_calls_in_memory import MemoryCallStore
 from epochfence.engine.closed_calls_on_disk import TransactionalCallStore
 from epochfence.engine.fused.path import SUPPORTED_RULES_VERSIONS, DecisionCountKey, FusedPath
 from epochfence.engine.hot_path import is_compiled
@@ -65,7 +66,7 @@ class CommitResult(NamedTuple):
     decision_counts: dict[DecisionCountKey, int]
     """Counts by (verdict, reason, orphaned_effect), for decisions about calls only."""
     fallback_count: int
-    """Records that the fast path did not decide."""
+    """Records that the fused path did not decide."""
     doubt_resolutions: list[DoubtResolution]
     """One item per decision that resolved a call in doubt (one with no result, but possibly an effect)."""
     rejection_counts: dict[RejectionKind, int]
@@ -84,8 +85,8 @@ class TaskState:
     chain: RunningChain
     next_offsets: list[int]
     """For each input, in the order of INPUT_TOPICS, the first offset without a decision."""
-    store: TransactionalCallStore = field(default_factory=MemoryTable)
-    """The closed (finished) calls, in memory (`MemoryTable`) or on disk. The open ones are in `partition`."""
+    store: TransactionalCallStore = field(default_factory=MemoryCallStore)
+    """The closed calls. The open ones are in `partition`."""
 
     @property
     def call_count(self) -> int:
@@ -100,9 +101,9 @@ class TaskState:
 class PartitionTask:
     """The state and the open transaction of one partition. Not thread-safe.
 
-    - `fused` enables the fast path, which decides common records straight from their bytes. The others fall back to
-      `Partition.decide`, which gives the same output. By default the fast path is used if it is compiled.
-    - `snapshots` periodically lists the unfinished calls in a Kafka header on a decision, so that readers need not scan
+    - `fused` enables `FusedPath`, an optimization that decodes, decides and encodes a common record in one step. Other
+      records fall back to `Partition.decide`, which gives the same output. It is on by default in a compiled build.
+    - `snapshots` periodically lists `unfinished_records` in a Kafka header on a decision, so that readers need not scan
       the whole log. The sink must then be a SnapshotSink.
     """
 
@@ -128,9 +129,9 @@ class PartitionTask:
         self._partition = state.partition
         self._snapshots = snapshots
         self._snapshot_index = None if snapshots is None else snapshots.index
-        self._fast_path: FusedPath | None = None
+        self._fused_path: FusedPath | None = None
         if (is_compiled() if fused is None else fused) and state.partition.rules_version in SUPPORTED_RULES_VERSIONS:
-            self._fast_path = FusedPath(partition_id, topic_metadata, state.partition, decoders, self._snapshot_index)
+            self._fused_path = FusedPath(partition_id, topic_metadata, state.partition, decoders, self._snapshot_index)
 
         # Transactional state: `on_commit` makes it permanent, and `abort` rewinds it.
         self._chain = state.chain
@@ -170,7 +171,7 @@ class PartitionTask:
         self.blocked_by: ClusterError | None = None
         """Why the next record cannot be decided yet, or None."""
         self.call_count = state.call_count
-        """The number of calls in the table after the last commit."""
+        """The number of open and closed calls after the last commit."""
         self._unsealed_bytes = 0  # written since the last checkpoint; used only to schedule snapshots
         self._restart_snapshots()
 
@@ -180,7 +181,7 @@ class PartitionTask:
 
     @property
     def unfinished_records(self) -> Iterable[CallRecord]:
-        """The open calls, and the closed ones whose side effect may still exist."""
+        """The open calls, and the closed ones with a lingering side effect that nobody has undone."""
         # `calls` also holds ledgers, the named lists that clients keep in the log.
         in_memory = (record for key, record in self._partition.calls.items() if not is_ledger_key(key))
         return chain(in_memory, self._closed_store.iter_lingering_calls())
@@ -229,8 +230,8 @@ class PartitionTask:
         self.blocked_by = None
         records = self.merge.take(limit)
         trailer = self._encoder.encode_trailer(now_ms, None)  # no checkpoint
-        if self._fast_path is not None:
-            self._fast_path.begin_batch()
+        if self._fused_path is not None:
+            self._fused_path.begin_batch()
         byte_limit = self._bytes_since_table + available_bytes
         count = 0
         while count < len(records) and self._bytes_since_table < byte_limit:
@@ -239,17 +240,17 @@ class PartitionTask:
             count += 1
         if count < len(records):
             self.merge.put_back(records[count:])
-        if self._fast_path is not None:
-            self._fast_path.drain_counts_into(self._decision_counts)
+        if self._fused_path is not None:
+            self._fused_path.drain_counts_into(self._decision_counts)
         return count
 
     def _decide_one(self, record: InputRecord, trailer: bytes, sink: Sink) -> bool:
         """Decide a record. Return False if its schema is unavailable."""
         key, value = record.key, record.value
-        if self._fast_path is not None and key is not None and value is not None:
-            # The detector of repeated undos needs a Decision object, which the fast path does not create.
+        if self._fused_path is not None and key is not None and value is not None:
+            # The detector of repeated undos needs a Decision object, which the fused path does not create.
             needs_fallback = record.input_index == _COMPENSATIONS and self._undo_detector.may_be_relevant(key, value)
-            body = None if needs_fallback else self._fast_path.decide(record, key, value)
+            body = None if needs_fallback else self._fused_path.decide(record, key, value)
             if body is not None:
                 self._add_input(record)
                 self._add_decision(key, body, trailer, sink)
@@ -272,9 +273,9 @@ class PartitionTask:
         call_id = fallback_call_id(record.key, record.value) if event is None else event.call_id
         decision = self._partition.decide(event, record.key, call_id, is_routed_correctly, source)
         self._fallback_count += 1
-        # A snapshot refers to a decision by its mark: its signed seq, or 0 if it changed nothing.
-        if self._snapshot_index is not None and (mark := to_snapshot_mark(decision)):
-            self._snapshot_index.record_decision(self._partition.calls[decision.call_id], mark)
+        # A snapshot refers only to the decisions that a reader needs to rebuild the call.
+        if self._snapshot_index is not None and (reference := to_snapshot_mark(decision)):
+            self._snapshot_index.record_decision(self._partition.calls[decision.call_id], reference)
         if is_sender_fault(decision):
             count_rejections(self._rejection_counts, classify_rejection(decision.reason, source.topic, event))
         if resolution := classify_doubt_resolution(decision):
@@ -327,30 +328,31 @@ class PartitionTask:
     def seal(self, now_ms: int, sink: Sink, *, with_table: bool = True) -> int:
         """Prepare to commit: expire old calls, and write the last decision with the checkpoint.
 
-        Returns the number of calls written to the table. Stream time is capped at `now_ms`.
-
-            closed calls   with_table   the table
-            in memory      False        is left behind, and `on_commit` buffers the changes
-            in memory      True         catches up, even if nothing new was decided
-            on disk        either       catches up: that store survives a restart, so it must not get ahead
+        `with_table` brings the table up to date, even if nothing new was decided. Returns the number of calls written
+        to it. Stream time is capped at `now_ms`.
         """
         if self._held_body is not None:
             self._seal_decisions(now_ms, sink)  # sets `_new_checkpoint`
         has_new_decisions = self._new_checkpoint is not None
 
-        self._should_write_table = with_table or not isinstance(self._closed_store, MemoryTable)
-        checkpoint = self._new_checkpoint or self._committed_checkpoint
-        is_table_stale = has_new_decisions or self.is_table_behind
-        # A store in memory needs the changes even if the table is not written.
-        if has_new_decisions and isinstance(self._closed_store, MemoryTable):
-            self._closed_store.stage_changes(self._changed_calls)
-        if not self._should_write_table or not is_table_stale or checkpoint is None:
-            return 0
+        if isinstance(self._closed_store, MemoryCallStore):
+            self._should_write_table = with_table
+            if has_new_decisions:
+                self._closed_store.stage_changes(self._changed_calls)
+            return self._write_table(sink, copy_to_store=False) if with_table else 0
+        # A store on disk survives a restart, so it must never get ahead of the table.
+        self._should_write_table = True
+        return self._write_table(sink, copy_to_store=has_new_decisions)
 
+    def _write_table(self, sink: Sink, *, copy_to_store: bool) -> int:
+        checkpoint = self._new_checkpoint or self._committed_checkpoint
+        is_up_to_date = self._new_checkpoint is None and not self.is_table_behind
+        if is_up_to_date or checkpoint is None:
+            return 0
         changes = self._table_buffer.with_changes(self._changed_calls)
         rows: Iterable[KeyValueRow] = iter_table_rows(changes, checkpoint)
-        if has_new_decisions and not isinstance(self._closed_store, MemoryTable):
-            rows = list(rows)  # a store on disk gets the same encoded rows as the table
+        if copy_to_store:
+            rows = list(rows)
             self._closed_store.stage(self._table_changes, rows)
         for key, value in rows:
             sink.write_table_row(self.partition_id, key, value)
@@ -449,9 +451,9 @@ class PartitionTask:
         self._escalated = []
         self._rejection_counts = {}
         self._repeated_undos = 0
-        if self._fast_path is not None:
+        if self._fused_path is not None:
             # Discard any counts left by an exception in `decide`.
-            self._fast_path.drain_counts_into({})
+            self._fused_path.drain_counts_into({})
 
 
 Committed = CommitResult  # its name in the releases up to 0.3.0

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from epochfence.engine.closed_calls_in_memory import MemoryTable
+from epochfence.engine.closed_calls_in_memory import MemoryCallStore
 from epochfence.engine.closed_calls_on_disk import StoredTable
 from epochfence.engine.task import CommitResult, PartitionTask, TaskState
 from epochfence.log.interface import TopicLayout
@@ -45,7 +45,7 @@ class Side:
     ) -> None:
         self.partition = Partition(parameters)
         self.disk = MemoryStore()
-        self.closed = StoredTable(number, self.disk, OutputDecoder(lookup)) if on_disk else MemoryTable()
+        self.closed = StoredTable(number, self.disk, OutputDecoder(lookup)) if on_disk else MemoryCallStore()
         state = TaskState(self.partition, RunningChain(), [0] * len(INPUT_TOPICS), self.closed)
         self.task = PartitionTask(number, facts, parameters, build_event_decoders(lookup), state, fused=fused)
         self.written: list[tuple[str, bytes, bytes | None]] = []

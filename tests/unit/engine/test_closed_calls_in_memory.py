@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from epochfence.engine import closed_calls_in_memory
-from epochfence.engine.closed_calls_in_memory import MemoryTable
+from epochfence.engine.closed_calls_in_memory import MemoryCallStore
 from epochfence.engine.closed_calls_on_disk import has_lingering_effect
 from epochfence.errors import TableFaultError
 from epochfence.protocol.admission import Parameters
@@ -40,7 +40,7 @@ def next_event(chance, partition, now_ms):
 
 def started(plain):
     """A partition with a table in memory, as a start makes it from the records of `plain`."""
-    packed, table = Partition(plain.parameters, plain.seq, plain.stream_time_ms), MemoryTable()
+    packed, table = Partition(plain.parameters, plain.seq, plain.stream_time_ms), MemoryCallStore()
     for call_id in sorted(plain.calls):
         table.put(plain.calls[call_id], encode_record(plain.calls[call_id]))
     packed.calls = dict(plain.calls)
@@ -80,7 +80,7 @@ def test_it_decides_and_forgets_as_whole_records_do(seed):
 
 
 def test_calls_with_the_same_hash_are_told_apart():
-    table = MemoryTable()
+    table = MemoryCallStore()
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(closed_calls_in_memory, "_HASH_MASK", 0)
         for call_id in "abcd":
@@ -91,7 +91,7 @@ def test_calls_with_the_same_hash_are_told_apart():
 
 
 def test_a_repair_may_give_a_call_an_earlier_time():
-    table = MemoryTable()
+    table = MemoryCallStore()
     for closed_at_ms in (10**9, 5):
         table.put(replace(CLOSED, closed_at_ms=closed_at_ms))
     assert (table.list_closed_before(6), table.closed_count) == ([(5, "7")], 1)
@@ -99,7 +99,7 @@ def test_a_repair_may_give_a_call_an_earlier_time():
 
 def test_a_closed_call_needs_little_more_than_its_bytes():
     records = [replace(CLOSED, call_id=f"{number:032x}", closed_at_ms=40 * number) for number in range(1_000)]
-    table = MemoryTable()
+    table = MemoryCallStore()
     tracemalloc.start()
     try:
         for record in records:
@@ -111,7 +111,7 @@ def test_a_closed_call_needs_little_more_than_its_bytes():
 
 
 def test_its_memory_stays_level_while_calls_come_and_go():
-    table, used = MemoryTable(), []
+    table, used = MemoryCallStore(), []
     tracemalloc.start()
     try:
         for second in range(60):

@@ -293,7 +293,7 @@ def since_boot_ms() -> int:
     return time.clock_gettime_ns(_BOOT_CLOCK) // 1_000_000
 
 
-def to_steady_ms(log: LogFile, wall_ms: int) -> int:
+def discount_clock_jump(log: LogFile, wall_ms: int) -> int:
     """Convert a recent wall clock time to the log's SteadyClock."""
     now_ms = wall_clock_ms()
     return wall_ms - max(0, now_ms - SteadyClock(log.get_metadata(_CLOCK_KEY)).update(now_ms, since_boot_ms()))

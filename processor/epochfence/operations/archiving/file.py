@@ -26,7 +26,7 @@ from pathlib import Path
 
 from epochfence.audit.export_source import ExportSource
 from epochfence.audit.live_sources import FileSource
-from epochfence.engine.file.decider import to_steady_ms
+from epochfence.engine.file.decider import discount_clock_jump
 from epochfence.engine.file.expiry_cutoff import find_open_call_dependencies, find_safe_cutoff_ms
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.file import archive_commands, messages
@@ -109,14 +109,14 @@ class FileArchiver:
         - `expire_before_ms`: how far calls can really expire. They expire in the order in which they closed, so one
           that must stay blocks all later ones.
 
-        The archive ends at `cutoff_ms`: the third time if there is such a call, and otherwise the second.
+        The archive ends at `expire_before_ms` if there is such a call, and otherwise at `surely_old_before_ms`.
         """
         parameters = self.read_parameters()
         age_ms = self._older_than_ms
         if parameters is not None and parameters.retention_ms != RETAIN_UNTIL_ARCHIVED_MS:
             age_ms = max(age_ms, parameters.retention_ms)
         old_before_ms = now_ms - age_ms
-        trusted_now_ms = now_ms if self._trust_clock else to_steady_ms(self._log, now_ms)
+        trusted_now_ms = now_ms if self._trust_clock else discount_clock_jump(self._log, now_ms)
         surely_old_before_ms = trusted_now_ms - age_ms
         expire_before_ms = find_safe_cutoff_ms(self._log, self._decoder, surely_old_before_ms)
         blocked_by = self._find_blockers(old_before_ms)
@@ -221,12 +221,15 @@ class FileArchiver:
         for partition in self._partitions:
             progress(f"segment {path.name}, partition {partition}: deleting from the log")
             begin = self._log.start_offset("decisions", partition)
-            end = self._segments.compare_with_log(path, segment, partition)[segment.facts.decisions_topic]
+            verified_end_offsets = self._segments.compare_with_log(path, segment, partition)
+            end = verified_end_offsets[segment.facts.decisions_topic]
             # The first batch is empty. It records the archive's directory, even if there is nothing to delete.
-            for batch_end, chain_hash in [(begin, ""), *self._iter_batch_ends(partition, begin, end)]:
+            batches = [(begin, ""), *self._iter_batch_ends(partition, begin, end)]
+            for batch_end, chain_hash in batches:
                 arguments = encode_command_arguments(number=partition, to=batch_end, chain=chain_hash, folder=directory)
                 send_command(archive_commands.DROP, arguments)
-            deleted += batch_end - begin
+            last_batch_end, _ = batches[-1]
+            deleted += last_batch_end - begin
         return deleted
 
     def _iter_batch_ends(self, partition: int, begin: int, end: int) -> Iterator[tuple[int, str]]:
