@@ -7,17 +7,17 @@ late effects:
     event            epoch  row  verdict
     ToolCall                 1   OPEN    epoch 1 starts: run the tool
     Timeout          1      17   FENCE   epoch 2 starts: run the undo
-    Compensation OK  2      25   COMMIT  the undo found nothing; this is the call's outcome
+    Compensation OK  2      25   COMMIT  the undo found nothing; the call's outcome is now permanent
     Result SUCCESS   1      11   REJECT  too late, yet the booking exists; epoch 3 starts: undo again
-    Compensation OK  3      26   SETTLE  a call commits only once, so this "clean-up" settles instead
+    Compensation OK  3      26   SETTLE  this clean-up (an undo after the commit) has removed the booking
 
 1. `match_row` picks a row of the transition table `ROWS`, from which the table in docs/protocol.md is generated.
 2. The row's action updates a copy of the record. Its `Dispatch`, if any, orders a client to run the tool or the undo.
 3. `_handle_orphan` decides whether to undo an *orphan*: a rejected Result that may have had an effect, as above.
 
-A call is *committed* once it has its outcome, and *closed* once no clean-up is owed either. Only then can it expire.
+An expired call's id can be reused, so events and dispatches also carry its `incarnation`: the offset of its ToolCall.
 
-`fold` is pure, and returns a decision for every event instead of raising. An old log must replay to the same decisions,
+`fold` is pure, and returns a decision for every event instead of raising. An old log must give the same decisions,
 so every change of behavior depends on `rules_version`, which each decision records.
 """
 
@@ -89,9 +89,10 @@ class TransitionRow:
 
 
 def _start_epoch(record: CallRecord, kind: Kind, origin: Input) -> Dispatch:
-    """Start the next epoch and return its dispatch. The table calls this *Raise(kind)*.
+    """Start the next epoch and return its dispatch.
 
     `kind` says whether the tool (CALL) or its undo (COMPENSATION) runs. CALL never follows COMPENSATION.
+    The record must not expire meanwhile, so this clears `closed_at_ms`, from which its retention period counts.
     """
     record.live_epoch += 1
     record.live_since_ms = origin.timestamp_ms
@@ -101,13 +102,13 @@ def _start_epoch(record: CallRecord, kind: Kind, origin: Input) -> Dispatch:
         return _dispatch_call(record)
     if record.status is not Status.COMMITTED:
         record.status = Status.COMPENSATING
+    # Retries of an undo share an idempotency key, so that they are deduplicated. The current key has been in use since
+    # `key_first_epoch`, and the newest orphan arrived during `orphan_epoch`.
     if record.key_first_epoch is None or (
         record.orphan_epoch is not None and record.orphan_epoch >= record.key_first_epoch
     ):
-        # This is the first compensation, or an orphan arrived after the current idempotency key was sent. Its effect
-        # may be newer than that undo, so use a new key that the compensator will not deduplicate.
-        # `record.compensation_key` is derived from `key_number`.
-        record.key_number += 1
+        # The first undo needs a key. So does one after an orphan, whose effect the earlier undos may have missed.
+        record.key_number += 1  # changes `record.compensation_key`
         record.key_first_epoch = record.live_epoch
         record.first_ok_execution = None
     record.compensations_sent += 1
@@ -157,7 +158,7 @@ def _commit(record: CallRecord, committed_by: CommittedBy, outcome: Outcome) -> 
 
 
 def _settle_orphans(record: CallRecord) -> None:
-    """Record that no clean-up is owed, if the undo that succeeded had started after the newest orphan arrived."""
+    """A successful undo settles the orphans only if it started after the newest one arrived."""
     if record.orphan_epoch is None or record.live_epoch > record.orphan_epoch:
         record.unsettled = False
 
@@ -246,15 +247,15 @@ R12_ALREADY_CANCELLED: Final = TransitionRow(12, "Timeout", "CANCELLED",
     Verdict.REJECT, Reason.CLOSED)
 R13_OPERATOR_RETRY: Final = TransitionRow(13, "Timeout, cause OPERATOR",
     "ESCALATED, unsettled, or with a reported effect",
-    Verdict.FENCE, Reason.NONE, "Raise(COMPENSATION), even beyond max_epochs", action=_start_compensation)
+    Verdict.FENCE, Reason.NONE, "StartEpoch(COMPENSATION), even beyond max_epochs", action=_start_compensation)
 R14_ALREADY_COMMITTED: Final = TransitionRow(14, "Timeout", "COMMITTED, no clean-up in flight",
     Verdict.REJECT, Reason.ALREADY_COMMITTED, "the epoch is **not** raised")
 R15_ESCALATE: Final = TransitionRow(15, "Timeout", "live = max_epochs or more",
     Verdict.ESCALATE, Reason.EPOCHS_EXHAUSTED, "ESCALATED; a COMMITTED call stays COMMITTED", action=_escalate)
 R16_REPLAY: Final = TransitionRow(16, "Timeout, cause DEADLINE or WATCHDOG", "INFLIGHT, REPLAY, live + 2 ≤ max_epochs",
-    Verdict.FENCE, Reason.NONE, "Raise(CALL)", action=_replay_call)
+    Verdict.FENCE, Reason.NONE, "StartEpoch(CALL)", action=_replay_call)
 R17_COMPENSATE: Final = TransitionRow(17, "Timeout", "any",
-    Verdict.FENCE, Reason.NONE, "Raise(COMPENSATION)", action=_start_compensation)
+    Verdict.FENCE, Reason.NONE, "StartEpoch(COMPENSATION)", action=_start_compensation)
 R18_UNEXPECTED_RESULT: Final = TransitionRow(18, "Result", "live epoch is a COMPENSATION",
     Verdict.REJECT, Reason.WRONG_SPEAKER, orphan=OrphanHandling.HANDLE)
 R19_UNEXPECTED_UNDO: Final = TransitionRow(19, "Compensation", "live epoch is a CALL",
@@ -303,8 +304,7 @@ def match_row(record: CallRecord | None, event: Event, max_body_bytes: int) -> T
         if type(event) is Timeout and event.epoch == 1 and event.incarnation is None:
             return R5_CANCEL_UNOPENED
         return R7_UNKNOWN_CALL if check_well_formed(event, max_body_bytes) is None else R6_ILL_FORMED_UNKNOWN
-    # An expired call's id can be reused, so events also name the *incarnation*: the offset of the call's ToolCall. Only
-    # a Timeout may omit it, and then means the current one.
+    # Only a Timeout may omit the incarnation, and then means the current one.
     if event.incarnation != record.incarnation and not (type(event) is Timeout and event.incarnation is None):
         return R8_WRONG_INCARNATION
     if check_well_formed(event, max_body_bytes) is not None:
@@ -343,7 +343,7 @@ def _match_result_row(record: CallRecord, event: Result) -> TransitionRow:
         return R20_DUPLICATE_RESULT if is_duplicate else R21_CONFLICTING_RESULT
     if event.outcome is Outcome.UNKNOWN:
         return R22_OUTCOME_UNKNOWN
-    # A FAILURE does not rule out an effect from an earlier epoch, or from an orphan (which sets `suspected`).
+    # A FAILURE speaks only for its own attempt. An effect is still suspected after an earlier attempt or an orphan.
     if event.outcome is Outcome.FAILURE and (event.epoch != 1 or record.suspected):
         return R22_OUTCOME_UNKNOWN
     return R23_COMMIT_RESULT

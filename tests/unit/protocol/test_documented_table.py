@@ -65,11 +65,11 @@ WORDS = """
 10 | any | epoch > live | REJECT FUTURE_EPOCH | *orphan?*
 11 | any | epoch < live | REJECT STALE_EPOCH | *orphan?*
 12 | Timeout | CANCELLED | REJECT CLOSED
-13 | Timeout, cause OPERATOR | ESCALATED, unsettled, or with a reported effect | FENCE | Raise(COMPENSATION), even beyond max_epochs
+13 | Timeout, cause OPERATOR | ESCALATED, unsettled, or with a reported effect | FENCE | StartEpoch(COMPENSATION), even beyond max_epochs
 14 | Timeout | COMMITTED, no clean-up in flight | REJECT ALREADY_COMMITTED | the epoch is **not** raised
 15 | Timeout | live = max_epochs or more | ESCALATE EPOCHS_EXHAUSTED | ESCALATED; a COMMITTED call stays COMMITTED
-16 | Timeout, cause DEADLINE or WATCHDOG | INFLIGHT, REPLAY, live + 2 ≤ max_epochs | FENCE | Raise(CALL)
-17 | Timeout | any | FENCE | Raise(COMPENSATION)
+16 | Timeout, cause DEADLINE or WATCHDOG | INFLIGHT, REPLAY, live + 2 ≤ max_epochs | FENCE | StartEpoch(CALL)
+17 | Timeout | any | FENCE | StartEpoch(COMPENSATION)
 18 | Result | live epoch is a COMPENSATION | REJECT WRONG_SPEAKER | *orphan?*
 19 | Compensation | live epoch is a CALL | REJECT WRONG_SPEAKER
 20 | Result | COMMITTED, same outcome and payload | REJECT DUPLICATE
