@@ -38,9 +38,7 @@ from epochfence.protocol.vocabulary import (
     Status,
     Verdict,
 )
-from epochfence.replay.input_matching import (
-    ReplayInput,
-)
+from epochfence.replay.input_matching import ReplayInput
 from epochfence.wire.routing import partition_for_key
 
 # ---- the change -------------------------------------------------------------------------------------------------
@@ -186,10 +184,10 @@ class ComparedFields(NamedTuple):
 
     verdict: Verdict
     reason: Reason
-    live_epoch: int
+    live_epoch: int  # the number of the call's current attempt
     status: Status | None
     committed_epoch: int | None
-    committed_by: CommittedBy | None
+    committed_by: CommittedBy | None  # the tool's result, or its undo
     committed_outcome: Outcome | None
     unsettled: bool
     """Whether an orphaned effect still awaits its undo."""

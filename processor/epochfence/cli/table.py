@@ -104,7 +104,7 @@ def _parse_status(name: str | None) -> Status | None:
 
 def _build_alert(records: list[CallRecord], bootstrap_servers: str | None, prefix: str | None) -> str:
     counts_by_tool = Counter[str | None](record.tool for record in records)
-    # Rules version 1 did not set `may_stand`, and dropped the arguments that `resolve` needs to undo the call.
+    # Without `may_stand`, a call is only flagged: `resolve` cannot undo it, as rules version 1 dropped its arguments.
     unresolvable_by_tool = Counter[str | None](record.tool for record in records if not record.may_stand)
     calls = [(record.tool, record.call_id, record.opened_at_ms) for record in records]
     tools_without_undo = fetch_tools_without_undo(calls, bootstrap_servers, prefix)

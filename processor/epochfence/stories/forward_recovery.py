@@ -3,8 +3,8 @@
 An email cannot be unsent. So if sending times out, the agent's runtime ("the fence" in these texts) recovers the result
 by waiting longer, trying again or looking the email up. The wording depends on whether the caller was still waiting:
 
-    it was       It was in doubt, and the fence finished it with another try.
-    it was not   The fence kept it after 5 s, with another try.
+    caller waiting:  It was in doubt, and the fence finished it with another try.
+    caller gone:     The fence kept it after 5 s, with another try.
 """
 
 from epochfence.protocol.conventions.finishing import ResultSource

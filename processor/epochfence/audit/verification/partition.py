@@ -76,6 +76,7 @@ class DecisionCounter:
         counts["decisions"] += 1
         counter_name = _COUNTER_BY_VERDICT.get(decision.verdict)
         is_about_call = decision.call_seq != 0  # a call's decisions are numbered from 1
+        # Ledgers, the lists that clients keep in the log, get the same verdicts but are not calls.
         if counter_name is not None and (is_about_call or not is_ledger_decision(decision)):
             counts[counter_name] += 1
         if decision.orphaned_effect:
@@ -313,6 +314,7 @@ def _is_configuration_change(transaction: list[LoggedDecision], old: Parameters,
     """Whether an operator changed the parameters.
 
     That excludes `epochfence archive`, which expires old calls by briefly lowering a log file's unlimited retention.
+    It sends no-op Timeouts to get the checkpoints that record this.
     """
     if new == old:
         return False
