@@ -3,7 +3,7 @@
 `epochfence.agents` and the MCP proxy build on this package. For direct use, see the example in `Calls` and
 docs/clients/planner.md. Start reading at `Call.execute` in `lifecycle.py`.
 
-- A `Request` asks for a call, and `CallResult` is its result. Requests with the same `Identity` share one call.
+- A `Request` asks for a call, and `Ended` is its result. Requests with the same `Identity` share one call.
 - A call has one or more *runs*, each with its own call_id. A new run starts only if earlier runs left no effect.
 - A call is *in doubt* if it has no result but may have an effect. It is then aborted and undone, unless it uses
   *forward recovery* (`in_doubt="finish"`), which completes it by lookup or retry.

@@ -121,6 +121,8 @@ class Key(Identity):
 
     The key may be in the log under an `earlier` id, from before the tool was renamed, or under a `legacy` id, in a
     format of an old release. A legacy id may now belong to a different key, so `is_legacy` must confirm the call.
+
+    `run_id` maps a run number to its call_id, overriding the default format.
     """
 
     is_key = True

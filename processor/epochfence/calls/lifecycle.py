@@ -4,8 +4,9 @@ Two replicas both request a booking with the deduplication key `order-42`. From 
 (Without a key, it comes from the model's message, or is random.) In each replica, `Call.execute` does this:
 
 1. Try to open that call_id in the shared log. The log lets only one request start the tool, and the other joins it.
-2. Wait until the tool succeeds (`Committed`), fails without an effect (`Failed`), or is aborted by its timeout.
-   An aborted call is fenced against late results and undone, unless forward recovery is finishing it by retries.
+2. Wait until the state is no longer `Running`. `Committed` (it succeeded), `Failed` (it had no effect) and `Cancelled`
+   (it never opened) are final. Any other state is an `AbortedState`, as after a timeout. The booking is then undone,
+   or with forward recovery completed by a lookup or a retry. Its outcome is final only after that.
 3. The request that started the tool returns that outcome. The one that joined returns it too, unless the booking
    failed or was undone. Then it goes back to step 1 with the next call_id. Each such pass is a *run* of the call.
 4. Record which outcome the caller received, so that the model can be told if it changes.
@@ -55,16 +56,17 @@ class Call:
         self._call_log = services.call_log
         self._on_open = on_open
 
-        runs = RunSequence(services.call_log, request.identity)
+        # Supplies the call_id of each run.
+        self._runs = runs = RunSequence(services.call_log, request.identity)
+        # Reserves a thread, and a place in the queue for each resource that the tool must lock.
         admission = Admission(services, request)
-        registration = Registration(services, request, runs)
-        wait = RequestWait(services, registration)
-        self._runs = runs
-        self._conversation_registration = registration
-        self._wait_for_others = wait
-        self._opener = RunOpener(services, request, runs, admission, registration, wait)
+        # Lists the call under its conversation and its parent, where a rollback looks for it.
+        self._registration = registration = Registration(services, request, runs)
+        # Limits how long the request waits for other calls.
+        self._wait_for_others = wait = RequestWait(services, registration)
+        self._opener = RunOpener(services, request, runs, admission, registration, wait)  # step 1
         self._writes_before_start = Prerequisites(services, request, runs, admission, registration)
-        self._outcome_reuse = OutcomeReuse(services, request, runs, wait)
+        self._outcome_reuse = OutcomeReuse(services, request, runs, wait)  # step 3
 
         self.call_id: str | None = None
         """The open run that the caller is waiting on."""
@@ -88,22 +90,35 @@ class Call:
             self._parent.has_nested_requests = True
         for _ in range(_MAX_RUNS):
             try:
+                # 1. Open the run, and start the tool or join the request that did.
                 self.conflict = None
                 response = await self._opener.open()
-                if self._runs.has_deduplication_key and not response.may_start_tool:
-                    response = await self._compare_with_key_holder(response)
-                runner = self._start_tool(response) if response.may_start_tool else await self._join(response.state)
-                run_result = await self._wait_for_outcome(response, runner)
+                state, is_starter = response.state, response.may_start_tool
+                if is_starter:
+                    runner: _Runner | None = self._start_tool(response)
+                else:
+                    if self._runs.has_deduplication_key:
+                        state = await self._handle_key_conflict(state, may_differ=not response.is_identical_request)
+                    runner = await self._join(state)
+                # 2. Wait for its outcome, unless the log has that already.
+                if runner is not None:
+                    state = await self._wait_for_outcome(runner, state, is_starter=is_starter)
             finally:
-                self._release_run()
+                self._opener.release()  # the subscription, and whatever is still reserved
+                self._retry_loop = None
+                self.call_id = None
+            assert not isinstance(state, Running), "an open run is waited for"
+            run_result = await self._conclude_run(runner, state, is_starter=is_starter)
 
+            # 3. Accept the outcome, or start over.
             call_result = await self._outcome_reuse.accept_or_advance_to_next_run(
-                run_result, is_known_opener=response.is_known_opener
+                run_result, has_created_run=response.has_created_run
             )
             if call_result is None:
-                self._conversation_registration.reset()
+                self._registration.reset()
                 continue
 
+            # 4. Record what the caller receives.
             outcome, execution = call_result
             # A transaction is logged like a call, but has no tool that the model could be advised to retry.
             if isinstance(outcome, AbortedState) and parse_call_kind(outcome.call_id) != TRANSACTION:
@@ -113,7 +128,11 @@ class Call:
         raise UsageError(f"{self.request.tool.name} was run {_MAX_RUNS:,} times for one call, without an effect")
 
     def _start_tool(self, response: OpenResponse) -> _Runner:
-        """Start the tool in its own task. Do not await between receiving `response` and calling this."""
+        """Start the tool in its own task.
+
+        Do not await between receiving `response` and calling this: unless the start is flagged as delayed, other
+        replicas assume that the tool started when the run opened.
+        """
         state, event = response.state, response.accepted_event
         assert isinstance(state, Running), "only an open call starts"
         assert event is not None
@@ -128,7 +147,7 @@ class Call:
 
         The stored labels determine whether it uses forward recovery, since the tool's options may have changed.
         """
-        self._opener.leave_run_to_other_request()
+        self._opener.release_before_joining()  # the thread and resources were reserved for starting the tool
         if isinstance(state, Cancelled) or (not isinstance(state, Running) and is_final(state)):
             return None
         is_aborted = not isinstance(state, Running)
@@ -154,19 +173,19 @@ class Call:
         assert isinstance(state, Running), "only a finishing call is joined after it was fenced"
         return SingleAttempt(self._services, request, writes, event, execution, subscription, state)
 
-    async def _wait_for_outcome(self, response: OpenResponse, runner: _Runner | None) -> CallResult:
-        state = response.state
-        if runner is not None:
-            self.call_id = state.call_id
-            self._on_open(self)
-            if self._should_stop_waiting:
-                self.stop_waiting()
-            state = await (runner.wait(state) if response.may_start_tool else runner.join())
-            self._cache_success(state)
-        assert not isinstance(state, Running), "an open run is waited for"
-        self._release_run()
+    async def _wait_for_outcome(self, runner: _Runner, state: CallState, *, is_starter: bool) -> RunOutcome:
+        self.call_id = state.call_id
+        self._on_open(self)
+        if self._should_stop_waiting:  # requested while the run was being opened
+            self.stop_waiting()
+        outcome = await (runner.wait(state) if is_starter else runner.join())
+        self._cache_success(outcome)
+        return outcome
 
+    async def _conclude_run(self, runner: _Runner | None, state: RunOutcome, *, is_starter: bool) -> CallResult:
+        """Record the outcome for the call's key and its parent. Then return it, or raise why the tool did not start."""
         if runner is not None and isinstance(state, Failed):
+            # Otherwise the undo of a later call with this key would be escalated, to protect this run's effect.
             await self._runs.record_no_effect_under_key(state)
         if not self.is_cancelled:
             # A parent must not continue while this call's undo could still erase its next write.
@@ -183,32 +202,32 @@ class Call:
         if self._writes_before_start.error_for_caller is not None:
             raise self._writes_before_start.error_for_caller
         # A request that joined may have taken over from a dead process.
-        has_own_execution = response.may_start_tool or (isinstance(runner, SingleAttempt) and runner.has_run_tool)
+        has_own_execution = is_starter or (isinstance(runner, SingleAttempt) and runner.has_run_tool)
         return CallResult(state, runner.execution if runner is not None and has_own_execution else None)
 
-    async def _compare_with_key_holder(self, response: OpenResponse) -> OpenResponse:
+    async def _handle_key_conflict(self, holder: CallState, *, may_differ: bool) -> CallState:
         """Handle `charge(order=42, amount=20)` finding that `charge(order=42, amount=10)` already has its key.
 
-        By default, this only sets `conflict`, and the request shares that call. A request that refuses conflicts, since
-        the call may be another user's, waits for it to end instead. If it may have an effect, raise KeyConflictError.
+        By default, this only sets `conflict`, and the request shares that call, the key's `holder`. A request that
+        refuses conflicts, since the call may be another user's, waits for it to end. If an effect may remain after the
+        wait, raise KeyConflictError. Otherwise return the holder's latest state, which step 3 will advance past.
         """
-        holder = response.state
-        if not response.is_identical_request:
+        if may_differ:
             self.conflict = await find_conflict(self._call_log, self._runs.identity, holder)
         await self._runs.warn_if_expired_key_is_reused(holder)
         if not self._runs.identity.refuses_conflicts:
-            return response
+            return holder
         if self.conflict is None:
             # Only now is it safe to list the call in this user's conversation.
-            await self._conversation_registration.register_unless_started(holder.call_id)
-            return response
+            await self._registration.register_joined_call(holder.call_id)
+            return holder
         self._opener.release()
         self._wait_for_others.raise_if_cancelled()
         wait_for_call = self._wait_for_others.wait_until_settled_or_escalated
         tool_name = self.request.tool.name
         holder = await wait_for_free_key_or_raise(self._call_log, wait_for_call, self.conflict, holder, tool_name)
         self.conflict = None
-        return OpenResponse(holder)
+        return holder
 
     def _cache_success(self, outcome: RunOutcome) -> None:
         """Spare the next identical call, or the next call on the same resource, a query to the log."""
@@ -219,15 +238,13 @@ class Call:
         if self._retry_loop is not None and self.request.conversation is not None:
             self._services.duplicate_calls.record_success(self.request.conversation, outcome)
 
-    def _release_run(self) -> None:
-        self._opener.release()
-        self._retry_loop = None
-        self.call_id = None
-
     def _create_recorder(self) -> OutcomeRecorder:
         return OutcomeRecorder(self._services, self.request, self.advice_inputs, self.is_cancelled)
 
     # ---- cancellation ------------------------------------------------------------------------------------------------
+    # When the caller leaves, the runtime calls `mark_cancelled`, and drops the request if it `is_waiting`. It aborts an
+    # open run if `should_abort`, and otherwise calls `detach_forward_recovery`. For a caller that wants the current
+    # state as it leaves, it also calls `stop_waiting`.
 
     @property
     def is_waiting(self) -> bool:
@@ -242,11 +259,11 @@ class Call:
         self._wait_for_others.is_cancelled = True
 
     def is_same_call(self, other: "Call") -> bool:
-        """Return whether both requests are known to share a call."""
+        """Return whether both requests are known to share a call, which one of them leaving must not abort."""
         if other.conflict is not None and other._runs.identity.refuses_conflicts:
             return False
         first_id = self._runs.id_known_before_opening
-        if first_id is None:
+        if first_id is None:  # an id derived from a position in the model's message can change until the run is open
             return self.call_id is not None and self.call_id == other.call_id
         return first_id == other._runs.identity.first_id
 

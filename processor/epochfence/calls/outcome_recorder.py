@@ -3,7 +3,11 @@
 A booking times out, and the model is told that it is being undone. That outcome is only *interim*, so `InterimReported`
 records that the final one is still owed. If a repeated request delivers it, `OutcomeReported` cancels the debt.
 
-The same goes for a tool that finishes a timed-out call (forward recovery), where the model first hears "in progress".
+The same goes for a tool that `finishes` a timed-out call (forward recovery), where the model first hears "in progress".
+
+An interim entry also notes what the model was told, so that later turns report only news. After "not done"
+(`says_not_done`), a successful undo is no news. After "may need an operator" (`expects_escalation`), an escalation is
+none.
 """
 
 from collections.abc import Iterable
@@ -39,13 +43,14 @@ class OutcomeRecorder:
         if not is_final(outcome):
             await self.append(self.build_interim_entry(outcome.call_id, outcome))
         elif not self.is_caller_cancelled and self._may_be_owed(call_result):
-            await self.append(OutcomeReported(outcome.call_id, self.services.agent, self.request.note))
+            await self.append(OutcomeReported(outcome.call_id, self.services.agent, metadata=self.request.note))
 
     def _may_be_owed(self, call_result: CallResult) -> bool:
         """Whether an earlier request for this call may have received an interim outcome."""
-        outcome, own_execution = call_result
-        is_late_effect_kept = isinstance(outcome, KeptAnswer | Kept)  # by forward recovery, or by an operator
-        if own_execution is not None and not is_late_effect_kept:
+        outcome, execution = call_result
+        has_run_tool = execution is not None
+        was_kept_after_abort = isinstance(outcome, KeptAnswer | Kept)
+        if has_run_tool and not was_kept_after_abort:
             return False  # this request saw the call through from its start
         is_aborted = not isinstance(outcome, Committed | Failed)
         return is_aborted or self.request.tool.finishes
@@ -53,14 +58,13 @@ class OutcomeRecorder:
     def build_interim_entry(self, call_id: str, outcome: RunOutcome | None = None) -> InterimReported:
         """Build the entry for a caller that got an interim `outcome`. A cancelled caller got none."""
         request = self.request
-        outer_call_id = None if request.outer is None else request.outer.lineage.call_id
         effect = classify_effect(outcome, self.advice_inputs) if isinstance(outcome, AbortedState) else None
         return InterimReported(
             call_id,
             request.tool.name,
             self.services.agent,
-            outer_call_id,
-            request.note,
+            parent_id=None if request.outer is None else request.outer.lineage.call_id,
+            metadata=request.note,
             expects_escalation=effect in (ReportedEffect.UNKNOWN, ReportedEffect.ESCALATED),
             says_not_done=effect in NOT_DONE_EFFECTS and not self.is_caller_cancelled,
         )
@@ -73,16 +77,20 @@ class OutcomeRecorder:
 
 
 def _belongs_in_conversation(outcome: RunOutcome) -> bool:
-    """A cancelled call never opened, a transaction is no tool call, and taking a call back writes its own entry."""
+    """A cancelled call never opened, a transaction is no tool call, and a rollback writes its own entry."""
     if isinstance(outcome, Cancelled) or parse_call_kind(outcome.call_id) == TRANSACTION:
         return False
-    return isinstance(outcome, Committed | Failed) or outcome.reason != TAKEN_BACK
+    is_rolled_back_success = not isinstance(outcome, Committed | Failed) and outcome.reason == TAKEN_BACK
+    return not is_rolled_back_success
 
 
 async def record_reported(
     call_log: CallLog, agent: str, conversation: str, reported_calls: Iterable[LoggedCall]
 ) -> None:
-    """Record what an added chat message told the model about these calls, where later requests depend on it."""
+    """Record the outcomes that reached the model without a request.
+
+    A later turn adds a chat message about the outcomes still owed, and about calls that a crash lost from the history.
+    """
     ledger = call_log.ledger(ledgers.conversation(conversation))
     for reported in reported_calls:
         state = reported.state
@@ -92,11 +100,11 @@ async def record_reported(
             await ledger.append(OutcomeReported(reported.call.call_id, agent, metadata=None))
         elif not isinstance(state, Running) and not is_final(state):
             # The outcome can still change, as with "is being undone". Have a later turn report how it ended.
-            await ledger.append(_build_interim_entry_for_missing_call(agent, conversation, reported))
+            await ledger.append(_build_interim_entry_for_lost_call(agent, conversation, reported))
 
 
-def _build_interim_entry_for_missing_call(agent: str, conversation: str, reported: LoggedCall) -> InterimReported:
-    """For a call that was missing from the model's history, note what it has now heard, so as not to repeat it."""
+def _build_interim_entry_for_lost_call(agent: str, conversation: str, reported: LoggedCall) -> InterimReported:
+    """For a call that was lost from the model's history, note what it has now heard, so as not to repeat it."""
     request = ledgers.conversation(conversation).parse(reported.entry)
     assert isinstance(request, CallRequested), "only a missing call is reported in an interim state"
     interim = InterimReported(request.call_id, request.tool, agent, request.parent_id, request.metadata)

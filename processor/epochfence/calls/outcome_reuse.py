@@ -1,16 +1,20 @@
 """Decide whether a request returns the outcome that it found in the log, or runs the tool again.
 
 A booking is requested a second time, with the same deduplication key or by an agent that replays a message after a
-crash. The log has the outcome of the first run, which decides what the second request does:
+crash. Each time that the booking is made is a *run*, logged under a call_id of its own. The outcome of the earlier run
+decides what the second request does:
 
     Committed      it succeeded              return its result, unless it has been rolled back
-    Failed         it had no effect          advance to the next run, which has a new call_id
+    Failed         it had no effect          advance to the next run
     Compensating   it is being undone        wait for the undo, and decide again (*)
     Compensated    it was undone             advance (*)
     Cancelled      it never opened           advance (*)
     Escalated      an operator must check    return that outcome
 
     (*) only if the call `may_rerun`, as one with a key may. Otherwise return that outcome.
+
+There is one exception to advancing. Say hotel A failed, and the same *step* (model message) went on to book hotel B.
+A replay of that step must not book A too, so after such a *later effect* it gets A's failure again.
 
 A run that timed out is undone under its own call_id. A success stays `Committed`: it is rolled back by a separate
 *undo call*, and the table then applies to the state of that call.
@@ -26,7 +30,7 @@ from epochfence.calls.call_states import CallState, to_call_ref
 from epochfence.calls.finishing.attempt_ledger import read_attempt_outcome
 from epochfence.calls.finishing.opened_call import to_recovery_options
 from epochfence.calls.finishing.rules import can_rerun
-from epochfence.calls.repetition_rules import CompletedRun, RunAction, RunOutcome
+from epochfence.calls.repetition_rules import EarlierRun, RunAction, RunOutcome
 from epochfence.calls.request import CallResult, Request, Services
 from epochfence.calls.rollback import TakenBackInPartError
 from epochfence.calls.run_opener import RequestWait
@@ -49,20 +53,21 @@ class OutcomeReuse:
         self._runs = runs
         self._wait_for_others = wait
 
-    async def accept_or_advance_to_next_run(self, result: CallResult, *, is_known_opener: bool) -> CallResult | None:
+    async def accept_or_advance_to_next_run(self, result: CallResult, *, has_created_run: bool) -> CallResult | None:
         """Return the caller's result, or None after advancing `runs` to the call_id that the request must try next.
 
-        `is_known_opener`: this request certainly created the run in the log, which gave it the first hold.
+        A request that has created the run in the log got the first hold by doing so.
         """
-        if await self._try_accept_own_result(result, has_hold=is_known_opener):
+        if await self._try_accept_own_result(result, has_hold=has_created_run):
             return result
-        completed = await self._load_completed_run(result.outcome)
-        action = repetition_rules.choose_action(completed)
-        if action is not RunAction.RETURN_OUTCOME and not self._wait_for_others.is_cancelled:
-            await self._runs.advance(action, completed)
+        earlier = await self._wait_until_decidable(result.outcome)
+        action = repetition_rules.choose_action(earlier)
+        has_caller_left = self._wait_for_others.is_cancelled  # then nobody wants another run
+        if action is not RunAction.RETURN_OUTCOME and not has_caller_left:
+            await self._runs.advance(action, earlier)
             return None
-        caller_outcome = await self._load_caller_outcome(completed)
-        self._record_permanent_failure(completed)
+        caller_outcome = await self._load_caller_outcome(earlier)
+        self._record_permanent_failure(earlier)
         return CallResult(caller_outcome, None)
 
     async def _try_accept_own_result(self, result: CallResult, *, has_hold: bool) -> bool:
@@ -76,34 +81,34 @@ class OutcomeReuse:
             needs_hold = self._runs.has_deduplication_key and not has_hold
             return not needs_hold or await self._try_acquire_hold(outcome)
         may_rerun = self._runs.has_deduplication_key or self._uses_forward_recovery
-        self._record_permanent_failure(CompletedRun(outcome, may_rerun=may_rerun))
+        self._record_permanent_failure(EarlierRun(outcome, may_rerun=may_rerun))
         return True
 
-    async def _load_completed_run(self, outcome: RunOutcome) -> CompletedRun:
-        """Load the inputs that `repetition_rules.choose_action` asks for, until it can decide."""
-        completed = await self._inspect_outcome(outcome)
+    async def _wait_until_decidable(self, outcome: RunOutcome) -> EarlierRun:
+        """Do the waits and checks that `choose_action` asks for, until it can decide."""
+        earlier = await self._hold_and_load_run(outcome)
         while True:
-            action = repetition_rules.choose_action(completed)
+            action = repetition_rules.choose_action(earlier)
             if action is RunAction.WAIT_FOR_UNDO:
-                completed = await self._wait_for_undo(completed)
+                earlier = await self._wait_for_undo(earlier)
             elif action is RunAction.CHECK_STEP:
-                completed = replace(completed, has_step_advanced=await self._has_step_advanced(completed.outcome))
+                earlier = replace(earlier, has_later_effect=await self._has_later_effect(earlier.outcome))
             else:
-                return completed
+                return earlier
 
-    async def _inspect_outcome(self, outcome: RunOutcome) -> CompletedRun:
-        """Return the initial rule inputs: the run's undo, if any, and whether the call may run again after one."""
+    async def _hold_and_load_run(self, outcome: RunOutcome) -> EarlierRun:
+        """Hold a success that has a key. Load the run's undo call, if any, and whether another run may follow."""
         has_key = self._runs.has_deduplication_key
         if isinstance(outcome, Committed):
             if has_key:
                 await self._hold_or_wait_for_undo_call(outcome)
             current_state, undo_call = await self._call_log.fetch_with_undo(outcome)
-            return CompletedRun(outcome, undo=undo_call, is_expired=current_state is None, may_rerun=has_key)
+            return EarlierRun(outcome, undo=undo_call, is_expired=current_state is None, may_rerun=has_key)
         if has_key or isinstance(outcome, Failed | Cancelled) or not self._uses_forward_recovery:
-            return CompletedRun(outcome, may_rerun=has_key)
-        # Forward recovery retries a timed-out call. How those attempts ended decides whether it may run again.
+            return EarlierRun(outcome, may_rerun=has_key)
+        # Forward recovery tries to complete a timed-out run. How that ended decides whether another run may follow.
         attempt_outcome = await read_attempt_outcome(self._call_log, to_call_ref(outcome))
-        return CompletedRun(outcome, may_rerun=can_rerun(to_recovery_options(self._request.tool), attempt_outcome))
+        return EarlierRun(outcome, may_rerun=can_rerun(to_recovery_options(self._request.tool), attempt_outcome))
 
     async def _hold_or_wait_for_undo_call(self, success: Committed) -> None:
         """Acquire a hold, or else wait for the rollback's undo call to open.
@@ -120,25 +125,22 @@ class OutcomeReuse:
         if not _is_opened(undo_call):
             raise TakenBackInPartError(success.call_id, has_undo=True)
 
-    async def _wait_for_undo(self, completed: CompletedRun) -> CompletedRun:
+    async def _wait_for_undo(self, earlier: EarlierRun) -> EarlierRun:
         """Wait on the undo call if there is one, or else on the aborted run, and update that one's state."""
-        state = await self._wait_for_others.wait_until_settled_or_escalated(completed.undo_or_outcome.call_id)
+        state = await self._wait_for_others.wait_until_settled_or_escalated(earlier.undo_or_outcome.call_id)
         if isinstance(state, Committed):  # forward recovery has turned the timed-out run into a success
-            return await self._inspect_outcome(state)
-        completed = replace(completed, has_waited_for_undo=True)
+            return await self._hold_and_load_run(state)
+        earlier = replace(earlier, has_waited_for_undo=True)
         if state is None:  # it has expired from the log, so the last known state stands
-            return completed
-        has_undo_call = completed.undo is not None
+            return earlier
+        has_undo_call = earlier.undo is not None
         if has_undo_call and not isinstance(state, Cancelled):
-            return replace(completed, undo=state)
+            return replace(earlier, undo=state)
         assert not isinstance(state, Running), "an aborted call cannot be open"
-        return replace(completed, outcome=state)
+        return replace(earlier, outcome=state)
 
-    async def _has_step_advanced(self, outcome: RunOutcome) -> bool:
-        """Return whether the agent's replayed step went on after this failure, to another call that had an effect.
-
-        If hotel A failed and the agent booked hotel B, a replay after a crash must not book A too.
-        """
+    async def _has_later_effect(self, outcome: RunOutcome) -> bool:
+        """Return whether the replayed step went on after this failure, to another call that had an effect."""
         if isinstance(outcome, Cancelled):
             return False
         if not await has_later_effect(self._call_log, outcome, self._runs.identity, self._request.conversation):
@@ -147,22 +149,22 @@ class OutcomeReuse:
         next_run_id = self._runs.identity.run_id(self._runs.number + 1)
         return await self._call_log.fetch_state(next_run_id) is None
 
-    async def _load_caller_outcome(self, completed: CompletedRun) -> RunOutcome:
+    async def _load_caller_outcome(self, earlier: EarlierRun) -> RunOutcome:
         """Report an undone run as escalated if it took effect again afterwards, and a second undo was refused."""
-        state = completed.undo_or_outcome
+        state = earlier.undo_or_outcome
         is_undo_refused = False
         if isinstance(state, Compensated) and state.unsettled:
             is_undo_refused = await undo_refusals.fetch_reason(self._call_log, state) is not None
-        return repetition_rules.to_caller_outcome(completed, is_undo_refused=is_undo_refused)
+        return repetition_rules.to_caller_outcome(earlier, is_undo_refused=is_undo_refused)
 
     async def _try_acquire_hold(self, success: Committed) -> bool:
         """Return False if the rollback of the success has already started."""
         return await self._services.rollback.acquire_hold(success, self._request.conversation, self._parent)
 
-    def _record_permanent_failure(self, completed: CompletedRun) -> None:
+    def _record_permanent_failure(self, earlier: EarlierRun) -> None:
         """If another tool made this call, tell that parent when retrying it would only meet the same failure."""
-        if self._parent is not None and repetition_rules.is_permanent_failure(completed):
-            self._parent.failed_nested_ids.add(completed.outcome.call_id)
+        if self._parent is not None and repetition_rules.is_permanent_failure(earlier):
+            self._parent.failed_nested_ids.add(earlier.outcome.call_id)
 
 
 def _is_opened(state: CallState | None) -> bool:

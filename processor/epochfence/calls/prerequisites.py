@@ -75,7 +75,7 @@ class Prerequisites:
 
     async def _write_all(self, execution: ToolExecution, resources_to_lock: list[FreeResource]) -> StartEntry | None:
         """Return the locks and the value before the change once stored, or None if the tool must not start."""
-        if not await self.registration.finish_registering(execution.call_id):
+        if not await self.registration.register_before_tool_starts(execution.call_id):
             return None
         await self._runs.record_key_use(execution)
         # During an upgrade, a 0.3.0 replica would undo a timed-out call that this version retries.

@@ -1,14 +1,14 @@
 """List a call under its conversation and its parent call, so that a rollback of either finds it.
 
-Say `book_trip` calls `book_seat(12)`. While that call is being opened in the log, `register_in_background` appends it
-to two ledgers (append-only lists in the log): the conversation's and that of `book_trip`. Just before the tool starts,
-`finish_registering` awaits both writes. Their responses also reveal whether the tool must not start, because:
+Say `book_trip` calls `book_seat(12)`. While that call is being opened in the log, `register_while_opening` appends it
+to two ledgers (append-only lists in the log): the conversation's and that of `book_trip`. Then
+`register_before_tool_starts` awaits both writes. Their responses also reveal whether the tool must not start, because:
 
 - `book_trip` has ended, or the conversation was rolled back. Both enclose the call, and raise OuterCallEndedError;
 - a newer turn of the agent has taken exclusive use of the conversation (SupersededError);
 - the call has a newer *run*: it left no effect, and another request has made it again under a new call_id;
-- it duplicates an earlier `book_seat(12)` that is being retried after a timeout. The duplicate then fails with an error
-  that names the original, and the request switches to that call.
+- it duplicates an earlier `book_seat(12)` that is being finished after a timeout. The duplicate then fails with an
+  error that names the original, and the request switches to that call.
 
 A ledger operation returns the ledger's head, with its length, or None if the log is too old to support ledgers.
 """
@@ -31,7 +31,7 @@ from epochfence.protocol.conventions.no_effect import DUPLICATE_OF_FIELD
 
 
 class Registration:
-    """Registers one request's current run. Whichever method starts `_task`, the others await it, until `reset`."""
+    """Registers one request's current run. The methods share one `_write_task`, until `reset`."""
 
     def __init__(self, services: Services, request: Request, runs: RunSequence) -> None:
         self._services = services
@@ -42,25 +42,25 @@ class Registration:
         self._keep_entries_ms = request.tool.quiet_ms  # until the call can no longer take effect
         self._runs = runs
         self.duplicate_of_id: str | None = None
-        self._task: asyncio.Task[bool] | None = None
-        self._has_started_early = False
+        self._write_task: asyncio.Task[bool] | None = None
+        self._is_early_write_used = False
         self._entry_sent_s = 0.0
         self._wait_entry_number: int | None = None
 
-    def register_in_background(self, call_id: str) -> None:
+    def register_while_opening(self, call_id: str) -> None:
         """Start the writes without waiting for the call to open, which saves a round trip.
 
-        This works once per request. A request that needs a second call_id is probably passing over old runs, so it
-        leaves the writes to `finish_registering`.
+        This works once per request. A request that needs a second call_id is probably skipping the ids of earlier runs,
+        so it leaves the writes to `register_before_tool_starts`.
         """
-        self._task = None
-        if not self._has_started_early:
-            self._task = self._services.spawn(self._register_and_check(call_id))
-        self._has_started_early = True
+        self._write_task = None
+        if not self._is_early_write_used:
+            self._write_task = self._services.spawn(self._register_and_check(call_id))
+        self._is_early_write_used = True
 
-    async def finish_registering(self, call_id: str) -> bool:
+    async def register_before_tool_starts(self, call_id: str) -> bool:
         """Return whether the tool may start. Raises OuterCallEndedError or SupersededError."""
-        may_start = await (self._task or self._register_and_check(call_id))
+        may_start = await (self._write_task or self._register_and_check(call_id))
         if may_start and asyncio.get_running_loop().time() - self._entry_sent_s > CALL_OPEN_TIMEOUT_S / 2:
             # A newer turn that sees the entry waits only CALL_OPEN_TIMEOUT_S for the call to open. It may have gone on
             # without this call, so check again.
@@ -68,18 +68,21 @@ class Registration:
         return may_start
 
     async def try_register(self, call_id: str) -> bool:
-        """Register unless that has been done, and return whether a retry of the tool may start."""
-        if self._task is None:
-            self._task = self._services.spawn(self._register_and_check(call_id))
+        """Register at most once, and return whether the tool may start.
+
+        OuterCallEndedError and SupersededError count as False.
+        """
+        if self._write_task is None:
+            self._write_task = self._services.spawn(self._register_and_check(call_id))
         try:
-            return await self._task
+            return await self._write_task
         except (OuterCallEndedError, SupersededError):
             return False
 
-    async def register_unless_started(self, call_id: str) -> None:
-        """Register an existing call that the request joins, unless `register_in_background` has been called."""
-        if not self._has_started_early:
-            self.register_in_background(call_id)
+    async def register_joined_call(self, call_id: str) -> None:
+        """Register an existing call that the request joins, unless `register_while_opening` has been called."""
+        if not self._is_early_write_used:
+            self.register_while_opening(call_id)
             await self.try_register(call_id)
 
     async def record_wait_start(self) -> None:
@@ -98,7 +101,7 @@ class Registration:
 
     def reset(self) -> None:
         """Prepare to register the request's next run."""
-        self._task = None
+        self._write_task = None
         self.duplicate_of_id = None
 
     async def _register_and_check(self, call_id: str) -> bool:
@@ -142,8 +145,8 @@ class Registration:
 
     async def _raise_if_superseded(self, head: LedgerHead | None) -> None:
         """Raise SupersededError if a newer turn or rollback took over the conversation. A missing head is fetched."""
-        if self._request.exclusive_run is not None:
-            await self._request.exclusive_run.check(head)
+        if (turn := self._request.exclusive_run) is not None:
+            await turn.check(head)
 
     def _build_request_entry(self, call_id: str) -> CallRequested:
         request, identity = self._request, self._runs.identity
@@ -155,7 +158,7 @@ class Registration:
             step=identity.step or None,
             rerun_of=identity.first_id if self._runs.number else None,
             metadata=request.note,
-            request_digest=self._compute_digest(),
+            request_digest=self._compute_request_digest(),
         )
 
     # ---- duplicates --------------------------------------------------------------------------------------------------
@@ -168,14 +171,14 @@ class Registration:
             await self._find_original(request_entry, head)
         return self.duplicate_of_id is not None
 
-    async def build_error_if_abandoned_duplicate(self, call_id: str) -> NoEffect | None:
-        """Return the error with which to close a duplicate that another process opened, or None if that is unsafe.
+    async def check_for_abandoned_duplicate(self, call_id: str) -> NoEffect | None:
+        """Register a call that another process opened. If it can safely be closed as a duplicate, return the error.
 
         Process A opens a second `book_seat(12)`, and dies before closing it. Process B may do so instead, but only if
         the call was already a duplicate when A checked. Otherwise A may have started the tool.
         """
         conversation = self._request.conversation
-        has_switched_to_original = self._runs.identity is not self._request.identity
+        has_switched_to_original = self._runs.identity is not self._request.identity  # it now uses that call's ids
         if conversation is None or has_switched_to_original or self._runs.number > 0:
             return None
         may_start = await self.try_register(call_id)
@@ -186,7 +189,7 @@ class Registration:
             return None
         return self.build_duplicate_error()
 
-    def _compute_digest(self) -> str | None:
+    def _compute_request_digest(self) -> str | None:
         """Hash the call's target, such as seat 12, if duplicates must be looked for.
 
         That is so if the tool finishes a timed-out call instead of undoing it, and no key deduplicates it.
@@ -205,7 +208,7 @@ class Registration:
             conversation, head, entry, self._request.tool, self._runs.undone_run_id
         )
         # This may be a background task, during which the request can find its id taken and choose another.
-        has_id_changed_meanwhile = entry.base_id != self._runs.identity.first_id
+        has_id_changed_meanwhile = entry.base_id != self._runs.identity.first_id  # run 0's id, then and now
         if not has_id_changed_meanwhile:
             self.duplicate_of_id = duplicate_of_id
 

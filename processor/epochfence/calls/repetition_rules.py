@@ -29,7 +29,7 @@ RunOutcome = Committed | Failed | Compensating | Compensated | Escalated | Cance
 
 
 @dataclass(frozen=True, slots=True)
-class CompletedRun:
+class EarlierRun:
     """The inputs to the rules, for a run whose tool this request did not start."""
 
     outcome: RunOutcome
@@ -39,7 +39,7 @@ class CompletedRun:
     may_rerun: bool = False
     """Whether an undone run may be followed by another, as when an order with the same key is placed again."""
     has_waited_for_undo: bool = False
-    has_step_advanced: bool | None = None
+    has_later_effect: bool | None = None
     """Whether the step has had a later effect. None until checked."""
 
     @property
@@ -74,62 +74,62 @@ def is_own_outcome(outcome: RunOutcome, *, has_started: bool) -> bool:
     return has_started or not isinstance(outcome, Failed)
 
 
-def choose_action(completed: CompletedRun) -> RunAction:
-    """After WAIT_FOR_UNDO or CHECK_STEP, the caller updates `completed` and calls this again."""
-    if completed.is_expired:
+def choose_action(earlier: EarlierRun) -> RunAction:
+    """After WAIT_FOR_UNDO or CHECK_STEP, the caller updates `earlier` and calls this again."""
+    if earlier.is_expired:
         return RunAction.REOPEN_RUN
-    if isinstance(completed.outcome, Committed) and completed.undo is None:
+    if isinstance(earlier.outcome, Committed) and earlier.undo is None:
         return RunAction.RETURN_OUTCOME
-    if isinstance(completed.outcome, Failed):
-        return _choose_after_no_effect(completed, parse_no_effect_reason(completed.outcome.payload).kind)
-    return _choose_after_abort_or_rollback(completed)
+    if isinstance(earlier.outcome, Failed):
+        return _choose_after_no_effect(earlier, parse_no_effect_reason(earlier.outcome.payload).kind)
+    return _choose_after_abort_or_rollback(earlier)
 
 
-def _choose_after_no_effect(completed: CompletedRun, kind: NoEffectKind) -> RunAction:
+def _choose_after_no_effect(earlier: EarlierRun, kind: NoEffectKind) -> RunAction:
     if kind is NoEffectKind.DUPLICATE:  # the run was redirected to an earlier, equal call
         return RunAction.FOLLOW_DUPLICATE
     if kind is NoEffectKind.REFUSED:  # the backend rejected it
-        return _rerun_unless_step_advanced(completed)
+        return _rerun_unless_later_effect(earlier)
     return RunAction.NEXT_RUN  # the tool never started, or stopped to ask for input
 
 
-def _choose_after_abort_or_rollback(completed: CompletedRun) -> RunAction:
+def _choose_after_abort_or_rollback(earlier: EarlierRun) -> RunAction:
     """Run again only once the effect is gone, or it could exist twice."""
-    if not completed.may_rerun:
+    if not earlier.may_rerun:
         return RunAction.RETURN_OUTCOME
-    if completed.needs_operator or completed.may_still_succeed:  # no undo is coming
+    if earlier.needs_operator or earlier.may_still_succeed:  # no undo is coming
         return RunAction.RETURN_OUTCOME
-    if has_no_effect(completed.undo_or_outcome):
-        return _rerun_unless_step_advanced(completed)
-    return RunAction.RETURN_OUTCOME if completed.has_waited_for_undo else RunAction.WAIT_FOR_UNDO
+    if has_no_effect(earlier.undo_or_outcome):
+        return _rerun_unless_later_effect(earlier)
+    return RunAction.RETURN_OUTCOME if earlier.has_waited_for_undo else RunAction.WAIT_FOR_UNDO
 
 
-def _rerun_unless_step_advanced(completed: CompletedRun) -> RunAction:
+def _rerun_unless_later_effect(earlier: EarlierRun) -> RunAction:
     """If booking hotel A failed and the step booked hotel B instead, repeating the step must not book A too."""
-    if completed.has_step_advanced is None:
+    if earlier.has_later_effect is None:
         return RunAction.CHECK_STEP
-    return RunAction.RETURN_OUTCOME if completed.has_step_advanced else RunAction.NEXT_RUN
+    return RunAction.RETURN_OUTCOME if earlier.has_later_effect else RunAction.NEXT_RUN
 
 
-def to_caller_outcome(completed: CompletedRun, *, is_undo_refused: bool) -> RunOutcome:
+def to_caller_outcome(earlier: EarlierRun, *, is_undo_refused: bool) -> RunOutcome:
     """Return the caller's outcome. A rolled-back success shows its undo's state under the original call_id."""
-    state = completed.undo_or_outcome
+    state = earlier.undo_or_outcome
     if isinstance(state, Compensated) and is_undo_refused:  # undone, but a late effect could not be removed
         state = Escalated(state.call_id, state.incarnation, state.epoch, state.reason)
     if isinstance(state, Running):  # the undo call is still open
         state = Compensating(state.call_id, state.incarnation, state.epoch)
-    if completed.undo is not None and isinstance(state, Compensating | Compensated | Escalated):
-        return replace(state, call_id=completed.outcome.call_id, reason=TAKEN_BACK)
+    if earlier.undo is not None and isinstance(state, Compensating | Compensated | Escalated):
+        return replace(state, call_id=earlier.outcome.call_id, reason=TAKEN_BACK)
     return state
 
 
-def is_permanent_failure(completed: CompletedRun) -> bool:
+def is_permanent_failure(earlier: EarlierRun) -> bool:
     """Return whether the caller gets a failure that no repeated request can fix without an operator."""
-    if isinstance(completed.undo_or_outcome, Committed) or completed.may_still_succeed:
+    if isinstance(earlier.undo_or_outcome, Committed) or earlier.may_still_succeed:
         return False
-    if completed.has_step_advanced or completed.needs_operator:
+    if earlier.has_later_effect or earlier.needs_operator:
         return True
-    return not completed.may_rerun and not isinstance(completed.outcome, Failed)
+    return not earlier.may_rerun and not isinstance(earlier.outcome, Failed)
 
 
 def is_final(outcome: RunOutcome) -> bool:

@@ -43,7 +43,8 @@ class OpenResponse(NamedTuple):
         return self.accepted_event is not None
 
     @property
-    def is_known_opener(self) -> bool:
+    def has_created_run(self) -> bool:
+        """Whether it is certain that this request's event opened the run."""
         return self.may_start_tool and not self.is_start_delayed
 
 
@@ -125,7 +126,7 @@ class RunOpener:
         driver = self._services.create_driver(self.subscribe(call_id))
         # A request that may yet refuse the stored call, for its other arguments, must not list it in its conversation.
         if not self._runs.identity.refuses_conflicts:
-            self._conversation_registration.register_in_background(call_id)
+            self._conversation_registration.register_while_opening(call_id)
         event = self._build_event(idempotency_key)
         response = await self._compete_to_start(driver, event)
         may_differ_by_chance = not response.is_identical_request and not self._runs.has_deduplication_key
@@ -189,7 +190,7 @@ class RunOpener:
         self.subscription = None
         self._timeout_enforced_for_id = None
 
-    def leave_run_to_other_request(self) -> None:
+    def release_before_joining(self) -> None:
         self.unsubscribe()
         self.admission.release()
 

@@ -9,7 +9,7 @@ from epochfence.calls import used_keys
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState, has_no_effect, parse_call_kind, to_call_ref
 from epochfence.calls.identity import Identity
-from epochfence.calls.repetition_rules import CompletedRun, RunAction, RunOutcome
+from epochfence.calls.repetition_rules import EarlierRun, RunAction, RunOutcome
 from epochfence.calls.run_numbers import advance_newest_run, fetch_newest_run
 from epochfence.calls.run_state import Lineage, ToolExecution
 from epochfence.clients.outcomes import Cancelled, Failed
@@ -65,14 +65,14 @@ class RunSequence:
         """Load the run number that is stored for a key. Without it, runs that have expired would look unused."""
         self.newest_stored_number = await fetch_newest_run(self._call_log, self.identity.first_id)
 
-    async def advance(self, action: RunAction, completed: CompletedRun) -> None:
-        """Leave the `completed` run, according to `action`.
+    async def advance(self, action: RunAction, earlier: EarlierRun) -> None:
+        """Leave the `earlier` run, according to `action`.
 
         - NEXT_RUN: it left no effect, so go to the next number.
         - FOLLOW_DUPLICATE: it only refers to an earlier, identical call, so go to run 0 of that call.
         - REOPEN_RUN: it has expired from the log, so use its number again.
         """
-        outcome = completed.outcome
+        outcome = earlier.outcome
         failure = parse_no_effect_reason(outcome.payload) if isinstance(outcome, Failed) else None
         number = self.number
         if action is RunAction.FOLLOW_DUPLICATE and failure is not None:
@@ -87,7 +87,7 @@ class RunSequence:
             number = await advance_newest_run(self._call_log, self.identity.first_id, number)
         self.number = number
         self._update_resumed_from(action, outcome, None if failure is None else failure.kind)
-        is_undone = failure is None and has_no_effect(completed.undo_or_outcome)
+        is_undone = failure is None and has_no_effect(earlier.undo_or_outcome)
         self.undone_run_id = outcome.call_id if is_undone else None
 
     def _update_resumed_from(self, action: RunAction, outcome: RunOutcome, failure_kind: NoEffectKind | None) -> None:

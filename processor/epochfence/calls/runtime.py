@@ -133,6 +133,8 @@ class Calls:
 
         - `name`: the source and runner name in events. All replicas use the same one.
         - `agent`: the prefix of all tool names, such as `shop/`. It separates agents that share a log.
+        - `journal`: remembers which undos are done. By default, recent ones are kept in memory.
+        - `answer_timeout_ms`: the maximum time to wait for the log's answer to an event.
         - `wait_timeout_ms`: the maximum time that a call waits for earlier calls.
         - `on_attention`: called when a call needs an operator's attention, for example because its undo keeps failing.
         """
@@ -261,8 +263,8 @@ class Calls:
     async def stop_waiting(self, request: Started | CallResult) -> CallResult | None:
         """Return the call's current state at once, or None if no call was opened.
 
-        This is meant for forward recovery (`in_doubt="finish"`), which retries a timed-out call instead of undoing it.
-        The call continues, and the model is told its outcome later.
+        This is meant for forward recovery (`in_doubt="finish"`), which completes a timed-out call instead of undoing
+        it. The call continues, and the model is told its outcome later.
         """
         if not isinstance(request, Started):
             return request

@@ -73,7 +73,7 @@ class Effect:
     run: CompensationRun = field(repr=False)
     """The undo's own deadline, attempt number and idempotency key."""
     check_last: PreStartCheck = field(default=_noop_check, repr=False, compare=False)
-    """Await this last, just before contacting the backend. If the undo is obsolete, it raises to end it silently."""
+    """Await this just before contacting the backend. It raises to end an undo or lookup that is obsolete."""
 
 
 @dataclass(frozen=True)

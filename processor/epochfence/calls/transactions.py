@@ -64,7 +64,8 @@ class Transaction:
         self._tool = replace(tool, timeout_ms=timeout_ms)
 
         # Set by `begin`.
-        self._own_execution: ToolExecution | None = None
+        self.outer: ToolExecution | None = None
+        """The transaction's own call, which the calls in the block pass as their `outer` call."""
         self.is_repeated = False
         self.number = 0
 
@@ -82,11 +83,6 @@ class Transaction:
 
         They must be polled, because a thread is not told when `wait_for(to_thread(book), 1)` expires.
         """
-
-    @property
-    def outer(self) -> ToolExecution | None:
-        """What a call or transaction in the block passes as its `outer` call."""
-        return self._own_execution
 
     async def begin(
         self, conversation: str | None, outer: ToolExecution | None, step: str = "", occurrence: int = 0
@@ -118,7 +114,7 @@ class Transaction:
             self._own_call_task.cancel()
             raise
         if self._tool_started.done():
-            self._own_execution = self._tool_started.result()
+            self.outer = self._tool_started.result()
             return None
         # The request ended without running `_execute`, for example with the outcome of an earlier transaction.
         call_result = self._own_call_task.result()
@@ -148,10 +144,10 @@ class Transaction:
     def _prepare_repetition(self, committed: Committed, outer: ToolExecution | None) -> None:
         """Nest the block's calls in the committed transaction, so that they find their stored results."""
         self.is_repeated = True
-        self._own_execution = ToolExecution(self._tool, committed.call_id, outer, self._services.record_heartbeat)
+        self.outer = ToolExecution(self._tool, committed.call_id, outer, self._services.record_heartbeat)
         # Stored results are found by the call's id and log offset (incarnation). It inherits none from another call.
-        self._own_execution.mark_opened(committed.incarnation, lineage=None)
-        self._own_execution.has_transaction_exited = True  # rejects new nested calls
+        self.outer.mark_opened(committed.incarnation, lineage=None)
+        self.outer.has_transaction_exited = True  # rejects new nested calls
 
     async def _execute(self, call: ExecutionContext) -> bytes:
         """Act as the transaction's tool: unblock `begin`, then wait for the block to exit."""
@@ -212,8 +208,8 @@ class Transaction:
         self._end_block(error)
 
     def _end_block(self, error: BaseException | None) -> None:
-        assert self._own_execution is not None
-        self._own_execution.has_transaction_exited = True  # rejects new nested calls
+        assert self.outer is not None
+        self.outer.has_transaction_exited = True  # rejects new nested calls
         if not self._block_exit.done():
             self._block_exit.set_result(error)
 

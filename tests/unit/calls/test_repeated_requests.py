@@ -8,7 +8,7 @@ import pytest
 from epochfence.calls import TAKEN_BACK, Key, OuterCallEndedError
 from epochfence.calls.call_states import has_no_effect, is_settled
 from epochfence.calls.repetition_rules import (
-    CompletedRun,
+    EarlierRun,
     RunAction,
     choose_action,
     is_final,
@@ -67,27 +67,27 @@ def test_which_states_end_a_call(state, facts):
 @pytest.mark.parametrize(
     ("end", "step", "is_dead"),
     [
-        (CompletedRun(DONE), "RETURN_OUTCOME", False),
-        (CompletedRun(DONE, may_rerun=True), "RETURN_OUTCOME", False),
-        (CompletedRun(DONE, is_expired=True), "REOPEN_RUN", False),
-        (CompletedRun(DONE, UNDONE), "RETURN_OUTCOME", True),
-        (CompletedRun(DONE, UNDONE, may_rerun=True), "CHECK_STEP", False),
-        (CompletedRun(DONE, OPEN_UNDO, may_rerun=True), "WAIT_FOR_UNDO", False),
-        (CompletedRun(DONE, ESCALATED, may_rerun=True), "RETURN_OUTCOME", True),
-        (CompletedRun(REFUSED), "CHECK_STEP", False),
-        (CompletedRun(REFUSED, has_step_advanced=False), "NEXT_RUN", False),
-        (CompletedRun(REFUSED, has_step_advanced=True), "RETURN_OUTCOME", True),
-        (CompletedRun(replace(REFUSED, payload=b'{"asks":1}')), "NEXT_RUN", False),
-        (CompletedRun(replace(REFUSED, payload=b'{"not_started":true}')), "NEXT_RUN", False),
-        (CompletedRun(replace(REFUSED, payload=b'{"same_as":"b"}')), "FOLLOW_DUPLICATE", False),
-        (CompletedRun(UNDOING), "RETURN_OUTCOME", True),
-        (CompletedRun(UNDOING, may_rerun=True, has_waited_for_undo=True), "RETURN_OUTCOME", False),
-        (CompletedRun(UNSETTLED, may_rerun=True), "WAIT_FOR_UNDO", False),
-        (CompletedRun(UNDONE, may_rerun=True, has_waited_for_undo=True, has_step_advanced=False), "NEXT_RUN", False),
-        (CompletedRun(UNDONE, may_rerun=True, has_step_advanced=True), "RETURN_OUTCOME", True),
-        (CompletedRun(ESCALATED, may_rerun=True), "RETURN_OUTCOME", True),
-        (CompletedRun(UNDER_WAY), "RETURN_OUTCOME", False),
-        (CompletedRun(UNDER_WAY, may_rerun=True), "RETURN_OUTCOME", False),
+        (EarlierRun(DONE), "RETURN_OUTCOME", False),
+        (EarlierRun(DONE, may_rerun=True), "RETURN_OUTCOME", False),
+        (EarlierRun(DONE, is_expired=True), "REOPEN_RUN", False),
+        (EarlierRun(DONE, UNDONE), "RETURN_OUTCOME", True),
+        (EarlierRun(DONE, UNDONE, may_rerun=True), "CHECK_STEP", False),
+        (EarlierRun(DONE, OPEN_UNDO, may_rerun=True), "WAIT_FOR_UNDO", False),
+        (EarlierRun(DONE, ESCALATED, may_rerun=True), "RETURN_OUTCOME", True),
+        (EarlierRun(REFUSED), "CHECK_STEP", False),
+        (EarlierRun(REFUSED, has_later_effect=False), "NEXT_RUN", False),
+        (EarlierRun(REFUSED, has_later_effect=True), "RETURN_OUTCOME", True),
+        (EarlierRun(replace(REFUSED, payload=b'{"asks":1}')), "NEXT_RUN", False),
+        (EarlierRun(replace(REFUSED, payload=b'{"not_started":true}')), "NEXT_RUN", False),
+        (EarlierRun(replace(REFUSED, payload=b'{"same_as":"b"}')), "FOLLOW_DUPLICATE", False),
+        (EarlierRun(UNDOING), "RETURN_OUTCOME", True),
+        (EarlierRun(UNDOING, may_rerun=True, has_waited_for_undo=True), "RETURN_OUTCOME", False),
+        (EarlierRun(UNSETTLED, may_rerun=True), "WAIT_FOR_UNDO", False),
+        (EarlierRun(UNDONE, may_rerun=True, has_waited_for_undo=True, has_later_effect=False), "NEXT_RUN", False),
+        (EarlierRun(UNDONE, may_rerun=True, has_later_effect=True), "RETURN_OUTCOME", True),
+        (EarlierRun(ESCALATED, may_rerun=True), "RETURN_OUTCOME", True),
+        (EarlierRun(UNDER_WAY), "RETURN_OUTCOME", False),
+        (EarlierRun(UNDER_WAY, may_rerun=True), "RETURN_OUTCOME", False),
     ],
 )
 def test_the_step_after_a_run(end, step, is_dead):
@@ -97,12 +97,12 @@ def test_the_step_after_a_run(end, step, is_dead):
 @pytest.mark.parametrize(
     ("end", "is_refused", "answer"),
     [
-        (CompletedRun(UNSETTLED), False, UNSETTLED),
-        (CompletedRun(UNSETTLED), True, Escalated("a", 1, 2, "timeout")),
-        (CompletedRun(DONE, OPEN_UNDO), False, Compensating("a", 7, 3, TAKEN_BACK)),
-        (CompletedRun(DONE, Compensated("undo/a", 7, 3, True)), True, Escalated("a", 7, 3, TAKEN_BACK)),
+        (EarlierRun(UNSETTLED), False, UNSETTLED),
+        (EarlierRun(UNSETTLED), True, Escalated("a", 1, 2, "timeout")),
+        (EarlierRun(DONE, OPEN_UNDO), False, Compensating("a", 7, 3, TAKEN_BACK)),
+        (EarlierRun(DONE, Compensated("undo/a", 7, 3, True)), True, Escalated("a", 7, 3, TAKEN_BACK)),
         *(
-            (CompletedRun(DONE, kind("undo/a", 7, 3)), False, kind("a", 7, 3, reason=TAKEN_BACK))
+            (EarlierRun(DONE, kind("undo/a", 7, 3)), False, kind("a", 7, 3, reason=TAKEN_BACK))
             for kind in (Compensating, Compensated, Escalated, Kept)
         ),
     ],

@@ -103,7 +103,7 @@ class AttemptLauncher:
 
     async def _fail_if_abandoned_duplicate(self) -> None:
         """If this call duplicates an earlier one, it must fail unstarted. Its opener may have died before saying so."""
-        error = await self._duplicate_detector.build_error_if_abandoned_duplicate(self._execution.call_id)
+        error = await self._duplicate_detector.check_for_abandoned_duplicate(self._execution.call_id)
         if error is not None:
             await fail_without_effect(self._services, self._call, self.build_context(attempt_number=1), error)
 

@@ -38,9 +38,9 @@ class TrackedOutcome:
     digest: str
     """A hash of the request, equal for identical calls."""
     account_digest: str
-    """A hash of the client's credentials. If equal, it is certainly the same account."""
+    """A hash of the client's credentials and settings. If equal, it is certainly the same account."""
     identity_digest: str | None
-    """The same without secrets, so that it survives a token's renewal. If equal, it may be the same account."""
+    """A hash of only non-secret identifiers, which survive a token's renewal. If equal, it may be the same account."""
     timeout_ms: int = 0
     has_write_after: bool = False  # the account has made a different call since, so a repeat is no retry
     rejected_accounts: list[str] = field(default_factory=list)

@@ -172,7 +172,8 @@ class RollbackExecutor:
         The undo of a success is logged as a call of its own. `StepExecutor` caches the targets of those it starts.
         """
         target = self._context.targets_by_undo_id.get(undo.call_id) or await read_undo_target(self._call_log, undo)
-        # If the target has expired and a newer call has taken its id, the undo could remove the newer call's effect.
+        # The target may have expired, and a new call taken its id. That call has the same idempotency key, so the undo
+        # could remove its effect.
         if target is None or await is_id_reused(self._call_log, target):
             return None
         return target

@@ -174,7 +174,7 @@ def force_release_holds(current: HoldState) -> ForcedUndo | None:
 
 
 class TakenBackInPartError(BusyError):
-    """The earlier call with this key may be partly undone, and waiting for the rest of its undo has timed out."""
+    """The earlier call with this key may be partly undone. Its tool has no undo, or the wait for it timed out."""
 
     def __init__(self, earlier: str, *, has_undo: bool) -> None:
         problem = f"an earlier call has this key ({earlier}), and it is being taken back"

@@ -3,6 +3,7 @@
 The undo of a success is logged as a call of its own, the *undo call*, and expires like any finished call. A stalled
 rollback can still find the success later, through a saved log position, and would undo it again. So starting an undo
 also sets a long-lived marker. It is stored as an empty ledger (an append-only list), and is set by closing that.
+The marker is set only if the log `expires_by_time`.
 """
 
 from epochfence.calls.call_log import CallLog

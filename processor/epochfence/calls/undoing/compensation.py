@@ -138,6 +138,7 @@ class CompensationAttempt:
 
         # 2. Undo its nested calls.
         nested = await self._undo_nested_calls(local_execution, may_have_started=may_have_started)
+        # The tool's timeout was paused while it awaited nested undos, so the final undo must allow for later requests.
         progress.deadline_extension_ms = nested.deadline_extension_ms
 
         # 3. Undo its own effect.
