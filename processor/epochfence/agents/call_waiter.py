@@ -50,7 +50,7 @@ class _WaiterCount:
 class CallWaiter:
     """One caller's wait. Must be created in the caller's task or thread.
 
-    `is_direct` means that the model itself requested this tool, not another tool that calls it.
+    `is_requested_by_model` is False if another tool or the application calls this tool.
     """
 
     def __init__(
@@ -60,7 +60,7 @@ class CallWaiter:
         transaction: Transaction | None,
         identity: Identity,
         *,
-        is_direct: bool,
+        is_requested_by_model: bool,
     ) -> None:
         self._bridge = bridge
         key_id = identity.first_id if identity.is_key else ""  # shared by the calls with an equal deduplication key
@@ -72,9 +72,9 @@ class CallWaiter:
                 transaction,
                 self._waiter_count.has_others,
                 # A model that got no result may request the same call again, and can then still get this result.
-                should_defer_rollback=is_direct,
+                should_defer_rollback=is_requested_by_model,
                 # Anywhere in a model's tool call, the agent framework awaits the caller, so the block need not.
-                should_track_caller=scope is None or not scope.is_model_call,
+                should_track_caller=scope is None or not scope.is_model_tool_call,
             )
         # A transaction notices that its block no longer awaits the caller by a drop in the number of waiters. Count
         # them again at each attempt, since a thread can make the call before anyone has started to wait for it.

@@ -218,7 +218,8 @@ class Fence(LegacyRunMixin):
             fence = cls(bridge, agent_prefix, tools_by_name, instances)
             registrations.callback(fence._monitor.mark_closed)
             await stack.enter_async_context(fence._monitor.running(has_journal=journal is not None))
-            if any(tool.key is not None for tool in tools_by_name.values()):
+            uses_deduplication_keys = any(tool.key is not None for tool in tools_by_name.values())
+            if uses_deduplication_keys:  # a key prevents duplicates only while the log retains its call
                 await runtime.say_how_long_keys_last()
             _register_with_tools(fence, registrations)
             try:
@@ -453,8 +454,8 @@ class Fence(LegacyRunMixin):
 
     async def _fetch_calls(self, conversation: str) -> list[ListedCall]:
         tools = self._index_tools_by_log_name()
-        calls = await self._bridge.runtime.calls_of(conversation)
-        return [call_descriptions.to_listed_call(call, tools, stands=call.may_stand) for call in calls]
+        logged_calls = await self._bridge.runtime.calls_of(conversation)
+        return [call_descriptions.to_listed_call(logged, tools, stands=logged.may_stand) for logged in logged_calls]
 
     def _index_tools_by_log_name(self) -> dict[str, FencedTool]:
         """Include each tool's former names (`was`), under which older calls were logged."""
@@ -486,82 +487,81 @@ class Fence(LegacyRunMixin):
         Raises FenceAwayError (the log is unavailable) and SupersededError (a newer run has taken over the conversation)
         even if a sub-agent swallowed them, because they must end the run.
         """
-        scope, is_exclusive = self._create_scope(call)
+        call_scope, is_exclusive = self._create_scope(call)
         if is_exclusive:
-            await self._bridge.run(partial(self._enter_exclusive_run, scope), call.name)
+            await self._bridge.run(partial(self._enter_exclusive_run, call_scope), call.name)
         result = None
         error = None
         try:
-            with enter_scope(scope):
+            with enter_scope(call_scope):
                 result = await handler()
         except Exception as raised:  # noqa: BLE001 - raised again by get_result_or_raise
             error = raised
             fence_hints.explain_if_not_handler(handler, error)
-        innermost_call = scope.model_calls[-1]  # in a sub-agent, its parents' tool calls precede this one
-        undelivered = find_undelivered_calls(innermost_call, result, error)
+        state = call_scope.model_tool_calls[-1]  # in a sub-agent, its parents' tool calls precede this one
+        undelivered = find_undelivered_calls(state, result, error)
         rollback_errors = [await fenced_call.roll_back() for fenced_call in undelivered]
         try:
-            return get_result_or_raise(innermost_call, result, error, rollback_errors)
-        except NotDone as not_done:
-            if not may_have_nested_effects(scope):
+            return get_result_or_raise(state, result, error, rollback_errors)
+        except NotDone as failure:
+            if not may_have_nested_effects(call_scope):
                 raise
-            describe_effects = partial(describe_nested_effects, self._create_missed_reader(), scope, not_done)
-            raise await self._bridge.run(describe_effects, call.name) from not_done.__cause__
+            describe_effects = partial(describe_nested_effects, self._create_missed_reader(), call_scope, failure)
+            raise await self._bridge.run(describe_effects, call.name) from failure.__cause__
 
     def around_blocking(self, call: ModelCall, handler: Callable[[], Any]) -> Any:
         """Blocking version of `around`."""
-        scope, is_exclusive = self._create_scope(call)
+        call_scope, is_exclusive = self._create_scope(call)
         if is_exclusive:
-            self._bridge.run_blocking(partial(self._enter_exclusive_run, scope), call.name)
+            self._bridge.run_blocking(partial(self._enter_exclusive_run, call_scope), call.name)
         result = None
         error = None
         try:
-            with enter_scope(scope):
+            with enter_scope(call_scope):
                 result = handler()
         except Exception as raised:  # noqa: BLE001 - raised again by get_result_or_raise
             error = raised
             fence_hints.explain_if_not_handler(handler, error)
-        innermost_call = scope.model_calls[-1]
-        undelivered = find_undelivered_calls(innermost_call, result, error)
+        state = call_scope.model_tool_calls[-1]
+        undelivered = find_undelivered_calls(state, result, error)
         rollback_errors = [fenced_call.roll_back_blocking() for fenced_call in undelivered]
         try:
-            return get_result_or_raise(innermost_call, result, error, rollback_errors)
-        except NotDone as not_done:
-            if not may_have_nested_effects(scope):
+            return get_result_or_raise(state, result, error, rollback_errors)
+        except NotDone as failure:
+            if not may_have_nested_effects(call_scope):
                 raise
-            describe_effects = partial(describe_nested_effects, self._create_missed_reader(), scope, not_done)
-            raise self._bridge.run_blocking(describe_effects, call.name) from not_done.__cause__
+            describe_effects = partial(describe_nested_effects, self._create_missed_reader(), call_scope, failure)
+            raise self._bridge.run_blocking(describe_effects, call.name) from failure.__cause__
 
     def _create_scope(self, call: ModelCall) -> tuple[CallScope, bool]:
         """Return the scope of a model's tool call, and whether it belongs to an exclusive run."""
         self._is_used = True
         try:
-            scope = create_model_call_scope(self, call)
-            return scope, scope.exclusive_run is not None
+            call_scope = create_model_call_scope(self, call)
+            return call_scope, call_scope.exclusive_run is not None
         except AttributeError as error:
             error.add_note(fence_hints.MODEL_CALL_HINT)
             raise
 
-    async def _enter_exclusive_run(self, scope: CallScope) -> None:
+    async def _enter_exclusive_run(self, call_scope: CallScope) -> None:
         """Enforce the adapters' `exclusive=True` option: only a conversation's newest agent run may start tools.
 
         A run normally registers as the newest at its first model request. One that resumes after a user's approval
         calls a tool first, so it registers here.
         """
-        root_call = scope.model_calls[0].call
-        assert root_call.exclusive_run is not None
-        root_call.exclusive_run.raise_if_superseded()
-        if root_call.exclusive_run.conversation is not None:  # already registered
+        main_agent_call = call_scope.model_tool_calls[0].call
+        assert main_agent_call.exclusive_run is not None
+        main_agent_call.exclusive_run.raise_if_superseded()
+        if main_agent_call.exclusive_run.conversation is not None:  # already registered
             return
-        conversation = scope.conversation()
-        turn = None if root_call.turn is None else root_call.turn()
-        if conversation is None or turn is None or turn.run is not root_call.exclusive_run:
+        conversation = call_scope.conversation()
+        turn = None if main_agent_call.turn is None else main_agent_call.turn()
+        if conversation is None or turn is None or turn.run is not main_agent_call.exclusive_run:
             raise UsageError(
                 "an exclusive run needs a conversation id, and a turn whose `run` is the ModelCall's `exclusive_run`"
             )
-        await TurnLog(
-            self._bridge.runtime.log, self._agent_prefix, conversation, turn, bookmark=None
-        ).claim_conversation()
+        turn_log = TurnLog(self._bridge.runtime.log, self._agent_prefix, conversation, turn, bookmark=None)
+        await turn_log.claim_conversation()
 
     @explain_arguments('await fence.missed("CONVERSATION")', examples=fence_hints.ARGUMENT_EXAMPLES)
     async def missed(
@@ -594,8 +594,8 @@ class Fence(LegacyRunMixin):
     def _create_missed_reader(self) -> missed_reader.MissedCallsReader:
         self._is_used = True
         tools = self._index_tools_by_log_name()
-        scope = get_current_scope()
-        return missed_reader.MissedCallsReader(self._bridge.runtime, tools, scope, self._agent_prefix)
+        call_scope = get_current_scope()
+        return missed_reader.MissedCallsReader(self._bridge.runtime, tools, call_scope, self._agent_prefix)
 
     # ---- FenceInterface, used by the @fenced wrapper -----------------------------------------------------------------
 
@@ -640,13 +640,14 @@ class Fence(LegacyRunMixin):
         """Run an async tool as a fenced call. `named` holds the keyword arguments."""
         arguments = _bind_arguments(tool, args, named)
         with use_digests(await precompute_digests(tool, self._runtime_tools[tool.name].name, arguments)):
-            call = self._create_call(tool, arguments)
+            fenced_call = self._create_call(tool, arguments)
         try:
-            return call.results.get_result(await call.run(call.invocation.build_attempt_callback(args, named)))
+            attempt = fenced_call.invocation.build_attempt_callback(args, named)
+            return fenced_call.result_converter.get_result(await fenced_call.run(attempt))
         except NotDone as error:
-            not_done = error
+            failure = error
         # Raised outside the `except`, so that NotDone does not become the context of the tool's own exception.
-        raise call.errors.to_caller_error(not_done)
+        raise fenced_call.error_builder.to_caller_error(failure)
 
     def call_plain_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
         """Run a sync tool as a fenced call, and block until it ends.
@@ -658,20 +659,21 @@ class Fence(LegacyRunMixin):
         loop = find_running_loop() if tool.wraps_coroutine_function else None
         if loop is not None and (loop is self._bridge.owner.loop or tool.returns_awaitable):
             return self.call_function(tool, args, named)
-        call = self._create_call(tool, _bind_arguments(tool, args, named))
+        fenced_call = self._create_call(tool, _bind_arguments(tool, args, named))
         in_database_transaction = is_in_database_transaction(tool)  # may explain an error in the tool's thread
         try:
+            attempt = fenced_call.invocation.build_attempt_callback(args, named)
             if loop is not None:
-                return call_wrapper(call, call.invocation.build_attempt_callback(args, named), loop)
-            return call.results.get_sync_result(call.run_blocking(call.invocation.build_attempt_callback(args, named)))
+                return call_wrapper(fenced_call, attempt, loop)
+            return fenced_call.result_converter.get_sync_result(fenced_call.run_blocking(attempt))
         except NotDone as error:
-            not_done = error
-        raise call.errors.to_caller_error(not_done, in_database_transaction=in_database_transaction)
+            failure = error
+        raise fenced_call.error_builder.to_caller_error(failure, in_database_transaction=in_database_transaction)
 
 
-def _bind_arguments(tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> dict[str, Any]:
+def _bind_arguments(tool: FencedTool, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
     try:
-        return dict(tool.signature.bind(*args, **named).arguments)
+        return dict(tool.signature.bind(*args, **kwargs).arguments)
     except TypeError as error:
         error.add_note(f"Call it as {tool.function.__name__}({', '.join(tool.signature.parameters)}).")
         raise

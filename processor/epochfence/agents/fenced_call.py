@@ -1,14 +1,14 @@
 """Turn one invocation of a `@fenced` Python function into a request to the call runtime.
 
-When an agent calls `book(seat=12)`, the function must not simply run. The runtime first logs the call, so that a retry
-gets the stored result and a timeout triggers the undo. But the runtime works with bytes, on the fence's event loop,
-while the caller has Python values and may be on another thread or loop. `FencedCall` connects the two:
+The application opens a `Fence`, the object that owns the log connection, the runtime and their event loop. When an
+agent calls `book(seat=12)`, the runtime first logs the call, so that a retry gets the stored result and a timeout
+triggers the undo. But the runtime works with bytes, on the fence's event loop, while the caller has Python values and
+may be on another thread or loop. `FencedCall` connects the two:
 
 1. `Fence` creates it in the caller's context, from which it derives the call's identity.
 2. `Fence` calls `run` (or `run_blocking`, or `submit`), which builds the request and waits for its outcome.
 3. Unless the call is a duplicate, the runtime executes the function through `AttemptRunner`.
-4. `Fence` converts the outcome with `results.get_result`, which returns the value or raises `NotDone`, an error with a
-   message for the model.
+4. `result_converter` returns the value, or raises `NotDone`, whose message tells the model why there is none.
 5. If the result will not reach the model, say because the agent framework timed out, `Fence` calls `roll_back`.
 """
 
@@ -51,10 +51,10 @@ AttemptCallback = Callable[[ExecutionContext], Any]
 """Calls the user's function, and returns its serialized result."""
 
 
-def _classify_caller(tool: FencedTool, model_call: ModelCall | None) -> Caller:
-    if model_call is None:
+def _classify_caller(tool: FencedTool, tool_call: ModelCall | None) -> Caller:
+    if tool_call is None:
         return Caller.APPLICATION
-    has_requested_this_tool = model_call.tool is not None and model_call.tool.name == tool.name
+    has_requested_this_tool = tool_call.tool is not None and tool_call.tool.name == tool.name
     return Caller.MODEL if has_requested_this_tool else Caller.UNFENCED_TOOL
 
 
@@ -84,40 +84,44 @@ class FencedCall:
 
         # What the call inherits from the enclosing `with` blocks and tool calls, if there are any.
         self._scope = scope = get_current_scope()
-        self._handler = scope.model_calls[-1] if scope is not None and scope.is_model_call else None
-        """The framework's progress in handling a model's tool call, if that is what invoked the function."""
-        model_call = None if self._handler is None else self._handler.call
-        caller = _classify_caller(tool, model_call)
-        self.is_direct = caller is Caller.MODEL
+        # None unless an agent framework invoked the function while handling a model's tool call.
+        self._tool_call_state = scope.model_tool_calls[-1] if scope is not None and scope.is_model_tool_call else None
+        tool_call = None if self._tool_call_state is None else self._tool_call_state.call
+        caller = _classify_caller(tool, tool_call)
+        self.is_requested_by_model = caller is Caller.MODEL
+        own_tool_call = tool_call if self.is_requested_by_model else None
         self._conversation = None if scope is None else scope.conversation()
 
         # What identifies the call, so that a retry is recognized. A method's `self` is not needed for that if the
         # model's request or a `key=` identifies the call, or if it is the one registered object.
-        identity_ignores_self = self.is_direct or instance is registered_instance or tool.key is not None
+        identity_ignores_self = self.is_requested_by_model or instance is registered_instance or tool.key is not None
         self._arguments = CallArguments(
             tool,
             arguments,
             runtime_tool.name,
             instance=instance,
             identity_ignores_self=identity_ignores_self,
-            model_arguments=model_call.arguments if model_call is not None and self.is_direct else None,
+            model_arguments=None if own_tool_call is None else own_tool_call.arguments,
         )
-        self._identity = resolve_identity(fence, self._arguments, scope, model_call if self.is_direct else None)
+        self._identity = resolve_identity(fence, self._arguments, scope, own_tool_call)
 
-        # `_waiter` starts the call and awaits it. `_runner` picks the loop or thread on which `invocation` calls the
-        # function. `results` and `errors` convert the outcome.
+        # The call joins an enclosing `with fence.transaction(…)`, unless another Fence object opened that.
         transaction = scope.transaction if scope is not None and scope.parent_fence is fence else None
-        self._waiter = CallWaiter(bridge, scope, transaction, self._identity, is_direct=self.is_direct)
+        self._waiter = CallWaiter(
+            bridge, scope, transaction, self._identity, is_requested_by_model=self.is_requested_by_model
+        )
         self.invocation = ToolInvocation(fence, bridge, tool, self._arguments, scope, self._waiter.on_attempt_start)
-        self._runner = AttemptRunner(tool, self.invocation, bridge.owner.loop, caller_loop=find_running_loop())
-        self.errors = CallErrors(bridge, self.invocation, self._waiter, caller)
-        to_framework_type = None if model_call is None else model_call.rebuild
-        self.results = ResultConverter(self.invocation, self._waiter, self.errors, caller, to_framework_type)
+        self._attempt_runner = AttemptRunner(tool, self.invocation, bridge.owner.loop, caller_loop=find_running_loop())
+        self.error_builder = CallErrors(bridge, self.invocation, self._waiter, caller)
+        to_framework_type = None if tool_call is None else tool_call.rebuild
+        self.result_converter = ResultConverter(
+            self.invocation, self._waiter, self.error_builder, caller, to_framework_type
+        )
 
         # Register, so that `Fence` can roll this call back if the model's tool call fails.
         self.has_ended = False
-        if self._handler is not None:
-            self._handler.fenced_calls.append(self)
+        if self._tool_call_state is not None:
+            self._tool_call_state.fenced_calls.append(self)
         warn_if_scope_ambiguous(bridge, tool, scope)
 
     @property
@@ -127,7 +131,7 @@ class FencedCall:
 
     @property
     def error_for_model(self) -> NotDone | None:
-        return self.errors.raised
+        return self.error_builder.raised
 
     async def run(self, attempt: AttemptCallback) -> CallResult:
         """Wait for the outcome. Raises NotDone if the call cannot start, and FenceAwayError if the log is down."""
@@ -145,7 +149,7 @@ class FencedCall:
             with self._convert_option_errors("resource"):
                 resources = self._bridge.run_blocking(lambda: _to_coroutine(awaitable), self.tool.name)
         request = self._build_request(attempt, resources)
-        self._runner.caller_loop = None  # the caller's loop is about to be blocked
+        self._attempt_runner.caller_loop = None  # the caller's loop is about to be blocked
         with self._handle_wait_errors():
             return self._bridge.run_blocking(
                 partial(self._waiter.start_and_wait, self.tool.name, request), self.tool.name
@@ -153,7 +157,7 @@ class FencedCall:
 
     def submit(self, attempt: AttemptCallback) -> "Future[CallResult]":
         """Schedule `run` on the fence's loop, for a caller that is about to block its own event loop."""
-        self._runner.caller_loop = None
+        self._attempt_runner.caller_loop = None
         return asyncio.run_coroutine_threadsafe(self.run(attempt), self._bridge.owner.loop)
 
     def _evaluate_option(self, function: Callable[[dict[str, Any]], Any] | None) -> Any:
@@ -168,19 +172,21 @@ class FencedCall:
         try:
             yield
         except Exception as error:
+            # The model cannot act on these: the log is down, the program would deadlock here, or the callback
+            # asks for user input.
             if isinstance(error, (FenceAwayError, MisplacedError, *self.invocation.interrupt_types)):
                 raise
             self.has_ended = True
-            reason = self.errors.record_option_failure(option, error)
-            self.errors.raised = build_no_effect_error(self.tool.name, outcome=None, message=reason)
-            raise self.errors.raised from error
+            reason = self.error_builder.record_option_failure(option, error)
+            self.error_builder.raised = build_no_effect_error(self.tool.name, outcome=None, message=reason)
+            raise self.error_builder.raised from error
 
     def _build_request(self, attempt: AttemptCallback, resources: Any) -> Request:
         tool = self.tool
         scope = self._scope
         arguments = self._arguments
-        has_framework_failed = self._handler is not None and self._handler.has_failed
-        if self.is_direct and has_framework_failed:
+        has_framework_failed = self._tool_call_state is not None and self._tool_call_state.has_failed
+        if self.is_requested_by_model and has_framework_failed:
             raise UsageError(f"{tool.name} was not started: its call has ended, because something gave up waiting")
         resource_names = _to_resource_names(tool, resources)
         labels = self._evaluate_option(tool.labels) or {}
@@ -188,19 +194,22 @@ class FencedCall:
             error = UsageError(f"{tool.name}: labels= must return a dict of strings, not a {type(labels).__name__}")
             error.add_note(format_example("labels"))
             raise error
-        run_attempt = partial(self._runner.run_attempt, attempt)
+        run_attempt = partial(self._attempt_runner.run_attempt, attempt)
         request = Request(self._runtime_tool, arguments.body, run_attempt, self._identity, self._conversation)
         # `before` is the user's hook that snapshots the backend for the undo.
-        request.before = None if tool.before is None else self._runner.read_before
+        request.before = None if tool.before is None else self._attempt_runner.read_before
         request.needs_thread = needs_thread(attempt) or (tool.before is not None and needs_thread(tool.before))
         # The runtime first waits for aborted calls on the same target, whose undo could remove the new effect.
         request.target = arguments.fingerprint.encode()
         request.resources = {format_key(name, "resource", arguments.unlogged_texts) for name in resource_names}
         request.labels = {str(name): str(value) for name, value in labels.items()}
         if scope is not None:
-            link_to_enclosing_calls(request, scope, self._fence, self._bridge, tool, is_direct=self.is_direct)
-            if scope.model_calls:
-                request.undo_if_cancelled = scope.model_calls[-1].call.undo_if_cancelled and not self._outlives_caller
+            link_to_enclosing_calls(
+                request, scope, self._fence, self._bridge, tool, is_requested_by_model=self.is_requested_by_model
+            )
+            if scope.model_tool_calls:  # also for a nested call, which has no `_tool_call_state`
+                enclosing_tool_call = scope.model_tool_calls[-1].call
+                request.undo_if_cancelled = enclosing_tool_call.undo_if_cancelled and not self._outlives_caller
         return request
 
     @property
@@ -222,8 +231,8 @@ class FencedCall:
             if isinstance(error, CallRefusedError) and error.reason is not Reason.OVERSIZED:
                 raise
             cause = error.__cause__ if isinstance(error, BeforeFailedError) and error.__cause__ else error
-            self.errors.raised = self.errors.build_not_started_error(error, cause)
-            raise self.errors.raised from cause
+            self.error_builder.raised = self.error_builder.build_not_started_error(error, cause)
+            raise self.error_builder.raised from cause
         except EpochfenceError:
             raise
         except BaseException:
@@ -243,7 +252,7 @@ class FencedCall:
 
     async def _roll_back(self) -> NotDone | None:
         call_result = await self._waiter.cancel_for_framework(let_call_continue=self._outlives_caller)
-        return None if call_result is None else self.errors.build_for_model(call_result, self.invocation.error)
+        return None if call_result is None else self.error_builder.build_for_model(call_result, self.invocation.error)
 
 
 async def _to_coroutine(value: Awaitable[Value]) -> Value:

@@ -144,7 +144,8 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             return await areplay_tool_call(self._fence, request, handler)
 
         async def execute() -> Any:
-            with track_retries(request):
+            with track_retries(request):  # so that a retry of the tool reuses its call ids
+                # LangChain may return a failure as a message, which the fence must not take for a success.
                 return classify_output(await handler(request), request)
 
         call = to_model_tool_call(self._fence, request, method="_arun")
@@ -431,7 +432,8 @@ def _build_agent_response(
 
 def _build_node_update(reply: Any, repair: HistoryRepair) -> dict[str, Any]:
     """Build the state update of a custom graph: the history edits, and then the reply."""
-    return {"messages": [*repair.commit(), with_bookmark(reply, repair.new_bookmark)]}
+    history_edits = repair.commit()
+    return {"messages": [*history_edits, with_bookmark(reply, repair.new_bookmark)]}
 
 
 class _ModelNode(RunnableLambda[Any, dict[str, Any]]):

@@ -93,8 +93,8 @@ async def ainvoke_tool(request: Any) -> Any:
 def classify_output(output: ToolOutput, request: ToolCallRequest) -> ToolOutput | ErrorAnswer:
     """Tag output that involved no fenced call, and wrap an error message so that `Fence.around` sees the failure."""
     scope = get_current_scope()
-    # The innermost entry of `model_calls` is this tool call. It counts the calls to `@fenced` functions within it.
-    made_no_fenced_call = scope is not None and not scope.model_calls[-1].request_count
+    # The innermost entry of `model_tool_calls` is this tool call. It counts the calls to `@fenced` functions within it.
+    made_no_fenced_call = scope is not None and not scope.model_tool_calls[-1].request_count
     if made_no_fenced_call:  # e.g. the tool asked for approval first, and the user denied it
         for message in _list_tool_messages(output, request):
             message.response_metadata[NO_FENCED_CALL_KEY] = True

@@ -8,6 +8,8 @@ and the model is told about those that its history lacks. The SDK calls this mod
    A retry has the same identity, so it gets the logged result instead of booking twice.
 3. After the final reply, `_end_turn` logs that the user's message has been answered.
 
+A run with `exclusive=True` may start no more tools once a newer such run starts in its conversation.
+
 Example:
 
     import asyncio
@@ -316,7 +318,7 @@ def fenced_run(
     - `restore`: "notes" adds the calls as text, and "nothing" leaves the history unchanged.
     - `turn`: the id of the user's message.
     - `after`: the id of the last turn that the application has stored.
-    - `exclusive`: fail with SupersededError once a newer exclusive run or a rollback with `after_turn` starts. The
+    - `exclusive`: fail with SupersededError once a newer exclusive run or `fence.rollback(after_turn=…)` starts. The
       RunConfig identifies the run, so create a new one each time.
     """
     warn_if_not_fence("fenced_run(fence, conversation)", fence)
@@ -371,8 +373,9 @@ class _RestoringFilter:
         with _propagate_fatal_errors():
             if self.restore == "nothing":
                 _CURRENT_RESTORER.set(None)
+                # Even in this mode, the log records which user message is being answered.
                 await restoring.restored(self.fence, History(self.conversation, turn=restorer.turn), "nothing")
-                return data.model_data.input  # only the turn was recorded
+                return data.model_data.input
             _CURRENT_RESTORER.set(restorer)
             _install_end_hook(data.agent)
             items = await restorer.build_input(self.restore, self.invoked_ids)

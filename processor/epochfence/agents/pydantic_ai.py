@@ -68,7 +68,7 @@ from epochfence.clients.misuse import require_attribute
 from epochfence.errors import extra
 from epochfence.system.usage_hints import explain_arguments, explain_attributes
 
-with extra("pydantic-ai"):
+with extra("pydantic-ai"):  # a failed import says which package extra to install
     from pydantic_ai import ModelRetry, RunContext
     from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering
     from pydantic_ai.exceptions import (
@@ -155,13 +155,14 @@ class FenceCapability(AbstractCapability[Any]):
         tool_call = self._describe_tool_call(ctx, call, args)
         try:
             return await self._fence.around(tool_call, lambda: handler(args))
-        except NotDone as error:  # for example, the tool raised or timed out
+        except NotDone as error:  # no result: the tool raised or timed out, possibly after taking effect
             if error.is_without_effect and isinstance(error.__cause__, _CONTROL_FLOW_ERRORS):
                 raise error.__cause__ from None  # nothing happened, so the framework may safely act on it, e.g. retry
             raise ToolFailed(str(error)) from error.__cause__
 
     def _describe_tool_call(self, ctx: RunContext[Any], call: ToolCallPart, args: dict[str, Any]) -> ModelCall:
         tool = self._fence.tool_of(find_tool_function(ctx, call.tool_name) or call.tool_name)
+        # Version 0.2.0 derived other ids for a tool that the model knows by another name. Its logs must still match.
         is_renamed = tool is not None and tool.function.__name__ != call.tool_name
         return ModelCall(
             identity=partial(build_identity, ctx, call, is_renamed=is_renamed),  # the same for every retry
@@ -185,6 +186,7 @@ class FenceCapability(AbstractCapability[Any]):
         # The model is continuing a paused response.
         if not isinstance(last_message, ModelRequest):
             return await handler(request_context)
+        # The steps below edit in place both the saved history (`ctx.messages`) and what is sent (`request_context`).
         # An application may save only new messages. So edits to older ones are stored in metadata, and repeated here.
         reapply_results(ctx.messages, request_context)
         reapply_notes(ctx.messages, request_context)
@@ -193,8 +195,9 @@ class FenceCapability(AbstractCapability[Any]):
         restorer = HistoryRestorer(self._fence, additions, ctx, request_context)
         inserted_results_json = await restorer.fill_in_results(history.unanswered)
         await restorer.add_calls_and_note(last_message.instructions)
-        set_metadata(BOOKMARK, additions.bookmark, ctx.messages[-1])
-        set_metadata(INSERTED_RESULTS_KEY, inserted_results_json, ctx.messages[-1])
+        new_last_message = ctx.messages[-1]  # restored calls may have been appended
+        set_metadata(BOOKMARK, additions.bookmark, new_last_message)
+        set_metadata(INSERTED_RESULTS_KEY, inserted_results_json, new_last_message)
 
         # A UI adapter sends the response's metadata to the browser, but not restored messages. If there are any, a
         # bookmark on the response would wrongly mark the browser's history as up to date.

@@ -41,13 +41,13 @@ def call_wrapper(
     return (
         _await_result(call, call_future)
         if coroutine_returned.done()
-        else call.results.get_sync_result(call_future.result())
+        else call.result_converter.get_sync_result(call_future.result())
     )
 
 
 async def _await_result(call: FencedCall, call_future: "Future[CallResult]") -> Any:
     try:
-        return call.results.get_result(await asyncio.wrap_future(call_future))
+        return call.result_converter.get_result(await asyncio.wrap_future(call_future))
     except NotDone as error:
         not_done = error
-    raise call.errors.to_caller_error(not_done)
+    raise call.error_builder.to_caller_error(not_done)

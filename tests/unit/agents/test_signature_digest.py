@@ -34,5 +34,5 @@ def test_signatures_of_0_6_0_are_recognized():
     assert make_parameters({2, 10}).digest == "8d12b7fc"
     parameters = make_parameters(set(map(Tag, "ba")))
     current = StoredArguments(signature=parameters.digest)
-    arguments = SimpleNamespace(tool=SimpleNamespace(parameters=parameters), stored=current)
+    arguments = SimpleNamespace(tool=SimpleNamespace(parameters=parameters), serialized=current)
     assert has_same_signature(arguments, StoredArguments(signature="1d82c4cf"))

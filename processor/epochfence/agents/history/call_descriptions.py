@@ -20,7 +20,7 @@ from epochfence.agents.history.missed_calls import ListedCall, MissedCall
 from epochfence.agents.history.model_messages import NotDone, build_aborted_error
 from epochfence.agents.history.notice_lines import DO_NOT_REPEAT, format_redacted_call
 from epochfence.agents.result_conversion import deserialize_result_for_model
-from epochfence.agents.scope.call_sites import short_hash
+from epochfence.agents.scope.call_numbering import short_hash
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls import TAKEN_BACK as ROLLED_BACK_REASON
 from epochfence.calls.advice.texts import describe_rollback

@@ -29,7 +29,7 @@ CallPath = Sequence[ModelCallRef]
 
 
 def assume_known(_tool_call_id: str, _name: str) -> bool:
-    """The default `IsKnown`. A call then counts as missed only if its answer never reached the calling code."""
+    """The default `IsKnown`. With it, the fence's own tracking decides which `fence.step` calls are missed."""
     return True
 
 
@@ -55,7 +55,7 @@ class MissedCall:
     is_earlier: bool = False
     """Whether it was made earlier than the latest user message. If so, do not present it as the response to that."""
     is_closed: bool = False
-    """Whether the history has already closed the call with another answer, such as "Stopped"."""
+    """Whether the history has the call elsewhere, e.g. with an answer such as "Stopped". A note links the two."""
 
 
 class Audience(Enum):

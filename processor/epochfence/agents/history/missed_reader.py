@@ -4,8 +4,8 @@ Suppose `book(seat=12)` succeeds, and the process crashes before it saves the re
 exists, but the model does not know, and would book again. So each call is also recorded in the conversation's *ledger*,
 an append-only list in the log. A *bookmark*, saved with the history, says how much of that list the history covers.
 
-A sub-agent runs inside a tool call of the main agent, such as `plan_trip`, and shares its conversation. Each agent is
-told only about its own calls.
+A sub-agent runs inside a tool call of the main agent, such as `plan_trip`, and shares its conversation. A sub-agent is
+told only about the calls under it.
 """
 
 from collections.abc import Callable, Mapping
@@ -38,7 +38,7 @@ class MissedCallsReader:
     @property
     def is_sub_agent(self) -> bool:
         """Whether this agent runs inside a tool call of another model."""
-        return self.enclosing_calls is not None and bool(self.enclosing_calls.model_calls)
+        return self.enclosing_calls is not None and bool(self.enclosing_calls.model_tool_calls)
 
     async def read(self, conversation: str, bookmark: str | None, has_result: IsKnown) -> Missed:
         """Return what was missed since the bookmark. `has_result(tool_call_id, tool name)` searches the history."""
@@ -86,7 +86,7 @@ class MissedCallsReader:
         if conversation is None:
             return Missed(bookmark)
         # Only an earlier attempt of the enclosing tool call can have lost calls.
-        current_attempt_ids = enclosing_calls.model_calls[-1].sub_agent_call_hashes
+        current_attempt_ids = enclosing_calls.model_tool_calls[-1].sub_agent_call_hashes
         matcher = HistoryMatcher(has_result, agent_path=enclosing_calls.path, current_attempt_ids=current_attempt_ids)
         head = await self._raise_if_superseded(enclosing_calls.exclusive_run, conversation)
         changes = await self.fetch_changes(conversation, bookmark, matcher.consume_or_report_missing, head)

@@ -18,7 +18,7 @@ from epochfence.protocol.conventions.finishing import uses_forward_recovery
 
 def may_have_nested_effects(scope: CallScope) -> bool:
     """Return whether the model call at `scope` may have made a fenced call besides the one that failed."""
-    model_call = scope.model_calls[-1]  # the innermost one
+    model_call = scope.model_tool_calls[-1]  # the innermost one
     # `request_count` counts the fenced calls within it. `tool` is None unless it is known to be fenced itself.
     return model_call.request_count > 1 or (model_call.request_count == 1 and model_call.call.tool is None)
 
@@ -30,7 +30,11 @@ async def describe_nested_effects(reader: MissedCallsReader, scope: CallScope, e
         return error
     failed_id = None if error.outcome is None else error.outcome.call_id
     done, in_doubt = await _fetch_nested_effects(reader, conversation, scope.path, failed_id)
-    return append_nested_effects(error, scope.model_calls[-1].call.name, done, in_doubt) if done or in_doubt else error
+    return (
+        append_nested_effects(error, scope.model_tool_calls[-1].call.name, done, in_doubt)
+        if done or in_doubt
+        else error
+    )
 
 
 async def _fetch_nested_effects(

@@ -28,13 +28,13 @@ class AdditionStore:
     """The stored additions of one conversation, shared by all processes."""
 
     def __init__(self, fence: Fence, conversation: str) -> None:
-        self._loop_filler = fence._bridge  # runs coroutines on the event loop that owns the log client
+        self._loop_bridge = fence._bridge  # runs coroutines on the event loop that owns the log client
         agent_prefix = fence.in_log("")
         self._ledger = fence._bridge.runtime.log.ledger(ledgers.history_additions(agent_prefix, conversation))
 
     async def load(self) -> list[HistoryAddition]:
         """Return the additions, oldest first."""
-        return await self._loop_filler.run(self._read, _ERROR_SUBJECT)
+        return await self._loop_bridge.run(self._read, _ERROR_SUBJECT)
 
     async def discard(self, anchor: str) -> None:
         await self._append(HistoryAddition(anchor, [], replaces=True))
@@ -61,7 +61,7 @@ class AdditionStore:
         return item
 
     async def _append(self, addition: HistoryAddition) -> None:
-        await self._loop_filler.run(lambda: self._ledger.append(addition, keep_ms=_RETENTION_MS), _ERROR_SUBJECT)
+        await self._loop_bridge.run(lambda: self._ledger.append(addition, keep_ms=_RETENTION_MS), _ERROR_SUBJECT)
 
     async def _read(self) -> list[HistoryAddition]:
         additions: list[HistoryAddition] = []

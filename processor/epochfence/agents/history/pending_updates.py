@@ -3,9 +3,9 @@
 The model was told that `book(seat=12)` is still running, and it has since succeeded. Or it saw a success that has since
 been undone. It gets the update as a *note*, a text appended to a message: "book(seat=12) was undone (call 1a2b3c4d)".
 
-The main agent gets all updates. A sub-agent gets only those of its own calls, going by their *path*: the model's tool
-calls that led to them. If the sub-agent `travel` calls `book`, that call's path is (travel, book). The main agent's own
-path is empty, and the sub-agent's is (travel). An agent's depth is the length of its path.
+The main agent gets all updates. A sub-agent is told only about the calls under it, going by their *path*: the model's
+tool calls that led to them. If the sub-agent `travel` calls `book`, that call's path is (travel, book). The main
+agent's own path is empty, and the sub-agent's is (travel). An agent's depth is the length of its path.
 """
 
 from collections.abc import Callable, Mapping
@@ -39,7 +39,8 @@ class _UpdateDraft(NamedTuple):
     logged: LoggedCall
     render: Callable[[str], str]
     audience: Audience
-    """Applied later, to a chat history: must it have the call, or a note about it, to get the update?"""
+    """Which chat histories get it: EVERY one, those with a note on the call (HAS_NOTE), or a note or the call itself
+    (HAS_CALL)."""
 
 
 async def fetch_pending_updates(
@@ -53,7 +54,7 @@ async def fetch_pending_updates(
     drafts = [
         *_draft_completions(completed=changes.ends, retried_ids=changes.made_again, agent_depth=len(agent_path)),
         *_draft_rollbacks(rolled_back=changes.taken_back, audience=Audience.EVERY),
-        # The history has lost these calls, so their undo matters only if it has a note about them.
+        # A crash, say, kept these calls out of the history, so their undo matters only if it has a note about them.
         *_draft_rollbacks(rolled_back=changes.lost_and_undone, audience=Audience.HAS_NOTE),
     ]
     paths = await _fetch_paths(call_log, conversation, {draft.logged.call.call_id for draft in drafts})

@@ -40,9 +40,9 @@ class TurnDigests(NamedTuple):
     message_id: str = ""
     """The framework's id of the user's message."""
 
-    def directly_precedes(self, fingerprint: TurnFingerprint) -> bool:
-        """Return whether the fingerprint's turn started from a history whose last turn with a reply was this one."""
-        return (fingerprint.previous_turn_digest, fingerprint.previous_reply_digest) == (self.turn_digest, self.reply)
+    def directly_precedes(self, receipt: TurnFingerprint) -> bool:
+        """Return whether the turn of `receipt` started from a history whose last turn with a reply was this one."""
+        return (receipt.previous_turn_digest, receipt.previous_reply_digest) == (self.turn_digest, self.reply)
 
 
 @dataclass(frozen=True)

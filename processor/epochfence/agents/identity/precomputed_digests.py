@@ -70,7 +70,7 @@ def _get_order_lock() -> asyncio.Lock:
 
 def _dry_run(tool: FencedTool, name_in_log: str, arguments: dict[str, Any], scope: CallScope | None) -> Digests:
     """Collect the (text, salt) pairs to hash as the keys of a defaultdict. The real call reports invalid arguments."""
-    call = scope.model_calls[-1].call if scope is not None and scope.is_model_call else None
+    call = scope.model_tool_calls[-1].call if scope is not None and scope.is_model_tool_call else None
     if call is not None and (call.tool is None or call.tool.name != tool.name):
         call = None
     values = dict(arguments)

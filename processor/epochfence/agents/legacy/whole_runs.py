@@ -2,15 +2,17 @@
 
 The current `Fence.around` fences only the tool's function. `Fence.run` fences the framework's entire handling of the
 call (`execute`), including validation and hooks. So the log stores both the function's return value and
-the framework's response.
+the framework's *answer*: what `execute` returns, for the model.
 
-The response cannot tell whether there was an effect: a hook may fail after `book` has booked. So for each call, a
+The answer cannot tell whether there was an effect: a hook may fail after `book` has booked. So for each call, a
 `FrameworkExecution` watches the function itself:
 
 1. The runtime runs the callback from `build_attempt_callback`, which sets PENDING_EXECUTION and calls `execute`.
 2. The framework calls the tool, whose `@fenced` wrapper reports to `function_scope` and `record_return`.
-3. `_build_payload` derives the outcome to log, or `_translate_error` if `execute` raised.
-4. `get_response` turns the logged outcome into the result of `Fence.run`.
+3. `_build_payload` derives the outcome to log, or `_translate_error` if `execute` raised. Raising NoEffect tells
+   the runtime that there is nothing to undo.
+4. `get_answer` turns the logged outcome into the result of `Fence.run`. If there is no answer, it raises NotDone,
+   whose message tells the model what went wrong and whether an effect may remain.
 
 An *interrupt* is what a tool raises or returns to request user input before it has any effect.
 """
@@ -52,7 +54,7 @@ from epochfence.system.usage_hints import explain_arguments
 
 log = Logger()
 
-_RESPONSE = "answer"  # a key of the logged payload
+_ANSWER = "answer"  # a key of the logged payload
 
 
 class AnsweredWithError(Exception):
@@ -66,12 +68,12 @@ class StartedTwiceError(UsageError):
 class FrameworkExecution:
     """Watches one call's function, and lets it start only once, unless it is idempotent.
 
-    `call` is None if the arguments yield no deduplication key. The function may then not start: see `expect_rejection`.
+    `fenced_call` is None if the arguments yield no deduplication key: see `expect_rejection`.
     """
 
-    def __init__(self, tool: FencedTool, call: FencedCall | None, interrupt_types: tuple[type, ...]) -> None:
+    def __init__(self, tool: FencedTool, fenced_call: FencedCall | None, interrupt_types: tuple[type, ...]) -> None:
         self.tool = tool
-        self._call = call
+        self._fenced_call = fenced_call
         self._interrupt_types = interrupt_types
         self._context: ExecutionContext | None = None
         self._raised_undeclared_error = False
@@ -96,18 +98,18 @@ class FrameworkExecution:
         async def async_attempt(context: ExecutionContext) -> Any:
             with self._framework_scope(context):
                 try:
-                    response = await execute()
+                    answer = await execute()
                 finally:
                     await self._wait_for_function()
-            return self._build_payload(response)
+            return self._build_payload(answer)
 
         def sync_attempt(context: ExecutionContext) -> Any:
             with self._framework_scope(context):
                 try:
-                    response = execute()
+                    answer = execute()
                 finally:
                     futures.wait(self._close())
-            return self._build_payload(response)
+            return self._build_payload(answer)
 
         return async_attempt if inspect.iscoroutinefunction(execute) else sync_attempt
 
@@ -140,17 +142,18 @@ class FrameworkExecution:
         except Exception as error:
             if isinstance(error, (EpochfenceError, *self._interrupt_types)):
                 raise
-            raise build_no_effect_error(self.tool.name, None, format_error_for_model(error)) from error
+            reason = format_error_for_model(error)
+            raise build_no_effect_error(self.tool.name, outcome=None, message=reason) from error
 
     @contextmanager
     def function_scope(self) -> Iterator[None]:
         """Wrap the tool's function itself. Raises UsageError if it may not start."""
-        if self._context is None or self._call is None:
+        if self._context is None or self._fenced_call is None:
             raise UsageError(f"{self.tool.name}: its key= cannot make a key from these arguments")
         finished = self._register_start(self._context.call_id)
         token = PENDING_EXECUTION.set(None)
         try:
-            with self._call.invocation.enter_tool_scope(self._context):
+            with self._fenced_call.invocation.enter_tool_scope(self._context):
                 yield
         except BaseException as error:
             self.error = error
@@ -202,24 +205,25 @@ class FrameworkExecution:
             self.returned = returned
         return returned
 
-    def _build_payload(self, response: Any) -> dict[str, Any]:
+    def _build_payload(self, answer: Any) -> dict[str, Any]:
         """Return the payload of a success. Raise NoEffect if nothing was done, or another error if that is in doubt."""
         if not self._has_returned:
-            raise self._explain_missing_return(response)
-        if isinstance(response, ErrorAnswer):  # the framework reports a failure, although the function has run
-            self.error = AnsweredWithError(str(unwrap_result(response)))
+            raise self._build_missing_return_error(answer)
+        if isinstance(answer, ErrorAnswer):  # the framework reports a failure, although the function has run
+            self.error = AnsweredWithError(str(unwrap_result(answer)))
             raise self.error
         codec = self.tool.parameters.codecs["return"]
         stored, _ = serialize_result(codec, self.returned)
-        payload = stored | ({} if response is self.returned else {_RESPONSE: response})
-        if self.tool.refused is not None and self.tool.refused(self.returned):  # say it returned "sold out"
+        payload = stored | ({} if answer is self.returned else {_ANSWER: answer})
+        is_refusal = self.tool.refused
+        if is_refusal is not None and is_refusal(self.returned):  # say it returned "sold out"
             raise NoEffect(payload)
         return payload
 
-    def _explain_missing_return(self, response: Any) -> BaseException:
-        """Return what to raise if the framework has responded although the function returned no result."""
-        if isinstance(response, ErrorAnswer):
-            response = unwrap_result(response)
+    def _build_missing_return_error(self, answer: Any) -> BaseException:
+        """Return what to raise if the framework has answered although the function returned no result."""
+        if isinstance(answer, ErrorAnswer):
+            answer = unwrap_result(answer)
         elif not self._has_started:
             log.warning(
                 "a fenced tool has an answer, but its function was not called: another function answered",
@@ -228,7 +232,7 @@ class FrameworkExecution:
             )
         if self.error is not None:  # the function raised, and the framework caught it
             return self._translate_error(self.error)
-        return NoEffect({_RESPONSE: response})  # it never ran, or returned an interrupt
+        return NoEffect({_ANSWER: answer})  # it never ran, or returned an interrupt
 
     def _translate_error(self, error: BaseException) -> BaseException:
         """Return what to raise to the runtime: NoEffect ends the call, while any other error leaves it in doubt."""
@@ -237,26 +241,26 @@ class FrameworkExecution:
             return error
         if isinstance(error, self._interrupt_types):
             return NoEffect({NEEDS_USER_INPUT: True})
-        # The function never ran, or raised an error that the tool lists in `no_effect`.
-        assert self._call is not None
-        self._call.invocation.error = error  # its message may be withheld from the log, but the model needs it
-        return self._call.invocation.build_no_effect(error)
+        # The function never ran, or raised an error that the tool declares with `@fenced(no_effect=…)`.
+        assert self._fenced_call is not None
+        self._fenced_call.invocation.error = error  # its message may be withheld from the log, but the model needs it
+        return self._fenced_call.invocation.build_no_effect(error)
 
-    def get_response(self, call_result: CallResult) -> Any:
-        """Return the framework's stored response, or raise the tool's interrupt or NotDone."""
-        assert self._call is not None
-        self._call.results.warn_if_key_conflict()
+    def get_answer(self, call_result: CallResult) -> Any:
+        """Return the framework's stored answer, or raise the tool's interrupt or NotDone."""
+        assert self._fenced_call is not None
+        self._fenced_call.result_converter.warn_if_key_conflict()
         outcome = call_result.outcome
         payload = parse_json_object(outcome.payload) if isinstance(outcome, Committed | Failed) else {}
-        if _RESPONSE in payload:
-            return payload[_RESPONSE]
+        if _ANSWER in payload:
+            return payload[_ANSWER]
         if RETURN_VALUE in payload:
             return extract_result_json(payload)
         is_duplicate = call_result.run is None
         cause = deserialize_error(payload, self.tool.no_effect) if is_duplicate else self.error
         if NEEDS_USER_INPUT in payload and cause is not None:
             raise cause
-        raise self._call.errors.build_for_model(call_result, cause) from cause
+        raise self._fenced_call.error_builder.build_for_model(call_result, cause) from cause
 
 
 PENDING_EXECUTION: ContextVar[FrameworkExecution | None] = ContextVar("epochfence_on_its_way", default=None)
@@ -292,11 +296,16 @@ class LegacyRunMixin(ABC):
         asks: tuple[type, ...] = (),
         undo_if_cancelled: bool = False,
     ) -> Any:
-        """Run `execute` at most once for the call, and return its result as JSON. See `around` for the options."""
-        call = ModelCall(
+        """Run `execute` at most once for the call, and return its result as JSON.
+
+        - `identity`: returns the same value on every retry, so that the retry finds the logged call.
+        - `asks`: the interrupt types, by which the tool asks for user input.
+        - `undo_if_cancelled`: abort the call if this coroutine is cancelled, instead of leaving it for a retry.
+        """
+        model_call = ModelCall(
             identity, tool.name, arguments=arguments, tool=tool, asks=asks, undo_if_cancelled=undo_if_cancelled
         )
-        with self._enter_model_call(call):
+        with self._enter_model_call(model_call):
             return await self._run_execution(tool, arguments, execute, interrupt_types=asks)
 
     @_explain_direct_use
@@ -311,15 +320,15 @@ class LegacyRunMixin(ABC):
         undo_if_cancelled: bool = False,
     ) -> Any:
         """Blocking version of `run`."""
-        call = ModelCall(
+        model_call = ModelCall(
             identity, tool.name, arguments=arguments, tool=tool, asks=asks, undo_if_cancelled=undo_if_cancelled
         )
-        with self._enter_model_call(call):
+        with self._enter_model_call(model_call):
             return self._run_execution_blocking(tool, arguments, execute, interrupt_types=asks)
 
     @_explain_direct_use
     async def call(self, tool: FencedTool, arguments: dict[str, Any], execute: Callable[[], Any]) -> Any:
-        """Like `run`, for a call in the current step. Raises the tool's declared errors directly."""
+        """Like `run`, for a call inside `with fence.step(…)`. Raises the tool's declared errors directly."""
         with _unwrap_declared_errors(tool):
             return await self._run_execution(tool, arguments, execute, interrupt_types=())
 
@@ -331,8 +340,8 @@ class LegacyRunMixin(ABC):
 
     def cancellation_of(self, call_id: str) -> "futures.Future[None] | None":
         """Return a future that resolves once the call's cancellation is logged, or None if none is pending."""
-        run = self._bridge.runtime.unfinished.executions.get(call_id)
-        if run is None or (cancelling := run.cancel_task) is None or cancelling.done():
+        unfinished = self._bridge.runtime.unfinished.executions.get(call_id)
+        if unfinished is None or (cancelling := unfinished.cancel_task) is None or cancelling.done():
             return None
 
         async def wait_until_written() -> None:
@@ -340,31 +349,31 @@ class LegacyRunMixin(ABC):
 
         return asyncio.run_coroutine_threadsafe(wait_until_written(), self._bridge.owner.loop)
 
-    def _enter_model_call(self, call: ModelCall) -> AbstractContextManager[None]:
-        return enter_scope(create_model_call_scope(cast(FenceInterface, self), call))
+    def _enter_model_call(self, model_call: ModelCall) -> AbstractContextManager[None]:
+        return enter_scope(create_model_call_scope(cast(FenceInterface, self), model_call))
 
     async def _run_execution(
         self, tool: FencedTool, arguments: dict[str, Any], execute: Any, interrupt_types: tuple[type, ...]
     ) -> Any:
         try:
-            call = self._create_call(tool, dict(arguments))
+            fenced_call = self._create_call(tool, dict(arguments))
         except NoKeyError:
-            with FrameworkExecution(tool, call=None, interrupt_types=interrupt_types).expect_rejection():
-                response = execute()
-                return unwrap_result(await response if inspect.isawaitable(response) else response)
-        execution = FrameworkExecution(tool, call, interrupt_types)
-        return execution.get_response(await call.run(execution.build_attempt_callback(execute)))
+            with FrameworkExecution(tool, fenced_call=None, interrupt_types=interrupt_types).expect_rejection():
+                answer = execute()
+                return unwrap_result(await answer if inspect.isawaitable(answer) else answer)
+        execution = FrameworkExecution(tool, fenced_call, interrupt_types)
+        return execution.get_answer(await fenced_call.run(execution.build_attempt_callback(execute)))
 
     def _run_execution_blocking(
         self, tool: FencedTool, arguments: dict[str, Any], execute: Any, interrupt_types: tuple[type, ...]
     ) -> Any:
         try:
-            call = self._create_call(tool, dict(arguments))
+            fenced_call = self._create_call(tool, dict(arguments))
         except NoKeyError:
-            with FrameworkExecution(tool, call=None, interrupt_types=interrupt_types).expect_rejection():
+            with FrameworkExecution(tool, fenced_call=None, interrupt_types=interrupt_types).expect_rejection():
                 return unwrap_result(execute())
-        execution = FrameworkExecution(tool, call, interrupt_types)
-        return execution.get_response(call.run_blocking(execution.build_attempt_callback(execute)))
+        execution = FrameworkExecution(tool, fenced_call, interrupt_types)
+        return execution.get_answer(fenced_call.run_blocking(execution.build_attempt_callback(execute)))
 
 
 @contextmanager

@@ -42,8 +42,8 @@ def current_conversation() -> str | None:
 def current_model_call() -> ModelCall | None:
     """Return the innermost enclosing model tool call, or None."""
     scope = get_current_scope()
-    if scope is not None and scope.model_calls:
-        return scope.model_calls[-1].call
+    if scope is not None and scope.model_tool_calls:
+        return scope.model_tool_calls[-1].call
     return None
 
 
@@ -58,7 +58,7 @@ def list_enclosing_call_ids(fence: FenceInterface) -> list[str]:
 def record_fatal_error(error: FenceAwayError | SupersededError) -> None:
     """Make every enclosing model call fail with this error, even if a sub-agent swallows it."""
     scope = get_current_scope()
-    for model_call in () if scope is None else scope.model_calls:
+    for model_call in () if scope is None else scope.model_tool_calls:
         model_call.fatal_error = model_call.fatal_error or error
 
 

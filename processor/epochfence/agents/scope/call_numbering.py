@@ -7,13 +7,22 @@ only on its number and on the identity of the enclosing code. So after a crash, 
 from collections.abc import Callable
 from dataclasses import replace
 from hashlib import sha256
-from typing import TYPE_CHECKING
+from typing import Any, ClassVar, Protocol
 
 from epochfence.agents.tool_options import FenceInterface
 from epochfence.calls.step_identity import StepSlots
 
-if TYPE_CHECKING:
-    from epochfence.agents.scope.call_sites import CallIdentity
+
+class _Identity(Protocol):
+    """A dataclass, such as `CallIdentity`, that derives a different `call_id` for each `ordinal`."""
+
+    __dataclass_fields__: ClassVar[dict[str, Any]]
+
+    @property
+    def ordinal(self) -> int: ...
+
+    @property
+    def call_id(self) -> str: ...
 
 
 def short_hash(text: str) -> str:
@@ -26,7 +35,7 @@ class CallNumbering:
     With `deduplicate`, a second identical call gets the first one's result instead of running.
     """
 
-    def __init__(self, identity: Callable[[], "CallIdentity"], *, deduplicate: bool) -> None:
+    def __init__(self, identity: Callable[[], _Identity], *, deduplicate: bool) -> None:
         self._identity = identity
         self.deduplicate = deduplicate
         self._slots: dict[FenceInterface, StepSlots] = {}

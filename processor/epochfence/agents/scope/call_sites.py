@@ -24,17 +24,14 @@ from typing import Any, NamedTuple, Protocol
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone
 from epochfence.agents.history.turns import Turn
 from epochfence.agents.scope.block_coverage import WithStatement, find_block_frame, walk_stack
-from epochfence.agents.scope.call_numbering import CallNumbering
-from epochfence.agents.scope.call_numbering import short_hash as short_hash
+from epochfence.agents.scope.call_numbering import CallNumbering, short_hash
 from epochfence.agents.tool_options import FencedTool, FenceInterface
 from epochfence.calls.exclusive_runs import ExclusiveRun, SupersededError
 from epochfence.calls.run_state import ExecutionContext, ToolExecution
 from epochfence.calls.transactions import Transaction
 from epochfence.clients import call_ids
 from epochfence.errors import UsageError
-from epochfence.protocol.conventions.request_metadata import (
-    ModelCallRef,
-)
+from epochfence.protocol.conventions.request_metadata import ModelCallRef
 
 
 @dataclass(frozen=True)
@@ -71,7 +68,7 @@ class ModelCall:
     tool: FencedTool | None = None
     """The requested tool, if known. If the framework invokes it twice, as on a retry, both count as this call."""
     asks: tuple[type, ...] = ()
-    """A tool asks the user for input by raising or returning one of these, before it has any effect."""
+    """The interrupt types. A tool asks for user input by raising or returning one, before it has any effect."""
     undo_if_cancelled: bool = False
     """Abort the call on cancellation, for requests that will not be retried."""
     refuse_changes: bool = False
@@ -100,7 +97,7 @@ class ErrorAnswer:
 class EnclosedCall(Protocol):
     """A call of a fenced function that the framework made while handling the model's tool call."""
 
-    is_direct: bool  # the model requested this very tool
+    is_requested_by_model: bool  # False if another tool calls it
     has_ended: bool
 
     @property
@@ -119,7 +116,7 @@ class EnclosedCall(Protocol):
 
 
 @dataclass(eq=False)
-class RunningModelCall:
+class ModelToolCallState:
     """A model's tool call while its framework runs it."""
 
     call: ModelCall
@@ -142,14 +139,14 @@ class CallScope(NamedTuple):
     conversation: Callable[[], str | None]
 
     # Set by a model's tool call.
-    model_calls: tuple[RunningModelCall, ...] = ()  # outermost first. Each sub-agent adds one
-    is_model_call: bool = False  # whether the innermost construct is a model's tool call
+    model_tool_calls: tuple[ModelToolCallState, ...] = ()  # outermost first. Each sub-agent adds one
+    is_model_tool_call: bool = False  # whether the innermost construct is a model's tool call
 
     # Set by a fenced tool or a transaction, which is the parent of the calls inside it.
     parent_execution: ToolExecution | None = None
     parent_fence: FenceInterface | None = None
     running_tool: ExecutionContext | None = None  # the innermost fenced tool
-    model_calls_outside_tool: int = 0  # how many enclose `running_tool`
+    running_tool_depth: int = 0  # how many of `model_tool_calls` enclose `running_tool`
     salt: str = ""  # mixed into nested calls' ids if the parent was undone and runs again
     transaction: Transaction | None = None  # None if the parent is a tool
 
@@ -163,31 +160,33 @@ class CallScope(NamedTuple):
     @property
     def exclusive_run(self) -> ExclusiveRun | None:
         """The enclosing agent run, if it must start no more calls once a newer run takes over its conversation."""
-        is_inside_started_tool = (
-            self.model_calls_outside_tool > 0
-        )  # such a tool may complete, with all its nested calls
-        if not self.model_calls or is_inside_started_tool:
+        # A tool that has started may complete, with all its nested calls.
+        is_inside_started_tool = self.running_tool_depth > 0
+        if not self.model_tool_calls or is_inside_started_tool:
             return None
-        return self.model_calls[0].call.exclusive_run
+        return self.model_tool_calls[0].call.exclusive_run
 
     @property
     def interrupt_types(self) -> tuple[type, ...]:
         """The types by which a tool asks for user input, in any of the enclosing frameworks."""
-        return tuple(interrupt for running in self.model_calls for interrupt in running.call.asks)
+        return tuple(interrupt for state in self.model_tool_calls for interrupt in state.call.asks)
 
     def apply_salt(self, identity: CallIdentity) -> CallIdentity:
-        """Give a call in a rerun parent a new id. It would otherwise be taken for a retry of the undone call."""
+        """Give a call in a rerun parent a new id. It would otherwise be taken for a retry of the undone call.
+
+        Each rerun is logged as a separate parent call, whose hash is the salt: step "1" becomes "1 9f2c…".
+        """
         return replace(identity, step=f"{identity.step} {self.salt}") if self.salt else identity
 
     @property
     def path(self) -> list[ModelCallRef]:
-        """The enclosing model calls as they are logged, outermost first."""
+        """The enclosing model tool calls as they are logged, outermost first."""
         path = []
-        for model_call in self.model_calls:
+        for state in self.model_tool_calls:
             hashed_call_id = ""
             with suppress(UsageError):  # the adapter cannot identify this call
-                hashed_call_id = short_hash(model_call.call.identity().call_id)
-            path.append(ModelCallRef(hashed_call_id, model_call.call.tool_call_id, model_call.call.name))
+                hashed_call_id = short_hash(state.call.identity().call_id)
+            path.append(ModelCallRef(hashed_call_id, state.call.tool_call_id, state.call.name))
         return path
 
 
@@ -298,11 +297,13 @@ def enter_fallback_scope(fence: FenceInterface) -> AbstractContextManager[None]:
 def enter_step(
     fence: FenceInterface, identity: CallIdentity, *, deduplicate: bool, undo_if_cancelled: bool = False
 ) -> Iterator[None]:
+    """Implement `fence.step`. With `deduplicate`, a second identical call in the block gets the first one's result."""
+    conversation_id = identity.scope
     parent_scope = get_parent_scope()
     salted_identity = identity if parent_scope is None else parent_scope.apply_salt(identity)
     numbering = CallNumbering(lambda: salted_identity, deduplicate=deduplicate)
     scope = _derive_scope(
-        parent_scope, fence, numbering, lambda: identity.scope, tool_call_id=str(identity.tool_call_id)
+        parent_scope, fence, numbering, lambda: conversation_id, tool_call_id=str(identity.tool_call_id)
     )
     abort_callbacks: set[Callable[[], None]] = set()
     if undo_if_cancelled:
@@ -323,7 +324,7 @@ def enter_step(
 def create_model_call_scope(fence: FenceInterface, call: ModelCall) -> CallScope:
     """Create the scope for a model's tool call. Sub-agents inherit the outermost call's conversation."""
     parent_scope = get_parent_scope()
-    parent_calls = () if parent_scope is None else parent_scope.model_calls
+    parent_calls = () if parent_scope is None else parent_scope.model_tool_calls
 
     def conversation() -> str | None:
         with suppress(UsageError):
@@ -337,12 +338,13 @@ def create_model_call_scope(fence: FenceInterface, call: ModelCall) -> CallScope
 
     get_conversation = parent_scope.conversation if parent_scope is not None and parent_calls else conversation
     numbering = CallNumbering(nested_identity, deduplicate=False)
-    calls = (*parent_calls, RunningModelCall(call))
+    calls = (*parent_calls, ModelToolCallState(call))
     scope = _derive_scope(
-        parent_scope, fence, numbering, get_conversation, model_calls=calls, is_model_call=True, blocks=()
+        parent_scope, fence, numbering, get_conversation, model_tool_calls=calls, is_model_tool_call=True, blocks=()
     )
     if parent_calls:
-        parent_calls[-1].sub_agent_call_hashes.add(scope.path[-1].site_id)
+        hashed_call_id, _, _ = scope.path[-1]
+        parent_calls[-1].sub_agent_call_hashes.add(hashed_call_id)
     return scope
 
 
@@ -351,9 +353,10 @@ def create_tool_scope(
 ) -> CallScope:
     """Create the scope for a fenced tool's body. `is_rerun`: an earlier execution made the same nested calls."""
     conversation = None if parent_scope is None else parent_scope.conversation()
-    scope = _create_scope_under_call(fence, context.run, name, conversation, parent_scope, is_rerun=is_rerun)
+    execution = context.run
+    scope = _create_scope_under_call(fence, execution, name, conversation, parent_scope, is_rerun=is_rerun)
     return scope._replace(
-        running_tool=context, model_calls_outside_tool=len(scope.model_calls), transaction=None, blocks=()
+        running_tool=context, running_tool_depth=len(scope.model_tool_calls), transaction=None, blocks=()
     )
 
 
@@ -403,5 +406,5 @@ def _derive_scope(
 ) -> CallScope:
     if parent_scope is None:
         return CallScope(fence, numbering, conversation, **overrides)
-    overrides.setdefault("is_model_call", False)
+    overrides.setdefault("is_model_tool_call", False)
     return parent_scope._replace(fence=fence, numbering=numbering, conversation=conversation, **overrides)

@@ -7,44 +7,46 @@ without a result). A fenced call is *direct* if it is the tool that the model re
 from typing import Any
 
 from epochfence.agents.history.model_messages import NotDone
-from epochfence.agents.scope.call_sites import EnclosedCall, ErrorAnswer, RunningModelCall
+from epochfence.agents.scope.call_sites import EnclosedCall, ErrorAnswer, ModelToolCallState
 
 
 def unwrap_result(result: Any) -> Any:
     return result.answer if isinstance(result, ErrorAnswer) else result  # a failure that was returned, not raised
 
 
-def find_undelivered_calls(model_call: RunningModelCall, result: Any, error: Exception | None) -> list[EnclosedCall]:
+def find_undelivered_calls(model_call: ModelToolCallState, result: Any, error: Exception | None) -> list[EnclosedCall]:
     """Return the calls to roll back because the model will not get their results. Also sets `has_failed`."""
     # A fatal error ends the agent run, and an error listed in `asks` only pauses it for user input.
     if model_call.fatal_error is not None or isinstance(error, model_call.call.asks):
         return []
     model_call.has_failed = error is not None or isinstance(result, ErrorAnswer)
     # A framework that retries the tool makes several direct calls. Only the last one's result would reach the model.
-    last_direct = [call for call in model_call.fenced_calls if call.is_direct][-1:]
+    last_requested = [call for call in model_call.fenced_calls if call.is_requested_by_model][-1:]
     if not model_call.has_failed:
-        return [call for call in last_direct if call.is_abandoned]  # the framework stopped waiting for it
-    unfinished = [call for call in model_call.fenced_calls if not call.is_direct and not call.has_ended]
+        return [call for call in last_requested if call.is_abandoned]  # the framework stopped waiting for it
+    unfinished = [call for call in model_call.fenced_calls if not call.is_requested_by_model and not call.has_ended]
     # A call that ended with an error has no result to lose.
-    return [call for call in (*last_direct, *unfinished) if call.error_for_model is None]
+    return [call for call in (*last_requested, *unfinished) if call.error_for_model is None]
 
 
 def get_result_or_raise(
-    model_call: RunningModelCall, result: Any, error: Exception | None, rollback_errors: list[NotDone | None]
+    model_call: ModelToolCallState, result: Any, error: Exception | None, rollback_errors: list[NotDone | None]
 ) -> Any:
     """In order of precedence: a fatal error, a rollback's error, the last call's error, the framework's outcome."""
     if model_call.fatal_error is not None:
         raise model_call.fatal_error
     if not_done := next(filter(None, rollback_errors), None):
         raise not_done from not_done.__cause__ or error
-    direct_calls = (call for call in model_call.fenced_calls if call.is_direct)
-    last_call = next(reversed(list(direct_calls) or model_call.fenced_calls), None)
+    requested_calls = (call for call in model_call.fenced_calls if call.is_requested_by_model)
+    last_call = next(reversed(list(requested_calls) or model_call.fenced_calls), None)
     model_call.fenced_calls = []  # breaks a reference cycle
     if last_call is not None and last_call.error_for_model is not None:
         # The model must learn of a possible effect, even if the framework swallowed the error.
-        may_have_effect = last_call.is_direct and not last_call.error_for_model.is_without_effect
+        may_have_effect = last_call.is_requested_by_model and not last_call.error_for_model.is_without_effect
         # A failure that the framework returned instead of raising has no exception chain, so blame the last call.
-        is_likely_cause = last_call.is_direct or _is_caused_by(error, last_call.error_for_model) or error is None
+        is_likely_cause = (
+            last_call.is_requested_by_model or _is_caused_by(error, last_call.error_for_model) or error is None
+        )
         explains_failure = model_call.has_failed and is_likely_cause
         if may_have_effect or explains_failure:
             raise last_call.error_for_model from last_call.error_for_model.__cause__

@@ -20,15 +20,14 @@ def link_to_enclosing_calls(
     bridge: RuntimeBridge,
     tool: FencedTool,
     *,
-    is_direct: bool,
+    is_requested_by_model: bool,
 ) -> None:
-    """`is_direct` means that the model itself requested `tool`."""
     request.outer = scope.parent_execution if scope.parent_fence is fence else None
     if scope.parent_execution is not None and scope.parent_fence is not fence:
         tool.warn_once("this tool is called within a call of another fence, and is not undone with that call")
-    for model_call in scope.model_calls:  # more than one in a sub-agent
+    for model_call in scope.model_tool_calls:  # more than one in a sub-agent
         model_call.request_count += 1
-    request.note = _build_note(scope, tool.name, is_direct=is_direct)
+    request.note = _build_note(scope, tool.name, is_requested_by_model=is_requested_by_model)
     # An exclusive agent run may start tools only while it is its conversation's newest. The runtime can check
     # that only if the run was recorded in this fence's log.
     if (agent_run := scope.exclusive_run) and agent_run.has_begun_in(bridge.runtime.log):
@@ -37,10 +36,10 @@ def link_to_enclosing_calls(
             request.note = add_run_id(request.note, agent_run.id)
 
 
-def _build_note(scope: CallScope, tool_name: str, *, is_direct: bool) -> dict[str, Any]:
-    if scope.model_calls:
-        note = build_model_call_metadata(scope.path, scope.model_calls_outside_tool, is_direct=is_direct)
-        find_user_turn = scope.model_calls[0].call.turn
+def _build_note(scope: CallScope, tool_name: str, *, is_requested_by_model: bool) -> dict[str, Any]:
+    if scope.model_tool_calls:
+        note = build_model_call_metadata(scope.path, scope.running_tool_depth, is_direct=is_requested_by_model)
+        find_user_turn = scope.model_tool_calls[0].call.turn
         user_turn = None if find_user_turn is None else find_user_turn()
         return note if user_turn is None else note | user_turn.to_fields(scope.conversation() or "")
     # An application without a framework adapter passes the model's tool call id to `fence.step`.
