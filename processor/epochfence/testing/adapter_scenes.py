@@ -344,6 +344,7 @@ async def _check_lost_call(harness: _Harness) -> None:
     for seat in (3, 4):
         async with harness.open_fence() as fence:
             script = await harness.turn(fence, harness.tool_call(seat=seat))
+        # Expect exactly one answer for each booked seat, in order, and none for the two failed calls.
         is_in_order = [f"seat {n} is" in text for n, text in enumerate(script.answers, 1)]
         booked_seats = range(1, seat + 1)
         _assert_equal(is_in_order, [True] * len(booked_seats), "answers")

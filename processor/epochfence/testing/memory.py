@@ -3,6 +3,7 @@
 Clients append events (calls, timeouts, results, compensations) through a `MemoryConnection`, and the processor writes
 one decision per event. The serialization, the partition task and the watchdog, which times out overdue calls, are
 production code. Only Kafka is faked, so there are no lost records, crashes or aborted transactions.
+The `explain_*` decorators only add a usage hint to the error for a wrong call.
 """
 
 import asyncio

@@ -49,7 +49,7 @@ class MemoryFence(Fence):
     """A `Fence` for tests. It needs no broker and no file, and works with the real clock and with `testing.run`.
 
     Closing waits for all calls and undos to finish, so the test can then inspect its backend. `alerts` collects a
-    `CallSummary` of each call escalated to an operator. Closing raises UndoKeepsFailingError if an undo failed
+    summary (`Story`) of each call escalated to an operator. Closing raises UndoKeepsFailingError if an undo failed
     three times in a row, and AssertionError if an injected fault was never triggered.
 
     Example:

@@ -99,7 +99,7 @@ class ProbedCall:
             self.error,
             is_declared_no_effect=self.declares_no_effect,
             earlier_in_doubt=attempts > 1,
-            trusts_own_status=tool.trusts_own_status,
+            trusts_own_status=tool.trusts_own_status,  # whether its own `ShopError(status=400)` stops retries
         )
         return verdict is AttemptVerdict.IN_DOUBT and tool.finishes and tool.has_attempt_after(attempts)
 
@@ -153,7 +153,8 @@ class ProbedCall:
                 if is_lazy and not self._result_codec.is_annotated:
                     self.return_value = list(self.return_value)
             reject_lazy_result(self.tool.function, self.return_value)  # rejects, say, a coroutine that was not awaited
-            self.declares_no_effect = self.tool.refused is not None and bool(self.tool.refused(self.return_value))
+            is_refusal = self.tool.refused
+            self.declares_no_effect = is_refusal is not None and bool(is_refusal(self.return_value))
             if not self.declares_no_effect:
                 _, self.stored_result = serialize_result(self._result_codec, self.return_value)
         except Exception as error:  # noqa: BLE001 - the scenario inspects it
@@ -189,7 +190,10 @@ class ProbedCall:
                 await nested.undo(with_result=with_result)
 
     def _build_callback_input(self, result: bytes | None) -> Effect:
-        """Describe the call's possible effect to its undo or lookup, as production does before the last undo."""
+        """Describe the call's possible effect to its undo or lookup.
+
+        Production may undo a call several times, while its request could still take effect. This mimics the last time.
+        """
         call = self._this_call
         key = call.idempotency_key
         run = CompensationRun(
