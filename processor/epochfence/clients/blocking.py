@@ -156,7 +156,7 @@ async def _cancel_other_tasks() -> None:
 
 def _unwrap(connection: BlockingConnection) -> Connection:
     expected = "the connection from `with blocking.connect(...) as connection`"
-    require_attribute(connection, "connection", "connection", expected)
+    require_attribute(connection, attribute="connection", name="connection", expected=expected)
     return connection.connection
 
 

@@ -9,8 +9,9 @@ The base class, `DispatchLoop`, reads the decisions, keeps the pending dispatche
 only then reports it. After a crash, a journaled success is reported without running the function again. Otherwise the
 function reruns, so it must first check what is left of the effect.
 
-`_policy` adjusts retry delays, alert delivery and shutdown. By default it only caps the delay. An agent's policy, for
-example, lets the process exit without an undo that is not due for minutes, since another replica can run it.
+`_policy` adjusts retry delays, alerts, shutdown, which tools' decisions are read, and the saved read positions. By
+default it only caps the delay. An agent's policy, for example, lets the process exit without an undo that is not due
+for minutes, since another replica can run it.
 """
 
 import asyncio

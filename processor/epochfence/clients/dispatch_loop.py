@@ -497,7 +497,7 @@ class DispatchLoop(ABC):
             self._wake_scheduler.set()
 
     async def _load_dispatch(self, open_dispatch: OpenDispatch) -> Dispatch:
-        """Return the full dispatch, refetching it from the log if its arguments and late result are not cached."""
+        """Return the full dispatch, refetching it from the log if its payloads are not cached."""
         dispatch = self._dispatches.pop_cached_dispatch(open_dispatch)
         if dispatch is None:
             committed = await retry(lambda: self._connection.decision(open_dispatch.partition, open_dispatch.seq))

@@ -10,7 +10,8 @@ points to the decision that closed it (`commit_seq`, a position in the log). The
     aborted, but an operator kept the effect      Kept           how the undo ended
     aborted, but its late result was kept         KeptAnswer     how the undo ended, and that result
 
-A result that arrives after the call has closed starts another undo, in a new *epoch*. The last undo is what counts.
+A closed call has the status COMMITTED whatever its outcome, so a decision's `commit*` fields do not imply success.
+A result that arrives after the call has closed may start another undo, in a new *epoch*. The last undo is what counts.
 """
 
 from functools import partial

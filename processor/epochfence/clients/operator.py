@@ -1,14 +1,12 @@
-"""Let a human operator resolve aborted calls whose effect may still exist.
+"""Let a human operator resolve aborted calls whose effect may still be standing.
 
-Suppose a `charge` times out, and the bank refuses every attempt at the refund. The call is *escalated*, and the charge
-is left standing. An operator lists such calls with `standing`, and has three choices:
+Suppose a `charge` times out, and the bank refuses every attempt to compensate for it with a refund. The operator finds
+the call among those still `standing`, and can `compensate_again`, report the refund as `done` by hand, or `keep` the
+charge. A call needs this in three states:
 
-    compensate_again   retry the refund
-    done               declare that the refund was done by hand, and close the call
-    keep               keep the charge, and close the call
-
-The last two are *resolutions*. A closed call can need one too, if its tool succeeds late: either the undo of that late
-effect has not succeeded yet (the call is *unsettled*), or the call is configured not to undo it automatically.
+    escalated    still open, and out of compensation attempts
+    unsettled    closed, but its tool succeeded late, and compensating for that has not succeeded yet
+    closed       its tool succeeded late, and the call is configured not to compensate automatically
 
 An operator cannot edit a call. It sends requests to the log, and the processor responds to each with a decision, which
 has the call's state. A call's attempts are numbered by *epoch*. Only requests for the current one (`live_epoch`) are
@@ -64,7 +62,7 @@ class CallChangedError(EpochfenceError):
 
 
 class Resolved(NamedTuple):
-    """The result of retrying an undo, whether or not it succeeded."""
+    """How far `compensate_all_again` got with one call. Check `undone`: the compensation may have failed again."""
 
     call_id: str
     newest: CommittedDecision | None
@@ -74,7 +72,7 @@ class Resolved(NamedTuple):
 
     @property
     def undone(self) -> bool:
-        """Whether the undo succeeded."""
+        """Whether the compensation succeeded."""
         return self.newest is not None and state_after(self.newest.decision) is State.UNDONE
 
     @property
@@ -85,7 +83,7 @@ class Resolved(NamedTuple):
 
 @explain_attributes(lambda: "List calls with standing(). Resolve them with compensate_all_again(), done() or keep()")
 class Operator:
-    """Resolves calls whose undo has run out of attempts, or whose tool succeeded late and has not been undone.
+    """Resolves calls that have run out of compensation attempts, or whose tool succeeded late.
 
     `name` is recorded as the events' source, and is not authenticated.
 
@@ -127,12 +125,12 @@ class Operator:
     async def standing(
         self, *, tool: str | None = None, since_ms: int | None = None, until_ms: int | None = None
     ) -> list[CallRecord]:
-        """List the calls whose effect may still exist, longest waiting first.
+        """List the calls whose effect may still be standing, longest waiting first.
 
         - `tool`: filter by tool name. If nothing matches exactly, prefixed names such as `shop/TOOL` match too.
         - `since_ms`, `until_ms`: filter by when the last epoch started or the late success arrived, in broker time.
 
-        Includes calls that cannot be undone, because an old processor dropped their arguments.
+        Includes calls that cannot be compensated, because an old processor dropped their arguments.
         """
         check_options(tool=tool, since_ms=since_ms, until_ms=until_ms)
         has_exact_name = False
@@ -145,8 +143,7 @@ class Operator:
             waiting_since_ms = _waiting_since_ms(record)
             if waiting_since_ms < (since_ms or 0) or (until_ms is not None and waiting_since_ms >= until_ms):
                 return False
-            # "Flagged" is a late effect under version 1 of the processor's rules, which `may_stand` does not cover.
-            return record.may_stand or record.has_flagged_effect
+            return record.may_stand or record.has_flagged_effect  # the latter if its arguments were dropped
 
         records = await as_log_reader(self._connection).calls(visit_and_filter)
         if has_exact_name:
@@ -154,7 +151,7 @@ class Operator:
         return sorted(records, key=_waiting_since_ms)
 
     async def compensate_again(self, call_id: str) -> AsyncIterator[CommittedDecision]:
-        """Request another undo attempt, even if the call has used up its epochs. Yields the decision."""
+        """Request another compensation attempt, even if the call has used up its epochs. Yields the decision."""
         with self._connection.watch(call_id) as watch:
             state_response = await self._query_resolvable_state(watch, call_id)
             epoch_response = await self._requests.start_epoch(watch, state_response.decision)
@@ -162,32 +159,32 @@ class Operator:
             yield epoch_response
 
     async def leave_to_a_person(self, again: Decision) -> CommittedDecision:
-        """Mark a call as needing an operator again, so that it stays listed until its undo succeeds.
+        """Escalate a call again, so that `standing` lists it until its compensation succeeds.
 
-        Use it if a retry will likely undo nothing. `again` is the decision that `compensate_again` yielded.
+        Use it if a retry will likely achieve nothing. `again` is the decision that `compensate_again` yielded.
         """
         return await self._requests.escalate(again)
 
     async def compensate_all_again(
         self, call_ids: Iterable[str], *, silence_ms: int = 10_000
     ) -> AsyncIterator[Resolved]:
-        """Retry the undos of many calls, and yield each call once it is closed or escalated again.
+        """Retry the compensations of many calls, and yield each call once it is closed or escalated again.
 
-        If nothing happens to any of them for `silence_ms`, the rest are yielded in their current states. A call
+        If the log is silent about all of them for `silence_ms`, the rest are yielded in their current states. A call
         that cannot be retried is yielded with the reason.
         """
         check_options(call_ids=call_ids, silence_ms=silence_ms)
         ids = iter(call_ids)
         idle_timer = IdleTimer(silence_ms / 1000)
         while batch := list(islice(ids, _BATCH_SIZE)):
-            tasks = [asyncio.ensure_future(self._retry_undo_and_wait(call_id, idle_timer)) for call_id in batch]
+            tasks = [asyncio.ensure_future(self._compensate_again_and_wait(call_id, idle_timer)) for call_id in batch]
             try:
                 for resolved in asyncio.as_completed(tasks):
                     yield await resolved
             finally:
                 await cancel_and_wait([task for task in tasks if not task.done()])
 
-    async def _retry_undo_and_wait(self, call_id: str, idle_timer: IdleTimer) -> Resolved:
+    async def _compensate_again_and_wait(self, call_id: str, idle_timer: IdleTimer) -> Resolved:
         with self._connection.watch(call_id) as watch:
             tracker = ChangeTrackingWatch(watch)
             try:
@@ -195,16 +192,16 @@ class Operator:
                 epoch_response = await self._requests.start_epoch(tracker, state_response.decision)
                 await self._raise_if_nothing_to_resolve(epoch_response)
             except EpochfenceError as error:
-                if tracker.newest is not None and ends_call(tracker.newest.decision):
-                    return Resolved(call_id, tracker.newest)  # another client closed it first
+                if tracker.last_change is not None and ends_call(tracker.last_change.decision):
+                    return Resolved(call_id, tracker.last_change)  # another client closed it first
                 return Resolved(call_id, newest=None, why_not=str(error))
             idle_timer.start()
-            newest = tracker.newest or epoch_response
+            newest = tracker.last_change or epoch_response
             while not ends_call(newest.decision) and newest.decision.verdict is not Verdict.ESCALATE:
                 response = await idle_timer.next_decision(tracker)
                 if response is None:
                     break
-                newest = tracker.newest or response
+                newest = tracker.last_change or response
             return Resolved(call_id, newest)
 
     async def done(
@@ -235,10 +232,10 @@ class Operator:
     ) -> AsyncIterator[CommittedDecision]:
         """Send requests until the call closes, at most `_MAX_REQUESTS`, and yield each response.
 
-        Each epoch accepts one resolution, which covers only the effects from before that epoch. So it takes:
+        Each epoch accepts one `done` or `keep`, which covers only the effects from before that epoch. So it takes:
 
-            an escalated call                           close_call
-            a call that has closed before               start_epoch, close_call
+            an escalated or unsettled call              close_call
+            any other closed call                       start_epoch, close_call
             a late result during the current epoch      close_call, start_epoch, close_call
 
         Reuse an open epoch, so that of two concurrent operators the first wins, as the call's record will show.
@@ -257,13 +254,13 @@ class Operator:
                     # This epoch is used up, but another client may have started the next one.
                     has_open_epoch = response.decision.live_epoch != state.live_epoch
                 else:
-                    # OPERATOR_EPOCH tells the clients that run undos to ignore this epoch.
+                    # OPERATOR_EPOCH tells the clients that run compensations to ignore this epoch.
                     response = await self._requests.start_epoch(tracker, state, ReasonCode.OPERATOR_EPOCH)
                     has_open_epoch = True
-                if tracker.final_decision is not None:  # the call has closed, or yet another late effect has appeared
+                if tracker.closing_or_late_effect is not None:
                     yield response
-                    if tracker.final_decision is not response:  # another client's event came first
-                        yield tracker.final_decision
+                    if tracker.closing_or_late_effect is not response:  # another client's event came first
+                        yield tracker.closing_or_late_effect
                     return
                 await self._raise_if_nothing_to_resolve(response)
                 yield response
@@ -276,7 +273,7 @@ class Operator:
             raise CallChangedError(f"call {call_id!r} has changed since it was listed{detail}")
 
     async def _has_open_epoch(self, state_response: CommittedDecision) -> bool:
-        """Whether the call still awaits an undo, or an operator has started an epoch and not yet closed it."""
+        """Whether the call still awaits compensation, or an operator has started an epoch and not yet closed it."""
         state = state_response.decision
         if _is_escalated_or_unsettled(state):
             return True
@@ -343,7 +340,7 @@ class _OperatorRequests:
         return await submit_event(self._connection, watch, event, self._timeout_ms)
 
     async def escalate(self, state: Decision) -> CommittedDecision:
-        """Report the undo as overdue, as the processor's watchdog would. With no epochs left, that escalates it."""
+        """Report a timeout, as the processor's watchdog would. With no epochs left, that escalates the call."""
         event = self._build_timeout(state, Cause.WATCHDOG)
         with self._connection.watch(state.call_id) as watch:
             return await submit_event(self._connection, watch, event, self._timeout_ms)
@@ -372,6 +369,7 @@ def _waiting_since_ms(record: CallRecord) -> int:
 
 
 def _is_closed(decision: Decision) -> bool:
+    """A closed call has the status COMMITTED whatever its outcome, even if it failed or was compensated."""
     return decision.status is Status.COMMITTED
 
 

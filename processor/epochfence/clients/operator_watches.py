@@ -18,9 +18,9 @@ class ChangeTrackingWatch(Watch):
 
     def __init__(self, watch: Watch) -> None:
         self._watch = watch
-        self.newest: CommittedDecision | None = None
-        self.final_decision: CommittedDecision | None = None
-        """The latest decision that ends the operator's request: it closes the call or reports another late effect."""
+        self.last_change: CommittedDecision | None = None
+        self.closing_or_late_effect: CommittedDecision | None = None
+        """The latest decision of either kind. Both end the operator's request."""
 
     def __exit__(self, *_: object) -> None:
         """Do nothing: the wrapped watch is closed by its owner."""
@@ -28,9 +28,9 @@ class ChangeTrackingWatch(Watch):
     async def next(self) -> CommittedDecision:
         committed = await self._watch.next()
         if state_after(committed.decision) is not None:  # None: the decision changed nothing
-            self.newest = committed
+            self.last_change = committed
             if ends_call(committed.decision) or committed.decision.orphaned_effect:
-                self.final_decision = committed
+                self.closing_or_late_effect = committed
         return committed
 
 

@@ -82,7 +82,7 @@ class Terms:
       tool honours.
     - `orphans`: how to handle a late success. The default, COMPENSATE, is always safe. Use REPORT only if no write can
       land after the undo, because the backend checks tokens (FenceGuard).
-    - `max_epochs`: 2 to 100.
+    - `max_epochs`: the limit on attempts, of the tool and its undo together, before the call is escalated. 2 to 100.
 
     `policy` and `orphans` also accept names, such as "REPLAY". Any other value raises UsageError.
 
@@ -127,7 +127,7 @@ def _in_connection_loop(
         try:
             request = method(self, *args, **kwargs)
         except TypeError:  # the arguments do not match the signature, so nothing has run
-            request = explained(self, *args, **kwargs)
+            request = explained(self, *args, **kwargs)  # fails too, but with the correct usage in its message
         return await (request if owner_loop is None else owner_loop.run(request))
 
     return wrapper
@@ -286,13 +286,13 @@ class Planner:
     async def wait(self, permit: Permit) -> CallOutcome:
         """Wait for the call's outcome, wherever its tool runs. Request a fence at the permit's deadline."""
         require_attribute(permit, "call_id", "permit", _PERMIT_HINT)
-        with self._watch(permit.call_id) as history:
-            state = await history.submit(self._build_state_query(permit.call_id), self._decision_timeout_ms)
+        with self._watch(permit.call_id) as subscription:
+            state = await subscription.submit(self._build_state_query(permit.call_id), self._decision_timeout_ms)
             if not isinstance(state, Permit):
                 return state
             if state.token != permit.token:  # a newer epoch is live, with a deadline of its own
                 permit = state
-            return await self._create_driver(history).wait_for_outcome(permit)
+            return await self._create_driver(subscription).wait_for_outcome(permit)
 
     @_in_connection_loop
     async def settled(self, call_id: str, within_ms: int) -> CallOutcome | Permit:
@@ -305,15 +305,15 @@ class Planner:
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + within_ms / 1000
         query = self._build_state_query(call_id)
-        with self._watch(call_id) as history:
-            state = await history.submit(query, self._decision_timeout_ms)
+        with self._watch(call_id) as subscription:
+            state = await subscription.submit(query, self._decision_timeout_ms)
             try:
                 while _is_open(state):
-                    committed = await wait_for_decision(history, deadline_s)
+                    committed = await wait_for_decision(subscription, deadline_s)
                     if committed is None:
                         break
                     if committed.decision.status is not None:  # None if the event reached no call
-                        state = await history.resolve_state(committed)
+                        state = await subscription.resolve_state(committed)
             except ClusterError as error:
                 return Unknown(call_id, str(error))
             return state
@@ -335,11 +335,11 @@ class Planner:
     ) -> CallOutcome:
         """Have a gateway run the tool, and wait for the outcome, fencing at the deadline. See `open` for arguments."""
         call = self._build_tool_call(tool, arguments, call_id, timeout_ms, idempotency_key, runner, terms, labels)
-        with self._watch(call.call_id) as history:
-            state = await history.submit(call, self._decision_timeout_ms)
+        with self._watch(call.call_id) as subscription:
+            state = await subscription.submit(call, self._decision_timeout_ms)
             if not isinstance(state, Permit):
                 return state
-            return await self._create_driver(history).wait_for_outcome(state)
+            return await self._create_driver(subscription).wait_for_outcome(state)
 
     @explain_arguments('planner.run(book, {"seat": 12}, timeout_ms=5_000), with any options by name')
     async def run(
@@ -389,17 +389,17 @@ class Planner:
     async def _run(self, call: ToolCall, function: ToolFunction, idempotent: bool) -> CallOutcome:
         """Run the call in a shielded task, which outlives a cancelled caller."""
         await require_write_access(self._connection, Result)
-        history = self._watch(call.call_id)
-        task = asyncio.create_task(self._open_and_wait(self._create_driver(history), call, function, idempotent))
+        subscription = self._watch(call.call_id)
+        task = asyncio.create_task(self._open_and_wait(self._create_driver(subscription), call, function, idempotent))
         try:
             return await asyncio.shield(task)
         finally:
             if task.done():
-                history.close()
+                subscription.close()
             else:
                 self._tools.track(task)
                 task.add_done_callback(_retrieve_exception)
-                task.add_done_callback(lambda _: history.close())
+                task.add_done_callback(lambda _: subscription.close())
 
     async def _open_and_wait(
         self, driver: CallDriver, call: ToolCall, function: ToolFunction, idempotent: bool
@@ -408,18 +408,18 @@ class Planner:
         return await driver.wait_for_outcome(state) if isinstance(state, Permit) else state
 
     def _watch(self, call_id: str) -> CallSubscription:
-        """Subscribe to a call's decisions. The caller must close the returned history."""
+        """Subscribe to a call's decisions. The caller must close the subscription."""
         return CallSubscription(self._connection, call_id)
 
-    def _create_driver(self, history: CallSubscription) -> CallDriver:
-        return CallDriver(self._connection, history, self.name, self._decision_timeout_ms, self._tools)
+    def _create_driver(self, subscription: CallSubscription) -> CallDriver:
+        return CallDriver(self._connection, subscription, self.name, self._decision_timeout_ms, self._tools)
 
     # ---- building and submitting events ------------------------------------------------------------------------------
 
     async def _submit(self, event: Event) -> PermitOrOutcome:
         """Append an event. Return the call's resulting state, or Unknown if no decision arrives in time."""
-        with self._watch(event.call_id) as history:
-            return await history.submit(event, self._decision_timeout_ms)
+        with self._watch(event.call_id) as subscription:
+            return await subscription.submit(event, self._decision_timeout_ms)
 
     def _build_state_query(self, call_id: str) -> Timeout:
         """The protocol has no query event. A Timeout that changes nothing gets a decision with the call's state."""

@@ -190,7 +190,7 @@ class LogConnection(LogReader, ABC):
 
     home: OwnerLoop
     error_messages = True
-    """The value of `Settings.error_messages`."""
+    """Whether the log stores the messages of tool and undo errors, or only their exception classes."""
     log_options = ""
     """The CLI options that select this log, for commands suggested to the user."""
     _topic_metadata: TopicLayout
@@ -245,7 +245,7 @@ class LogConnection(LogReader, ABC):
         """Fetch one decision by `seq`. Raises LogError if there is none."""
         cache_key = "decision", partition, seq
         committed: CommittedDecision | None = self._recent.get_cached(cache_key)
-        if committed is None:
+        if committed is None:  # not fetched before, but it may be among the records recently read from the log
             committed = await self._search_cache(partition, lambda: self._recent.get_decision(partition, seq))
         if committed is None:
             committed = await self._fetch_decision(partition, seq)
@@ -264,7 +264,7 @@ class LogConnection(LogReader, ABC):
     async def decisions_before(
         self, found: CommittedDecision, enough: Callable[[CommittedDecision], bool]
     ) -> list[CommittedDecision]:
-        """Fetch the call's decisions before `found`, oldest first, through the first one that satisfies `enough`."""
+        """Search the call's decisions backwards from `found` until one is `enough`. Return them oldest first."""
         earlier = await self._search_cache(found.partition, lambda: self._recent.get_earlier_decisions(found, enough))
         if earlier is None:
             earlier = await self._fetch_decisions_before(found, enough)

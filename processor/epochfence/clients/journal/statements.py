@@ -402,7 +402,7 @@ class SqlDoneJournal:
 
 
 class OffsetStore:
-    """A reader's persistent map of partition to next offset. `sql.py` also stores the server identity in one."""
+    """A reader's persistent map of partition to next offset."""
 
     def __init__(self, topic_id: str, reader: str) -> None:
         self._reader_params = {"topic_id": topic_id, "reader": reader}
