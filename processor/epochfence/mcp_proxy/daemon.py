@@ -29,7 +29,7 @@ from epochfence.mcp_proxy.lingering_servers import LingeringServers
 from epochfence.mcp_proxy.pipe import END_MARKER
 from epochfence.mcp_proxy.state_directory import DaemonFiles, get_daemon_files
 from epochfence.mcp_proxy.transport.messages import MESSAGE_MAX_BYTES, OversizedLine, read_lines
-from epochfence.mcp_proxy.transport.servers import Handshake, ServerProcess, create_server, with_user
+from epochfence.mcp_proxy.transport.servers import Handshake, ServerProcess, attach_signed_in_user, create_server
 from epochfence.mcp_proxy.transport.session import PassThrough, Session
 from epochfence.mcp_proxy.transport.task_registry import TrackedTask
 from epochfence.system.asyncio_compat import timeout
@@ -136,7 +136,7 @@ class Daemon:
             # Only the HTTP listener (`--listen`) requests an exit reason.
             handshake = handshake._replace(over_http=wants_exit_reason, inherited_fds=fd_pairs)
             # `passed` is the user name and token that the listener forwards for its client.
-            handshake = with_user(read_config(self._config_path).server, handshake, payload.get("passed"))
+            handshake = attach_signed_in_user(read_config(self._config_path).server, handshake, payload.get("passed"))
             warn = partial(_warn, stderr_fd)
             await self._run_session(handshake, reader, writer, warn, observe=bool(payload.get("observe")))
             exit_status = b"0"

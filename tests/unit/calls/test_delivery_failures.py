@@ -6,7 +6,8 @@ from contextlib import asynccontextmanager
 import pytest
 
 from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.deliveries import DeliveryTracker, TrackedOutcome
+from epochfence.calls.finishing.deliveries import DeliveryTracker
+from epochfence.calls.finishing.outcome_watcher import TrackedOutcome
 from epochfence.protocol.events import Timeout
 from tests.support.logs.scripted_calls import (
     FAILS,

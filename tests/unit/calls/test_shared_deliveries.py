@@ -7,7 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.deliveries import DeliveryTracker, TrackedOutcome
+from epochfence.calls.finishing.deliveries import DeliveryTracker
+from epochfence.calls.finishing.outcome_watcher import TrackedOutcome
 from tests.support.logs.scripted_calls import FAILS, HANGS, REFUSES, Reply, about, now, scenario
 
 

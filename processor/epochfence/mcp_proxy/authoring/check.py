@@ -1,20 +1,23 @@
 """`epochfence mcp check`: compare a server's tools with the TOML config, and draft the missing `[tools.NAME]` tables.
 
-If a server has `create_issue` and `delete_issue`, the second probably undoes the first. But a wrong undo destroys data,
-so the guess is written only as a comment, until the user has proven it with real calls (`mcp probe`).
+If a server has `create_issue` and `delete_issue`, the second probably undoes the first:
 
-1. `assess_tools` starts the server and lists its tools, without calling any.
-2. `_assess_tool` validates each tool's table, and guesses an undo from names and schemas.
-3. `_add_resources` suggests lock keys, such as `$.arguments.issue_id`, so that calls on one issue run one at a time.
-4. With `--apply`, the CLI passes the assessments to `apply_draft`, which edits the file.
+    [tools.create_issue]
+    resource = ["$.arguments.title"]         # calls on the same resource run one at a time
+    undo = "delete_issue"
+    undo_arguments = { id = "$.result.id" }  # a path's root is `arguments`, `result` or `before` (the old value)
 
-A tool in "finish" mode needs no undo: a call that times out runs to completion, and its effect is kept.
+But a wrong undo destroys data, so the guess is only a comment until the user has proven it with real calls
+(`mcp probe`). Meanwhile the table gets `in_doubt = "finish"`: a call that times out may finish, and is not undone.
+
+`assess_tools` checks and drafts, without calling any tool. Its *warnings* fail the check, while *hints* are only
+printed. With `--apply`, the CLI passes the assessments to `apply_draft`, which edits the file.
 """
 
 import asyncio
 import os
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -38,7 +41,7 @@ from epochfence.mcp_proxy.json_paths import uses_root
 from epochfence.mcp_proxy.state_directory import get_daemon_files
 from epochfence.mcp_proxy.transport.initialization import initialize_session
 from epochfence.mcp_proxy.transport.messages import UpstreamServer
-from epochfence.mcp_proxy.transport.servers import Handshake, create_server, with_user
+from epochfence.mcp_proxy.transport.servers import Handshake, attach_signed_in_user, create_server
 from epochfence.mcp_proxy.transport.session import PassThrough, ServerGoneError, Session, SessionFence
 from epochfence.mcp_proxy.transport.tool_hints import NO_OBSERVATIONS, ListedTool
 from epochfence.system.asyncio_compat import timeout
@@ -46,7 +49,7 @@ from epochfence.text.input import read_file
 from epochfence.text.printable import printable
 from epochfence.text.toml_text import format_toml_lines
 
-_HANDSHAKE_TIMEOUT_S = 60.0
+_STARTUP_TIMEOUT_S = 60.0
 """`npx` may have to install the server first."""
 _LEFTOVER_FINISH_HINT = (
     'the drafted in_doubt = "finish" is still set, so a late call is finished, not undone. Remove that line to undo '
@@ -67,8 +70,8 @@ async def open_session(
     server exits or does not respond.
     """
     stderr = os.fdopen(os.dup(sys.stderr.fileno()), "wb", buffering=0)  # npx writes its errors there
-    handshake = with_user(config.server, Handshake(dict(os.environ), str(Path.cwd()), stderr))
-    server = create_server(config.server, handshake)
+    launch_options = Handshake(environment=dict(os.environ), directory=str(Path.cwd()), stderr=stderr)
+    server = create_server(config.server, attach_signed_in_user(config.server, launch_options))
     await server.start()
     session = Session(wrap_server(server), fence or PassThrough(), send_to_client)
     relay_task = asyncio.create_task(session.relay())
@@ -78,13 +81,13 @@ async def open_session(
         if hint := suspect_commands.explain_failed_command(config.server.command):
             advice += f". {hint}"
     try:
-        async with timeout(_HANDSHAKE_TIMEOUT_S):
+        async with timeout(_STARTUP_TIMEOUT_S):
             await initialize_session(session)
         yield session
     except ServerGoneError:
         raise EpochfenceError(f"the server disconnected without responding. {advice}") from None
     except TimeoutError:
-        raise EpochfenceError(f"the server did not answer within {_HANDSHAKE_TIMEOUT_S:.0f} s. {advice}") from None
+        raise EpochfenceError(f"the server did not answer within {_STARTUP_TIMEOUT_S:.0f} s. {advice}") from None
     finally:
         await session.close()
         relay_task.cancel()
@@ -123,20 +126,21 @@ class ToolAssessment(NamedTuple):
 
     @property
     def undo_summary(self) -> str:
+        """The report's text on how a call that times out is undone, such as "by delete_issue, from its answer"."""
         if not self.tool.has_effect and self.existing_table is None:
             return "only reads"
         for table in (self.existing_table, ToolConfig(**self.new_keys)):
             if table is not None and table.has_undo:
                 return _describe_undo(self.tool.name, table)
-        # Without an undo, a call that times out is either left to complete (as in a drafted table) or escalated.
         finishes = self.existing_table is None or self.existing_table.in_doubt == "finish"
-        fallback = "a call is finished" if finishes else "a person is asked"
+        on_timeout = "a call is finished" if finishes else "a person is asked"
         if self.guess is None:
-            return f"no undo: {fallback}"
-        if self.guess.arguments is None:
+            return f"no undo: {on_timeout}"
+        if self.guess.arguments is None:  # they depend on a result whose shape is unknown
             return f"perhaps by {self.guess.tool}, with values from its answer"
-        method = "written back" if uses_root(self.guess.arguments, "before") else f"by {self.guess.tool}"
-        return f"{fallback}; perhaps {method}, if a probe shows it"
+        restores_old_value = uses_root(self.guess.arguments, "before")
+        method = "written back" if restores_old_value else f"by {self.guess.tool}"
+        return f"{on_timeout}; perhaps {method}, if a probe shows it"
 
     def as_json(self) -> dict[str, Any]:
         is_active = self.adds_undo
@@ -151,10 +155,11 @@ class ToolAssessment(NamedTuple):
 
 
 def _describe_undo(name: str, table: ToolConfig) -> str:
-    undo = table.undo or table.undo_new
+    undo = table.undo or table.undo_new  # the latter applies only if the call created its object
     if config_mistakes.is_write_back(name, undo, table.undo_arguments):
         return "written back"  # the same tool is called again with the old value
-    source = "answer" if uses_root(table.templates, "result") else "arguments"
+    needs_result = uses_root(table.templates, "result")
+    source = "answer" if needs_result else "arguments"
     return f"by {undo}, from its {source}"
 
 
@@ -165,48 +170,53 @@ async def assess_tools(path: Path, config_text: str = "") -> list[ToolAssessment
     """
     config_text = config_text or read_file(path)
     config = parse_config(config_text, path)
-    # Kept apart from the assessments' warnings, which fail the check: a suspect value may be intended.
-    for warning in suspect_values.find_suspect_values(config, Path(os.path.realpath(path)).parent):
-        print(printable(f"epochfence: {path} {warning}"), file=sys.stderr)
+    _print_hints(str(path), suspect_values.find_suspect_values(config, Path(os.path.realpath(path)).parent))
     async with open_session(config) as session:
         tools = await fetch_tools(session, path)
     for name, table in config.tools.items():
-        for warning in suspect_arguments.find_suspect_names(table, tools[name]) if name in tools else ():
-            print(printable(f"epochfence: {path} [tools.{name}]: {warning}"), file=sys.stderr)
-        for warning in suspect_arguments.find_suspect_roles(name, table, tools):
-            print(printable(f"epochfence: {path} [tools.{name}]: {warning}"), file=sys.stderr)
+        location = f"{path} [tools.{name}]:"
+        if name in tools:
+            _print_hints(location, suspect_arguments.find_suspect_names(table, tools[name]))
+        _print_hints(location, suspect_arguments.find_suspect_roles(name, table, tools))
         if table.has_undo and drafts.has_finish_line(config_text, name):
-            print(printable(f"epochfence: {path} [tools.{name}]: {_LEFTOVER_FINISH_HINT}"), file=sys.stderr)
+            _print_hints(location, [_LEFTOVER_FINISH_HINT])
     missing = [ListedTool(name) for name in config.tools if name not in tools]
     assessments = [_assess_tool(path, config_text, config, tool, tools) for tool in (*tools.values(), *missing)]
     return _add_resources(assessments)
 
 
+def _print_hints(location: str, hints: Iterable[str]) -> None:
+    """Hints do not fail the check, since what looks suspect may be intended."""
+    for hint in hints:
+        print(printable(f"epochfence: {location} {hint}"), file=sys.stderr)
+
+
 def _add_resources(assessments: list[ToolAssessment]) -> list[ToolAssessment]:
-    """Suggest locks (`resource`) for each new table and new undo, and for other tools that change the same objects."""
-    undo_locks_by_tool = {
+    """Suggest a `resource` for each new table and new undo, and for other tools that change the same objects."""
+    undo_resources_by_tool = {
         assessment.tool.name: resource_guessing.guess_undo_resources(assessment.tool, assessment.guess)
         for assessment in assessments
         if assessment.guess and assessment.new_keys  # so far, only a proven guess has added keys
     }
-    all_undo_locks = [lock for locks in undo_locks_by_tool.values() for lock in locks]
+    all_undo_resources = [resource for resources in undo_resources_by_tool.values() for resource in resources]
     tables = [assessment.existing_table for assessment in assessments if assessment.existing_table is not None]
-    # `resource` is written as a list, or as a table by kind (`{ file = ... }`). A lock in one form does not block a
-    # lock in the other, so follow the form that the config already uses.
-    uses_kinds = not any(table.resource and isinstance(table.resource, list) for table in tables)
+    # `resource` is a list (`["$.arguments.path"]`) or is grouped by kind (`{ file = "$.arguments.path" }`). Resources
+    # in different forms never match, so follow the form that the config already uses.
+    should_group_by_kind = not any(table.resource and isinstance(table.resource, list) for table in tables)
 
     def add_resource(assessment: ToolAssessment) -> ToolAssessment:
         tool = assessment.tool
         if not tool.has_effect or (assessment.existing_table is not None and assessment.existing_table.resource):
             return assessment
-        locks = undo_locks_by_tool.get(tool.name, []) + resource_guessing.find_shared_resources(tool, all_undo_locks)
+        resources = undo_resources_by_tool.get(tool.name, []).copy()
+        resources += resource_guessing.find_shared_resources(tool, all_undo_resources)
         if assessment.existing_table is None:
-            locks += resource_guessing.find_identifier_paths(tool)
-        locks = list(dict.fromkeys(locks))
-        if not locks:
+            resources += resource_guessing.find_identifier_paths(tool)
+        resources = list(dict.fromkeys(resources))
+        if not resources:
             return assessment
-        resource = resource_guessing.group_by_kind(tool, locks) if uses_kinds else locks
-        return assessment._replace(new_keys={"resource": resource} | assessment.new_keys)
+        setting = resource_guessing.group_by_kind(tool, resources) if should_group_by_kind else resources
+        return assessment._replace(new_keys={"resource": setting} | assessment.new_keys)
 
     return [add_resource(assessment) for assessment in assessments]
 
@@ -218,6 +228,7 @@ def _assess_tool(
     guess = guess_undo(tool, tools) if tool.name in tools and _needs_undo(tool, table) else None
     # The TOML keys that configure the guessed undo, once `mcp probe` has proven it.
     proven_keys = None if guess is None else proofs.load_proven_keys(path, config.server, tool.name, guess)
+    has_proof = proven_keys is not None
     warnings = [] if table is None else _find_warnings(tool, table, tools)
     new_keys: ToolTable = {}
     comment: list[str] = []
@@ -226,7 +237,7 @@ def _assess_tool(
         new_keys = {key: value for key, value in proven_keys.items() if key not in user_keys}
     elif table is None:
         comment = drafts.format_guess_comment(path, tool, guess)
-    elif proven_keys is None and not drafts.has_generated_comment(config_text, tool.name):
+    elif not has_proof and not drafts.has_generated_comment(config_text, tool.name):
         guess = None  # users opt out of unproven guesses by deleting the generated comment
     elif guess is not None:
         comment = _format_comment_if_new(path, config_text, tool, guess)
@@ -270,28 +281,28 @@ def _format_table(assessment: ToolAssessment, first_lines: list[str]) -> str:
     return "\n".join(["", drafts.format_header(assessment.tool.name), *first_lines, *assessment.new_lines, ""])
 
 
-def apply_draft(path: Path, new_config: str, assessments: list[ToolAssessment]) -> None:
+def apply_draft(path: Path, server_toml: str, assessments: list[ToolAssessment]) -> None:
     """Write new tables and new keys into the config. Raises UsageError.
 
-    `new_config` is the `[server]` table if there is no file yet, and otherwise empty.
+    `server_toml` is the `[server]` table if there is no file yet, and otherwise empty.
     """
-    text = new_config or read_file(path)
+    text = server_toml or read_file(path)
     for assessment in assessments:
         if assessment.extends_table:
             name, lines = assessment.tool.name, assessment.new_lines
             has_undo = assessment.adds_undo
             keep_comment = not assessment.comment_lines and not has_undo
             text = drafts.insert_into_table(text, name, lines, keep_comment=keep_comment, has_undo=has_undo)
-    if new_config or format_table_additions(assessments) or format_new_tables(assessments):
+    if server_toml or format_table_additions(assessments) or format_new_tables(assessments):
         drafts.write_config(path, text + format_new_tables(assessments))
 
 
-def require_same_server(path: Path, new_config: str) -> None:
-    """Raise UsageError if `new_config` is non-empty and names a different server than the file at `path`."""
-    if not new_config:
+def require_same_server(path: Path, server_toml: str) -> None:
+    """Raise UsageError if `server_toml` is non-empty and names a different server than the file at `path`."""
+    if not server_toml:
         return
     server = read_config(path).server
-    requested = parse_config(new_config, path).server
+    requested = parse_config(server_toml, path).server
     if (server.command, server.url) != (requested.command, requested.url):
         raise UsageError(
             f"{path} exists and names another server. Words after the file are a server's command, not tool names: "

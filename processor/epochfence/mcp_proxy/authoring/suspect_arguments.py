@@ -4,6 +4,7 @@
     resource = "$.arguments.path"         # what a call locks; "$." starts a path into the call's data
     before = "read_file"                  # reads the old value
     before_arguments = { path = "path" }  # suspect: the author meant "$.arguments.path"
+    before_absent = "No such file"        # recognizes that there is no old value
     undo = "write_file"                   # writes the old value back
     undo_new = "delete_file"              # the undo if the file was new
     lookup = "stat_file"                  # finds the effect if the result is lost

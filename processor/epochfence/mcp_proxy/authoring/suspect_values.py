@@ -1,11 +1,15 @@
 """Hints for config values that are valid, but probably not read as their author meant. None fails `mcp check`.
 
 [server]
+name = "hotel"
+command = ["hotel-server"]
 env = { TOKEN = "$TOKEN" }  # suspect: only ${TOKEN} is expanded
 on_attention = "./page.sh"  # the alert command, for calls that need an operator
 all_clear = true            # also run it when they no longer do
 
-[tools.book_room]           # these values are regular expressions, which recognize:
+[tools.book_room]
+undo = "cancel_booking"
+# The rest are regular expressions, which recognize:
 harmless = "invalid date"   # an error after which nothing was booked
 doubtful = "timed out"      # an error after which the room may be booked
 refused = "already taken"   # a "success" that booked nothing

@@ -2,7 +2,7 @@
 
 A client calls `send_email`, which is slow. The call runtime logs and sends the request, while `supervise`:
 
-1. Waits for the server's response. After `max_timeout_s` it replies "still running", and goes on waiting.
+1. Waits for the server's response. If `max_timeout_s` is set and passes, it replies "still running", and waits on.
 2. Waits for the log's decision, which says whether the call counts as a success.
 3. Combines the two into `call.outcome`: SUCCEEDED, FAILED or UNKNOWN.
 4. Replies. If the client has timed out by then, the outcome is marked undelivered. The proxy later sends it in reply to
@@ -13,7 +13,8 @@ import asyncio
 from functools import partial
 
 from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.deliveries import DeliveryTracker, TrackedOutcome
+from epochfence.calls.finishing.deliveries import DeliveryTracker
+from epochfence.calls.finishing.outcome_watcher import TrackedOutcome
 from epochfence.calls.request import CallResult
 from epochfence.clients.outcomes import Committed, UnderWay
 from epochfence.logger import Logger

@@ -17,7 +17,8 @@ so often only its `TrackedOutcome` is at hand, and not the call object.
 from collections.abc import Iterable, Mapping
 
 from epochfence.calls.finishing.client_retries import DuplicateAction, DuplicateComparison, EffectStatus
-from epochfence.calls.finishing.deliveries import DeliveryTracker, TrackedOutcome
+from epochfence.calls.finishing.deliveries import DeliveryTracker
+from epochfence.calls.finishing.outcome_watcher import TrackedOutcome
 from epochfence.mcp_proxy.fence import model_messages, result_notices
 from epochfence.mcp_proxy.fence.fenced_call import ReadBody
 from epochfence.mcp_proxy.fence.finishing_call import RunToCompletionCall

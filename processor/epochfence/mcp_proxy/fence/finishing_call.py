@@ -21,7 +21,7 @@ from contextlib import contextmanager
 from functools import cached_property
 
 from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.deliveries import TrackedOutcome
+from epochfence.calls.finishing.outcome_watcher import TrackedOutcome
 from epochfence.calls.run_state import ExecutionContext, ToolExecution
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
@@ -40,7 +40,7 @@ from epochfence.mcp_proxy.transport.tasks import ServerTask, is_task_handle
 
 
 def is_undone_at_deadline(execution: ToolExecution) -> bool:
-    """True only until the log is upgraded to support running to completion. The runtime then falls back to undoing."""
+    """Whether the log is too old to support running to completion, so that the runtime falls back to undoing."""
     return not execution.tool.finishes
 
 
@@ -65,18 +65,18 @@ class RunToCompletionCall(ProxiedCall):
         self.ticket = ticket  # keeps a client's calls in order
         self.received_at_s = asyncio.get_running_loop().time()
 
-        # `CallSupervisor` owes a departed client the result only if the call was sent and the client cannot poll.
         self.sending_started: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.client_polls_for_result = False
+        self.client_polls_for_result = False  # it got an MCP task handle, so the proxy owes it no result
 
         self.is_waiting_for_original = False
         self.waiting_duplicates: list[RunToCompletionCall] = []
         self.cancellation = HeldCancellation(self.max_effect_delay_s, blocks_another_call, self.waiting_duplicates)
 
-        # Set by `CallSupervisor`.
         self.reply_if_duplicate_of_remote_call: Callable[[str], Awaitable[None]] | None = None
-        """Given this call's id, looks for its original in other proxies that share the log, and may `send_reply`."""
-        self.was_reported_running = False  # the model got "still running" or "in doubt" instead of a result
+        """Set by `CallSupervisor`. Given this call's id, looks for its original in other proxies, and may reply."""
+        self.was_reported_running = False
+        """Whether the model was told that the call started: by `CallSupervisor`, or by `DuplicateHandler` in reply to a
+        duplicate."""
 
     @cached_property
     def digests(self) -> list[str]:
@@ -101,7 +101,9 @@ class RunToCompletionCall(ProxiedCall):
         except EpochfenceError as error:
             self.send_reply(describe_not_started(self, str(error)))
         await self.ticket.wait_for_turn()
-        self.ticket.release()  # the next call cannot wake before this task yields, in `session.request`
+        # Release before sending: the line below returns only with the response, and later calls must not wait for that.
+        # The order still holds, since the next call cannot wake before this task yields, in `session.request`.
+        self.ticket.release()
         return await super().execute(body_store, context)  # skips `_call_server` if a reply was sent above
 
     async def _call_server(self, execution: ToolExecution) -> ServerResponse:
@@ -161,6 +163,8 @@ class RunToCompletionCall(ProxiedCall):
             self.is_waiting_for_original = False
             if original is not None:
                 original.waiting_duplicates.remove(self)
+                # A user who cancels the duplicate means to stop the work, which the server knows only as the original.
+                # So this call's cancellation, if any, replaces the one that is held for the original.
                 original.cancellation.restart_hold(original, self.cancellation.message)
 
     def stop_waiting_for_server(self) -> None:

@@ -21,7 +21,8 @@ from dataclasses import dataclass
 from weakref import WeakKeyDictionary, WeakSet, ref
 
 from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.deliveries import DELIVERY_RETENTION_S, DeliveryTracker, TrackedOutcome
+from epochfence.calls.finishing.deliveries import DeliveryTracker
+from epochfence.calls.finishing.outcome_watcher import DELIVERY_RETENTION_S, TrackedOutcome
 from epochfence.mcp_proxy.fence import model_messages, result_notices
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall, ReadBody
 from epochfence.mcp_proxy.fence.runtime_mapping import strip_server_name
@@ -41,7 +42,7 @@ def create_tracked_outcome(call: ProxiedCall, received_at_s: float, digest: str)
         received_at_s,
         digest=digest,  # of the tool and arguments
         account_digest=call.session.account.account_digest,  # of the client's credentials and settings
-        identity_digest=call.session.account.identity_digest,  # omits secrets, so it survives a token rotation
+        identity_digest=call.session.account.identity_digest,  # of non-secret identifiers only, such as GITHUB_ORG
         timeout_ms=int(call.tool_config.timeout_s * 1000),
         client=ref(call.session),
     )

@@ -33,7 +33,7 @@ class SecretMasker:
         unlogged_names = tool.unlogged or ()
         unlogged = {name: self._register_secret(value) for name, value in arguments.items() if name in unlogged_names}
         self.masked_arguments: dict[str, Any] = arguments | unlogged
-        # `calls` are the tool's undo, lookup and `before`. An explicit `unlogged = []` turns the detection off.
+        # `helper_calls` are the tool's undo, lookup and `before`. An explicit `unlogged = []` turns the detection off.
         if tool.in_doubt == "finish" and not tool.helper_calls and tool.unlogged != []:
             # An error may quote the server's command line or URL.
             self._register_secret(detection.find_secrets_in_command(server.command or [server.url or ""]))

@@ -1,15 +1,18 @@
-"""Undoes an aborted MCP tool call by calling another tool of the same server, with the same account's credentials.
+"""Undoes an aborted MCP tool call by calling another tool of the same server.
 
-If `create_issue` timed out, the call runtime passes that call, as an `Effect`, to `McpUndoer.undo`, which calls
-`delete_issue`. A tool that overwrites data has a `before` tool, which read the old state for the undo to write back.
-The runtime also asks whether the undo can be sent yet (`poll_undo_readiness`), and whether a call that has no result
-took effect (`look_up_effect`).
+    [tools.create_issue]
+    undo = "delete_issue"
+    lookup = "get_issue"
 
-Exceptions tell the runtime how to go on:
+If `create_issue` times out, the call runtime passes that call, as an `Effect`, to these methods of `McpUndoer`:
 
-- `CannotUndoNow`: wait until credentials are available.
-- `NotCompensated`: this attempt failed, so retry.
-- `PersonNeeded`: escalate the call to an operator.
+- `poll_undo_readiness`: can the undo be sent yet? It needs the credentials of the account that made the call. They are
+  never logged, so a restarted proxy process (daemon) may have to wait for a client of that account to connect.
+- `look_up_effect`: the call has no result, so does `get_issue` find the issue?
+- `undo`: call `delete_issue`. This can be repeated, since a slow request may take effect after the first undo.
+
+The runtime retries after `NotCompensated` (also from a lookup), waits after `CannotUndoNow`, and asks a person after
+`PersonNeeded`.
 """
 
 import asyncio
@@ -44,13 +47,13 @@ from epochfence.system.backoff import backoff_delay
 from epochfence.system.bounded_dict import BoundedDict
 
 UndoSessionProvider = Callable[[str | None], Awaitable[Session]]
-"""Returns a server session for the account whose credentials have the given digest."""
+"""Returns a server session for the account with the given digest."""
 
 _RESPONSE_TIMEOUT_S = 60.0
 _MAX_AUTH_BACKOFF_S = 15.0
 _ESCALATE_AFTER_MS = 900_000
 """Nobody would notice an undo waiting for credentials, so after this long each poll counts as a failed attempt.
-Enough failures escalate the call to an operator, after which polling continues quietly."""
+Enough failures escalate the call to a person, after which polling continues quietly."""
 _MAX_TRACKED_REQUESTS = 10_000
 """Finished requests stay tracked, so that a later `epochfence undo` can reuse their sessions."""
 
@@ -83,13 +86,26 @@ class LocalRequestState:
 
 
 def build_sender_fields(daemon_name: str, tracking_id: str, account: Account) -> CallValues:
-    """Return the fields that are logged beside a call's arguments, so that its undo can tell who made it."""
+    """Return the fields that are logged beside a call's arguments. `_LoggedCall` reads them back."""
     return {
         "by": daemon_name,
-        "request": tracking_id,  # the key in `McpUndoer.request_states`
-        "account": account.credentials_digest,
-        "environment": account.account_digest,  # credentials plus settings, by which an undo finds its session
+        "request": tracking_id,
+        "account": account.credentials_digest,  # for detecting conflicts between calls, not for undos
+        "environment": account.account_digest,
     }
+
+
+class _LoggedCall(NamedTuple):
+    """The call to undo, decoded from the log."""
+
+    effect: Effect
+    values: CallValues
+    """What the config's templates can refer to, as in `$.arguments.title` or `$.result.id`."""
+    daemon_name: str
+    tracking_id: str
+    account_digest: str | None
+    """A hash of the client's credentials and settings."""
+    is_from_older_release: bool
 
 
 def _may_take_over(call: UnfinishedCall, now_ms: int) -> bool:
@@ -115,22 +131,21 @@ class McpUndoer:
 
     async def undo(self, tool: ToolConfig, effect: Effect) -> None:
         """Remove the call's effect. Raises PersonNeeded, NotCompensated and the errors of `_call_tool`."""
-        values = self._load_values(effect)
-        if self._needs_no_undo(effect, values):
+        call = self._decode_call(effect)
+        if self._needs_no_undo(call):
             return
         try:
-            request = undo_plan.build_undo_request(tool, values)
+            request = undo_plan.build_undo_request(tool, call.values)
         except NeedsPersonError as error:
             raise PersonNeeded(str(error)) from None
         if request is None:  # the call changed nothing
             return
-        # A `before` tool may return "No such file" as an ordinary result, which must not be written back as content.
-        if undo_plan.may_restore_not_found_text(tool, values):
-            await self._validate_old_value(tool, effect, values)
-        failure = get_undo_error(tool, await self._call_tool(effect, values, request, is_write=True))
-        verification = undo_plan.build_verification_request(tool, values)
+        if undo_plan.may_restore_not_found_text(tool, call.values):
+            await self._refuse_to_restore_not_found_text(tool, call)
+        failure = get_undo_error(tool, await self._call_tool(call, request, is_write=True))
+        verification = undo_plan.build_verification_request(tool, call.values)
         if verification is not None:
-            was_restored = undo_plan.is_restored(tool, values, await self._call_tool(effect, values, verification))
+            was_restored = undo_plan.is_restored(tool, call.values, await self._call_tool(call, verification))
             if was_restored:
                 # The observed state overrides the undo's own error.
                 failure = None
@@ -138,21 +153,25 @@ class McpUndoer:
                 failure = failure or f"it is done, but {verification.tool} still shows the change"
         if failure is not None:
             raise NotCompensated(f"{request.tool} said: {failure}")
-        if (state := self._find_request_state(values)) is not None:
+        if (state := self._find_request_state(call)) is not None:
             state.is_undone = True
 
-    async def _validate_old_value(self, tool: ToolConfig, effect: Effect, values: CallValues) -> None:
-        """Raise PersonNeeded if the "old value" is just what the `before` tool returns for a nonexistent object."""
-        before_arguments = fill_template(tool.before_arguments, values)
+    async def _refuse_to_restore_not_found_text(self, tool: ToolConfig, call: _LoggedCall) -> None:
+        """Raise PersonNeeded rather than write "No such file" into a file.
+
+        To undo `write_file`, the proxy writes back what the config's `before` tool had read. Without a `before_absent`
+        pattern, a not-found message looks like content, so compare it with the response for a random name.
+        """
+        before_arguments = fill_template(tool.before_arguments, call.values)
         if tool.before is None or before_arguments is MISSING:
             return
-        fake_arguments = not_found_patterns.randomize_identifier(before_arguments, list(before_arguments))
-        if fake_arguments is None:
+        control_arguments = not_found_patterns.randomize_identifier(before_arguments, list(before_arguments))
+        if control_arguments is None:
             return
-        response = await self._call_tool(effect, values, ToolRequest(tool.before, fake_arguments))
+        response = await self._call_tool(call, ToolRequest(tool.before, control_arguments))
         not_found_text = get_result_text(response.result)
-        pattern = not_found_patterns.build_message_pattern(not_found_text, fake_arguments, any_number=False)
-        old_text = get_result_text(values["before"])
+        pattern = not_found_patterns.build_message_pattern(not_found_text, control_arguments, any_number=False)
+        old_text = get_result_text(call.values["before"])
         if pattern and get_error_text(response) is None and matches(pattern, old_text, fullmatch=True):
             raise PersonNeeded(f"{tool.before} has found nothing, and the config has no `before_absent`")
 
@@ -163,19 +182,19 @@ class McpUndoer:
         it. With "finish" the issue stays, and the lookup's result stands in for the lost one.
         """
         assert tool.lookup is not None
-        values = self._load_values(effect)
-        state = self._find_request_state(values)
-        if self._needs_no_undo(effect, values):  # never sent, or already undone
+        call = self._decode_call(effect)
+        state = self._find_request_state(call)
+        if self._needs_no_undo(call):  # never sent, or already undone
             return None
         if tool.in_doubt == "finish" and state is not None and state.awaits_response:
             return None  # the server's own response may still come, and a lookup's result must not replace it
-        self._require_same_backend(server, values)
-        arguments = fill_template(tool.lookup_arguments, values)
+        self._require_same_backend(server, call)
+        arguments = fill_template(tool.lookup_arguments, call.values)
         if arguments is MISSING:
             raise PersonNeeded(f"{tool.lookup} needs a value that the call did not have")
         try:
-            response = await self._call_tool(effect, values, ToolRequest(tool.lookup, arguments))
-            evidence = await self._classify_lookup(tool, effect, values, LookupExchange(arguments, response))
+            response = await self._call_tool(call, ToolRequest(tool.lookup, arguments))
+            evidence = await self._classify_lookup(tool, call, LookupExchange(arguments, response))
         except CannotUndoNow:
             if tool.in_doubt == "undo":
                 raise
@@ -191,20 +210,23 @@ class McpUndoer:
         await self._body_store.add_references(effect.call_id, body)
         return body
 
-    async def _classify_lookup(
-        self, tool: ToolConfig, effect: Effect, values: CallValues, lookup: LookupExchange
-    ) -> Evidence:
-        """Classify by the configured not-found pattern (`lookup_absent`), or compare with a lookup of a random name."""
+    async def _classify_lookup(self, tool: ToolConfig, call: _LoggedCall, lookup: LookupExchange) -> Evidence:
+        """Decide whether the lookup found the effect.
+
+        If the config's not-found pattern (`lookup_absent`) does not settle it, run a control experiment: look up a
+        random name, to see how this server says "not found".
+        """
         assert tool.lookup is not None
         if (evidence := classify_by_config(tool.lookup_absent, lookup)) is not None:
             return evidence
         # Of the parameters that are filled from the call, take the last to name the object, as in (repo, title).
         id_parameters = [name for name, template in tool.lookup_arguments.items() if any(iter_paths(template))]
-        fake_arguments = not_found_patterns.build_control_arguments(lookup.arguments, id_parameters[-1:])
+        control_arguments = not_found_patterns.build_control_arguments(lookup.arguments, id_parameters[-1:])
         control = None
-        if fake_arguments is not None:
-            response = await self._call_tool(effect, values, ToolRequest(tool.lookup, fake_arguments))
-            control = LookupExchange(fake_arguments, response)
+        if control_arguments is not None:
+            response = await self._call_tool(call, ToolRequest(tool.lookup, control_arguments))
+            control = LookupExchange(control_arguments, response)
+        # A configured pattern leaves the question open only if it matches part of the response.
         return classify_by_control(lookup, control, matches_absent_pattern=tool.lookup_absent is not None)
 
     async def poll_undo_readiness(
@@ -215,112 +237,120 @@ class McpUndoer:
         `open_call_id` is normally `effect.call_id`. But a successful call is already closed, so its rollback is logged
         as a second call, and this is that call's id.
         """
-        values = self._load_values(effect)
-        call = runtime.unfinished.calls[open_call_id]
+        call = self._decode_call(effect)
+        open_call = runtime.unfinished.calls[open_call_id]
         now_ms = runtime.log.now_ms()
-        is_from_other_daemon = values.get("by") != self._daemon_name
-        if is_from_other_daemon and not _may_take_over(call, now_ms):
+        is_from_other_daemon = call.daemon_name != self._daemon_name
+        if is_from_other_daemon and not _may_take_over(open_call, now_ms):
             return False
-        self._require_same_backend(server, values)
-        should_escalate = not call.is_escalated and now_ms >= (call.aborted_at_ms or now_ms) + _ESCALATE_AFTER_MS
-        problem = await self._check_credentials(effect, values)
+        self._require_same_backend(server, call)
+        waited_ms = now_ms - (open_call.aborted_at_ms or now_ms)
+        should_escalate = not open_call.is_escalated and waited_ms >= _ESCALATE_AFTER_MS
+        problem = await self._check_credentials(call)
         if problem is not None and should_escalate:
             raise NotCompensated(problem)
         return problem is None
 
-    async def _check_credentials(self, effect: Effect, values: CallValues) -> str | None:
+    async def _check_credentials(self, call: _LoggedCall) -> str | None:
         """Return why the undo must wait for credentials, or None if it need not."""
-        waiting = self.awaiting_credentials.get(effect.call_id)
+        waiting = self.awaiting_credentials.get(call.effect.call_id)
         if waiting is not None and asyncio.get_running_loop().time() < waiting.retry_at_s:
             # Backing off after a rejected token. Skip the test below, which some servers pass without a token.
             return waiting.reason
         try:
-            if not self._needs_no_undo(effect, values):
-                session = await self._get_session(effect, values)
+            if not self._needs_no_undo(call):
+                session = await self._get_session(call)
                 if waiting is not None and waiting.needs_sign_in:
                     async with timeout(_RESPONSE_TIMEOUT_S):
                         await session.send_proxy_request("tools/list", {})  # tests the token
         except (NoClientError, SignInNeededError) as error:
-            self._record_waiting(effect, error)
+            self._record_waiting(call.effect.call_id, error)
             return str(error)
         except (EpochfenceError, ServerGoneError, TimeoutError):
             pass  # the undo will hit the same error and report it
         return None
 
-    def _load_values(self, effect: Effect) -> CallValues:
-        """Load the call's `arguments`, sender fields, old state (`before`) and `result`."""
+    def _decode_call(self, effect: Effect) -> _LoggedCall:
         values = self._body_store.decode(effect.arguments) | self._body_store.decode(effect.before)
-        return values if effect.answer is None else values | {"result": self._body_store.decode(effect.answer)}
+        if (encoded_result := effect.answer) is not None:
+            values["result"] = self._body_store.decode(encoded_result)
+        return _LoggedCall(
+            effect,
+            values,
+            daemon_name=values.get("by", ""),
+            tracking_id=values.get("request", ""),
+            account_digest=values.get("environment"),
+            is_from_older_release="environment" not in values,
+        )
 
-    def _find_request_state(self, values: CallValues) -> LocalRequestState | None:
-        return self.request_states.get(values.get("request", ""))
+    def _find_request_state(self, call: _LoggedCall) -> LocalRequestState | None:
+        return self.request_states.get(call.tracking_id)
 
-    def _needs_no_undo(self, effect: Effect, values: CallValues) -> bool:
+    def _needs_no_undo(self, call: _LoggedCall) -> bool:
         """Whether this daemon knows that the call was never sent, or is already permanently undone."""
-        state = self._find_request_state(values)
+        state = self._find_request_state(call)
         if state is not None:
             return not state.is_sent or (state.has_final_error and state.is_undone)
-        return self._legacy_needs_no_undo(effect, values)
+        return self._legacy_needs_no_undo(call)
 
-    def _require_same_backend(self, server: ServerConfig, values: CallValues) -> None:
-        """Raise NotCompensated for another host's call, unless `url` or `account` shows that the backend is shared."""
+    def _require_same_backend(self, server: ServerConfig, call: _LoggedCall) -> None:
+        """Raise NotCompensated for another host's call, unless the config shows that both hosts reach the same data."""
         # Daemon names have the form `<host>-<suffix>`.
-        is_same_host = values.get("by", "").rpartition("-")[0] == self._daemon_name.rpartition("-")[0]
-        if not is_same_host and server.url is None and server.account is None:
+        is_same_host = call.daemon_name.rpartition("-")[0] == self._daemon_name.rpartition("-")[0]
+        is_backend_shared = server.url is not None or server.account is not None
+        if not is_same_host and not is_backend_shared:
             raise NotCompensated("the call was made on another machine. If both reach the same data, set `account`")
 
-    def _record_waiting(self, effect: Effect, error: EpochfenceError) -> None:
-        waiting = self.awaiting_credentials.get(effect.call_id)
+    def _record_waiting(self, call_id: str, error: EpochfenceError) -> None:
+        waiting = self.awaiting_credentials.get(call_id)
         needs_sign_in = isinstance(error, SignInNeededError)
         auth_failures = 0 if waiting is None else waiting.auth_failures
         retry_at_s = asyncio.get_running_loop().time()
         if needs_sign_in:
             retry_at_s += backoff_delay(auth_failures, 1.0, _MAX_AUTH_BACKOFF_S)
             auth_failures += 1
-        self.awaiting_credentials[effect.call_id] = WaitingUndo(str(error), needs_sign_in, auth_failures, retry_at_s)
+        self.awaiting_credentials[call_id] = WaitingUndo(str(error), needs_sign_in, auth_failures, retry_at_s)
 
-    async def _get_session(self, effect: Effect, values: CallValues) -> Session:
+    async def _get_session(self, call: _LoggedCall) -> Session:
         """Prefer the call's original session. If it closed or its token was rejected, use the latest credentials."""
-        state = self._find_request_state(values)
-        if state is not None and state.session.is_server_alive and effect.call_id not in self.awaiting_credentials:
+        state = self._find_request_state(call)
+        if state is not None and state.session.is_server_alive and call.effect.call_id not in self.awaiting_credentials:
             return state.session
-        if state is not None and state.session.account.exact_digest:  # a more exact digest than the logged one
+        # If known, prefer a client with exactly the same environment variables to any other client of the account.
+        if state is not None and state.session.account.exact_digest:
             return await self._get_undo_session(state.session.account.exact_digest)
-        logged_digest = values.get("environment")
-        return await self._get_undo_session(logged_digest)
+        return await self._get_undo_session(call.account_digest)
 
-    async def _call_tool(
-        self, effect: Effect, values: CallValues, request: ToolRequest, *, is_write: bool = False
-    ) -> ServerResponse:
+    async def _call_tool(self, call: _LoggedCall, request: ToolRequest, *, is_write: bool = False) -> ServerResponse:
         """Call a tool with the credentials of the effect's account.
 
         Raises CannotUndoNow if a client or sign-in is needed, NotCompensated if the request was not sent, and
         NoReplyError if it got no response.
         """
-        has_secrets = MASK in values.get("arguments", {}).values()
+        has_secrets = MASK in call.values.get("arguments", {}).values()
         if has_secrets and MASK in str(request.arguments):
             raise PersonNeeded(f"{request.tool} needs a value that was masked as a secret")
         try:
-            session = await self._get_session(effect, values)
+            session = await self._get_session(call)
             if is_write:
-                # Starting the server can take a minute, so confirm that the undo is still allowed.
-                await effect.check_last()
+                # Starting the server can take a minute, so check again. This raises if the undo is no longer allowed.
+                await call.effect.check_last()
             async with timeout(_RESPONSE_TIMEOUT_S):
                 response = await call_tool_and_wait(session, *request)
         except (NoClientError, SignInNeededError) as error:
-            self._record_waiting(effect, error)
+            self._record_waiting(call.effect.call_id, error)
             raise CannotUndoNow from None
         except (TimeoutError, ServerGoneError):
             raise NoReplyError(f"{request.tool} did not answer") from None
         except EpochfenceError as error:
             raise NotCompensated(f"{request.tool} could not be called: {error}") from None
-        state = self._find_request_state(values) or LocalRequestState(session)
-        if self.awaiting_credentials.pop(effect.call_id, None) is not None:
+        state = self._find_request_state(call) or LocalRequestState(session)
+        if self.awaiting_credentials.pop(call.effect.call_id, None) is not None:
             state.session = session  # the call's own session has ended, or its token was rejected
         return ServerResponse(state.mask(response.message), line=b"")
 
-    def _legacy_needs_no_undo(self, effect: Effect, values: CallValues) -> bool:
+    def _legacy_needs_no_undo(self, call: _LoggedCall) -> bool:
         """For an aborted call that this daemon made under an older release, consult that release's journal."""
-        is_legacy_call = "environment" not in values and values.get("by") == self._daemon_name
-        is_rollback = is_undo(effect.run.idempotency_key)  # the call succeeded, and is being undone on request
-        return is_legacy_call and not is_rollback and not self._legacy_journal.needs_undo(effect.call_id)
+        is_legacy_call = call.is_from_older_release and call.daemon_name == self._daemon_name
+        is_rollback = is_undo(call.effect.run.idempotency_key)  # the call succeeded, and is being undone on request
+        return is_legacy_call and not is_rollback and not self._legacy_journal.needs_undo(call.effect.call_id)

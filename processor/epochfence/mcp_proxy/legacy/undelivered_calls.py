@@ -4,7 +4,8 @@ import asyncio
 import json
 
 from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.deliveries import DeliveryTracker, TrackedOutcome
+from epochfence.calls.finishing.deliveries import DeliveryTracker
+from epochfence.calls.finishing.outcome_watcher import TrackedOutcome
 from epochfence.calls.runtime import CallRuntime
 from epochfence.clients.outcomes import Running
 from epochfence.mcp_proxy.fence.fenced_call import ReadBody

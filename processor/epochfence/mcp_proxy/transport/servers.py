@@ -88,7 +88,9 @@ def resolve_client_secret(config: ServerConfig, handshake: Handshake) -> str | N
     return _expand_variables(secret, handshake, config.describe_key("oauth.client_secret"))
 
 
-def with_user(config: ServerConfig, handshake: Handshake, forwarded_user: dict[str, Any] | None = None) -> Handshake:
+def attach_signed_in_user(
+    config: ServerConfig, handshake: Handshake, forwarded_user: dict[str, Any] | None = None
+) -> Handshake:
     """Return the handshake with its user set, from an HTTP client's `forwarded_user` or else the stored login."""
     if config.url is None or has_authorization_header(config):
         return handshake
