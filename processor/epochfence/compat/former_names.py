@@ -19,7 +19,8 @@ FORMER_NAMES = {
     "agents.scope.call_sites": """CURRENT=CURRENT_SCOPE Step=CallNumbering around_new_block=get_parent_scope
         at=enter_scope current=get_current_scope found_for=enter_fallback_scope in_step=enter_step
         of_model_call=create_model_call_scope of_tool=create_tool_scope of_transaction=create_transaction_scope
-        short=short_hash tools_around=list_enclosing_call_ids CallSite=CallScope SITE_FINDERS=SCOPE_FINDERS""",
+        short=short_hash tools_around=list_enclosing_call_ids CallSite=CallScope SITE_FINDERS=SCOPE_FINDERS
+        RunningModelCall=ModelToolCallState""",
     "agents.tool_options": "NOT_SAID=UNSET OfArguments=ArgumentsCallback tool_of=find_fenced_tool",
     "agents.values.arguments": """Given=CallArguments Values=CallbackArguments
         comparable=fingerprint_arguments json_of=to_json_value target_of=fingerprint_target""",
@@ -72,6 +73,7 @@ FORMER_NAMES = {
         second_undos=find_duplicate_undos""",
     "audit.what_if": "LIMIT=CAVEAT",
     "clients.call_state": "CallHistory=CallSubscription",
+    "engine.closed_calls_in_memory": "MemoryTable=MemoryCallStore",
     "stories.states": "state_named=parse_state taken_back=state_after_rollback",
     "calls.lifecycle": "Ended=CallResult Outcome=RunOutcome",
     "calls.open_calls": "as_target=hash_target target_of=compute_target",
@@ -216,9 +218,9 @@ FORMER_NAMES = {
     "mcp_proxy.transport.listen_users": "TRUSTED_S=TOKEN_CACHE_TTL_S Users=UpstreamAuthenticator",
     "mcp_proxy.transport.login": "server_named=resolve_login_target",
     "mcp_proxy.transport.oauth_refresh": "REDIRECT_URI=DEFAULT_REDIRECT_URI auth_of=create_user_auth",
-    "mcp_proxy.transport.servers": """Greeting=Handshake RealServer=UpstreamServer
-        server_of=create_server environment_for=resolve_environment headers_for=resolve_headers
-        secret_for=resolve_client_secret""",
+    "mcp_proxy.transport.servers": """Greeting=Handshake RealServer=UpstreamServer server_of=create_server
+        environment_for=resolve_environment headers_for=resolve_headers secret_for=resolve_client_secret
+        with_user=attach_signed_in_user""",
     "mcp_proxy.transport.session": """Message=RpcMessage PERSON_S=USER_INPUT_TIMEOUT_S
         message_in=rpc.parse_message protocol_error=rpc.build_rpc_error FollowedTask=task_registry.TrackedTask
         OURSELVES=rpc.PROXY_CLIENT_INFO OWN_ID=rpc.PROXY_ID_PREFIX ServerAnswer=ServerResponse

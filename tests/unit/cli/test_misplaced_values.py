@@ -46,7 +46,7 @@ WRITE_BACK = {
     ],
 )
 def test_a_tool_in_the_wrong_role(change, fix):
-    warnings = suspect_arguments.find_suspect_roles("set", ToolConfig(**WRITE_BACK | change), TOOLS)
+    warnings = suspect_arguments.find_suspect_helper_tools("set", ToolConfig(**WRITE_BACK | change), TOOLS)
     assert [fix in warning for warning in warnings] == ([True] if fix else [])
 
 

@@ -28,13 +28,13 @@ def assert_fix(warnings, fix):
 @pytest.mark.parametrize("hint", [None, False, True])
 def test_a_reader_is_not_judged_by_its_name(name, hint):
     tools = {name: ListedTool(name, is_read_only=hint)}
-    assert_fix(suspect_arguments.find_suspect_roles("book", ToolConfig(before=name, lookup=name), tools), None)
+    assert_fix(suspect_arguments.find_suspect_helper_tools("book", ToolConfig(before=name, lookup=name), tools), None)
 
 
 @pytest.mark.parametrize(("action", "fix"), [("read", None), ("drop", "must only read")])
 def test_one_tool_reads_and_undoes_only_with_different_arguments(action, fix):
     table = ToolConfig(before="run", before_arguments={"do": action}, undo="run", undo_arguments={"do": "drop"})
-    assert_fix(suspect_arguments.find_suspect_roles("book", table, {"run": ListedTool("run")}), fix)
+    assert_fix(suspect_arguments.find_suspect_helper_tools("book", table, {"run": ListedTool("run")}), fix)
 
 
 @pytest.mark.parametrize(

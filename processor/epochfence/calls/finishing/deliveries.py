@@ -24,8 +24,6 @@ from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.protocol.conventions.proxy_entries import DeliveryView
 
-__all__ = ["DELIVERY_RETENTION_S", "DeliveryTracker", "TrackedOutcome"]
-
 _READ_WINDOW = 1_000
 """Replicas read only this many recent entries."""
 _MAX_UNDELIVERED = _READ_WINDOW // 4

@@ -177,7 +177,7 @@ async def assess_tools(path: Path, config_text: str = "") -> list[ToolAssessment
         location = f"{path} [tools.{name}]:"
         if name in tools:
             _print_hints(location, suspect_arguments.find_suspect_names(table, tools[name]))
-        _print_hints(location, suspect_arguments.find_suspect_roles(name, table, tools))
+        _print_hints(location, suspect_arguments.find_suspect_helper_tools(name, table, tools))
         if table.has_undo and drafts.has_finish_line(config_text, name):
             _print_hints(location, [_LEFTOVER_FINISH_HINT])
     missing = [ListedTool(name) for name in config.tools if name not in tools]

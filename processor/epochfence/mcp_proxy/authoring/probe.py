@@ -36,7 +36,7 @@ from epochfence.mcp_proxy.authoring.server_state import (
     read_stable_state,
     read_state,
 )
-from epochfence.mcp_proxy.authoring.suspect_arguments import find_suspect_roles
+from epochfence.mcp_proxy.authoring.suspect_arguments import find_suspect_helper_tools
 from epochfence.mcp_proxy.authoring.undo_guessing import guess_undo
 from epochfence.mcp_proxy.authoring.undo_trial import UndoTrial, WrongUndoError, format_not_restored
 from epochfence.mcp_proxy.config import read_config
@@ -227,7 +227,7 @@ class McpProbe:
             if request is not self._call:
                 reject_deleting_read(request, tools[request.tool])
             warn_of_invalid_arguments(request, tools[request.tool], as_read=request is not self._call)
-        for warning in find_suspect_roles(self._tool, self._tool_config, tools):
+        for warning in find_suspect_helper_tools(self._tool, self._tool_config, tools):
             warn(f"{format_header(self._tool)}: {warning}")
         readers = [name for name, tool in tools.items() if tool.is_safe_to_call]
         for name in self._ignored_tools:

@@ -115,7 +115,7 @@ def _find_ignored_arguments(config: ToolConfig, tool: ListedTool) -> Iterator[st
         yield f'`lookup_arguments` is the same for every call. Identify the call, as with "$.arguments.{shared[0]}"'
 
 
-def find_suspect_roles(name: str, config: ToolConfig, tools: Mapping[str, ListedTool]) -> Iterator[str]:
+def find_suspect_helper_tools(name: str, config: ToolConfig, tools: Mapping[str, ListedTool]) -> Iterator[str]:
     """Yield a warning for each tool that seems unfit for its role in the config, such as a `before` that deletes."""
     helpers = {role: tools[called] for role, (called, _) in config.helper_calls.items() if called in tools}
     arguments_by_role = {role: arguments for role, (_, arguments) in config.helper_calls.items()}
