@@ -4,10 +4,10 @@ If `book(12)` times out and the model repeats it at once, the first call's undo 
 are duplicates: they have the same *target*, by default the tool and its arguments. So the second waits until the
 first has *settled*: neither its tool nor its undo has work left.
 
-A request may instead declare its conflicts: `resources` are named locks in the log, and `alone_on` are exclusive
-targets, on which no other call may be unfinished.
+A request may instead declare its conflicts: resources to lock, or exclusive targets, on which no other call may be
+unfinished. The thread is reserved last, so that blocked requests cannot use up the pool.
 
-The thread is reserved last, so that blocked requests cannot use up the pool. Usage:
+Before the caller opens the call, by writing it to the log, it runs:
 
     while not await admission.try_admit(call_id):
         ...  # stop if another replica has made this very call: reusing its result needs no admission
@@ -50,17 +50,22 @@ class Admission:
         self._open_calls = services.open_calls
         self._catch_up_with_log = services.wait_until_current
         self._resource_wait = ResourceWait(
-            services.resources, request.resources, request.outer, self._open_calls.is_in_flight, services.spawn
+            services.resources,
+            request.resources,
+            parent=request.outer,
+            is_call_running=self._open_calls.is_in_flight,
+            spawn=services.spawn,
         )
         self.has_waited_for_undo = False
+        """Whether it waited for a call on its target. The caller then guards against a repeated undo of that call."""
         self.resources_to_lock: list[FreeResource] = []
-        """The request's resources, as of when `_wait_for_conflicts` found them all free."""
+        """The request's resources, as of when `_queue_behind_conflicts` found them all free."""
         self._slot: ThreadSlot | None = None
         self._has_slot_wait_failed = False
 
     async def try_admit(self, call_id: str) -> bool:
         """Return whether the call may open now."""
-        if await self._wait_for_conflicts(call_id, NO_WAIT) and self._request_slot():
+        if await self._queue_behind_conflicts(call_id, NO_WAIT) and self._request_slot():
             return True
         self.release_slot()
         return False
@@ -70,7 +75,7 @@ class Admission:
         if self._has_slot_wait_failed:
             log.warning("a call was refused, because all threads of its tool are busy", tool=self._request.tool.name)
             raise OverloadedError
-        if not await self._wait_for_conflicts(call_id, deadline_s):
+        if not await self._queue_behind_conflicts(call_id, deadline_s):
             self.release_slot()
             return False
         if self._request_slot():
@@ -82,7 +87,7 @@ class Admission:
         return False
 
     def bypass(self) -> None:
-        """Give up all reservations, for a call that opens but will not start its tool."""
+        """Give up all reservations, for a call that will copy an earlier call's result instead of running its tool."""
         self.release()
         self.resources_to_lock = []
 
@@ -114,12 +119,13 @@ class Admission:
                 return False
         return True
 
-    async def _wait_for_conflicts(self, call_id: str, deadline_s: float | None) -> bool:
+    async def _queue_behind_conflicts(self, call_id: str, deadline_s: float | None) -> bool:
         """Return True once nothing conflicts. Raise BusyError at the deadline, or with NO_WAIT return False at once."""
         request = self._request
-        if not request.alone_on and not request.resources:
+        has_exclusive_targets = bool(request.alone_on)
+        if not has_exclusive_targets and not request.resources:
             return await self._wait_for_duplicates(call_id, deadline_s)
-        if request.alone_on and not await self._wait_for_exclusive_targets(call_id, deadline_s):
+        if has_exclusive_targets and not await self._wait_for_exclusive_targets(call_id, deadline_s):
             return False
         free_resources = await self._resource_wait.wait_for_all(call_id, deadline_s)
         if free_resources is None:
@@ -140,7 +146,7 @@ class Admission:
         # `open_calls` cannot show requests that have not opened yet, so those in this process queue up per target.
         namespace, digest = targets[0]
         queue_key = digest.hex(), namespace
-        if not await self._resource_wait.join(queue_key, deadline_s):
+        if not await self._resource_wait.wait_for_local_turn(queue_key, deadline_s):
             return False
         while True:
             await self._catch_up_with_log()
@@ -155,6 +161,7 @@ class Admission:
             await self._wait_until_settled(blocker_ids[0], deadline_s)
 
     async def _find_blocking_duplicate(self, call_id: str) -> str | None:
+        """Return a duplicate that may be undone. A tool without an undo has no target (None), and so no duplicates."""
         target = compute_target(self._request.tool, self._request.arguments, self._request.target)
         retries_after_timeout = self._request.tool.finishes
         if target is not None or retries_after_timeout:  # an earlier call may be undone or retried
@@ -194,6 +201,6 @@ class Admission:
                 if is_settled(state):
                     return
                 if isinstance(state, Escalated) and await undo_refusals.fetch_reason(self._call_log, state):
-                    return  # a refused undo is not retried, so there is nothing more to wait for
+                    return  # its undo has failed for good and is left to an operator, so waiting cannot help
             if call_id in self._open_calls.calls:
                 raise BusyError(call_id)

@@ -1,17 +1,20 @@
-"""An in-memory index of an agent's unfinished tool calls, whichever replica made them.
+"""An in-memory table of an agent's unfinished tool calls, whichever replica made them.
 
-Suppose a replica calls `reserve(seat=12)` and crashes. Another replica must notice that the call is overdue, and then
-undo it, or complete it if the tool uses *forward recovery*.
+Suppose a replica calls `reserve(seat=12)` and crashes. Another replica must notice that, and undo the call or, with
+forward recovery, complete it. So every replica passes each decision in the shared log to `OpenCalls.apply`. A decision
+that dispatches a tool or its undo adds the call, and the one that ends the call removes it.
 
-A central *processor* answers each event with a decision, and each replica passes them all to `OpenCalls.apply`. A
-*dispatch*, the decision to execute a tool or its undo, adds the call. The decision that ends the call removes it.
-A call's dispatches are numbered by *epoch*, up to a limit. Its *incarnation* tells it from other uses of its call_id.
+The process that makes the call also records its own part, in this order:
 
-The *target* of `reserve(seat=12)` is seat 12, and calls with the same target are *duplicates*. There are two dangers:
+1. The caller's task calls `add_local_task`, and only then asks the log to open the call. So `apply`, which runs in
+   another task, can tell this call from those of other replicas.
+2. It stores the tool's execution in `executions` and starts the tool.
+3. If the tool returns in time, the caller removes the execution. If the call is aborted, the caller leaves it there
+   for the undo, and adds the call to `targets`. Either way, it then calls `remove_local_task`.
+4. For an execution that remains, `evict_if_finished` runs both when the call ends and when the tool returns.
+   Whichever comes last removes it.
 
-1. A reservation times out, and is about to be undone. A duplicate must wait for that, and uses `find_calls`.
-2. It is undone before its tool returns. The result may still arrive and cause a second undo, so the target is *at
-   risk*. That undo uses `find_duplicates_since` to learn whether the seat has been reserved again in the meantime.
+With forward recovery, `track_attempt` stores the execution for each attempt, and only step 4 removes it.
 """
 
 from collections import Counter
@@ -37,82 +40,7 @@ _MAX_AT_RISK_TARGETS = 10_000
 _MAX_DUPLICATES_PER_TARGET = 16
 
 Target = tuple[str, bytes]
-"""(namespace, digest of `Tool.target(arguments)`). The namespace is the tool's name, unless several tools share one."""
-
-
-def compute_target(tool: Tool, arguments: bytes | None, precomputed: bytes | None = None) -> Target | None:
-    """Return the call's target, or None if its undo cannot affect other calls.
-
-    `precomputed` is the value of `Tool.target(arguments)`, if available.
-    """
-    if tool.undo is None:
-        return None
-    value = precomputed or tool.target(arguments or b"")
-    return None if value is None else hash_target(tool, value)
-
-
-def hash_target(tool: Tool, value: bytes) -> Target:
-    return tool.target_scope or tool.name, sha256(value).digest()
-
-
-def was_closed_before_undo(call: UnfinishedCall) -> bool:
-    """Whether the call already had a final outcome when its current undo was ordered, as for a late result."""
-    return call.undo_decision is not None and call.undo_decision.decision.status is Status.COMMITTED
-
-
-class _TargetIndex:
-    def __init__(self) -> None:
-        self._call_ids_by_target: dict[Target, set[str]] = {}
-        self._target_by_call_id: dict[str, Target] = {}
-        self._at_risk_targets: BoundedDict[Target, list[tuple[int, str]]] = BoundedDict(_MAX_AT_RISK_TARGETS)
-        """Each with the (opened_ms, call_id) of its newest calls."""
-
-    def find_calls(self, target: Target | None) -> list[str]:
-        """Return the ids of calls on `target` that are aborted or open in another process. Some may have ended."""
-        return [] if target is None else sorted(self._call_ids_by_target.get(target, ()))
-
-    def add(self, call_id: str, target: Target | None) -> None:
-        if target is not None and call_id not in self._target_by_call_id:
-            self._target_by_call_id[call_id] = target
-            self._call_ids_by_target.setdefault(target, set()).add(call_id)
-
-    def discard(self, call_id: str) -> None:
-        target = self._target_by_call_id.pop(call_id, None)
-        if target is not None:
-            self._call_ids_by_target[target].discard(call_id)
-            if not self._call_ids_by_target[target]:
-                del self._call_ids_by_target[target]
-
-    def find_duplicates_since(self, call_id: str, target: Target | None, since_ms: int) -> list[str]:
-        """Return the duplicates opened after `since_ms`, whose effects a repeated undo of `call_id` could remove."""
-        duplicates = [] if target is None else self._at_risk_targets.get(target, [])
-        return [later_id for opened_ms, later_id in duplicates if opened_ms > since_ms and later_id != call_id]
-
-    def may_get_late_result(self, tool: Tool, arguments: bytes) -> bool:
-        """Return whether a call with this target was undone before its tool returned."""
-        return bool(self._at_risk_targets) and compute_target(tool, arguments) in self._at_risk_targets
-
-    def watch_if_undone_early(self, call: UnfinishedCall) -> None:
-        """If the call was undone before its tool returned, start recording its duplicates."""
-        if call.undo_decision is None or call.last_result_at_ms is not None:
-            return
-        if is_undo(call.call_id):  # a rollback opened it only to undo another call, so it ran no tool
-            return
-        dispatch = call.undo_decision.decision.dispatch
-        if dispatch is None:
-            return
-        target = compute_target(call.tool, dispatch.arguments)
-        if target is not None:
-            # Assign even if the target is present, because the least recently written one is evicted first.
-            self._at_risk_targets[target] = self._at_risk_targets.get(target, [])
-
-    def record_if_duplicate(self, call: UnfinishedCall, arguments: bytes | None, opened_ms: int) -> None:
-        if not self._at_risk_targets or is_undo(call.call_id):
-            return
-        target = compute_target(call.tool, arguments)
-        if target is not None and target in self._at_risk_targets:
-            duplicates = sorted([*self._at_risk_targets[target], (opened_ms, call.call_id)])
-            self._at_risk_targets[target] = duplicates[-_MAX_DUPLICATES_PER_TARGET:]
+"""What a call acts on, such as seat 12: (the tool's name or a namespace that tools share, digest of the value)."""
 
 
 class OpenCalls:
@@ -123,7 +51,7 @@ class OpenCalls:
         self.calls: dict[str, UnfinishedCall] = {}
         self.targets = _TargetIndex()
         self.missing_tools: set[str] = set()
-        """Tools that a rollback needed but this process lacks. Monitoring covers their calls too."""
+        """A rollback adds each tool that it needs but this process lacks, so that alerts cover it. Never emptied."""
         self.older_replicas = LegacyReplicaActivity()
 
         self.executions: dict[str, ToolExecution] = {}
@@ -131,7 +59,7 @@ class OpenCalls:
         self.local_task_counts: Counter[str] = Counter()
         """By call_id, the number of local tasks that are opening, awaiting or rolling back the call."""
         self.adopted_ids: set[str] = set()
-        """Calls of other processes that this process has timed out."""
+        """Abandoned calls that this process has timed out. `CallSweeper` adds them, `CallRecovery` drops ended ones."""
 
     def __iter__(self) -> Iterator[UnfinishedCall]:
         return iter(self.calls.values())
@@ -141,83 +69,87 @@ class OpenCalls:
         call = self.calls.get(call_id)
         return call is not None and call.aborted_at_ms is None
 
-    def apply(self, committed: CommittedDecision) -> UnfinishedCall | None:
+    def apply(self, record: CommittedDecision) -> UnfinishedCall | None:
         """Apply a partition's next decision. Return the affected call if it is still unfinished."""
-        decision = committed.decision
+        decision = record.decision
         if decision.status is None or decision.reason is Reason.WRONG_INCARNATION:
             return None  # the event concerns no call, or another use of this call_id
         call = self.calls.get(decision.call_id)
         if decision.dispatch is not None:
-            call = self._apply_dispatch(call, committed, decision.dispatch)
+            call = self._apply_dispatch(call, record, decision.dispatch)
         elif call is None and is_out_of_epochs(decision):
-            call = self._reopen(committed)
+            call = self._reopen(record)
         if call is None:
             return None
         call.changed.set()
         if ends_call(decision):
             self.drop(call)
             return None
-        call.apply(decision, committed.timestamp_ms)
+        call.apply(decision, record.timestamp_ms)
         if decision.verdict is Verdict.OPEN:
-            self._legacy_detect_older_replica(call, committed.timestamp_ms)
+            self._legacy_detect_older_replica(call, record.timestamp_ms)
         return call
 
     def _apply_dispatch(
-        self, call: UnfinishedCall | None, committed: CommittedDecision, dispatch: Dispatch
+        self, call: UnfinishedCall | None, record: CommittedDecision, dispatch: Dispatch
     ) -> UnfinishedCall | None:
         """Add or update the dispatched call and return it, or None if its tool is not registered."""
-        call_id = committed.decision.call_id
+        call_id = record.decision.call_id
         token = FenceToken.from_dispatch(dispatch)
         tool = self.tools.get(dispatch.tool)
         if tool is None:
             return None
-        if call is None or call.token.incarnation != token.incarnation:
-            position = committed.partition, committed.offset
+        if call is None or call.token.incarnation != token.incarnation:  # a new call may reuse the id
+            position = record.partition, record.offset
             call = UnfinishedCall(call_id, tool, token, position, dispatch.timeout_ms, dispatch.runner)
             self.calls[call_id] = call
         call.token = token
         if dispatch.action is Action.CALL:
-            self._on_tool_dispatched(call, tool, committed, dispatch.arguments)
+            self._on_tool_dispatched(call, tool, record, dispatch.arguments)
         else:
-            self._on_undo_dispatched(call, tool, committed, dispatch.arguments)
+            self._on_undo_dispatched(call, tool, record, dispatch.arguments)
         return call
 
     def _on_tool_dispatched(
-        self, call: UnfinishedCall, tool: Tool, committed: CommittedDecision, arguments: bytes | None
+        self, call: UnfinishedCall, tool: Tool, record: CommittedDecision, arguments: bytes | None
     ) -> None:
-        call.opening = to_decision_metadata(committed)
-        self.targets.record_if_duplicate(call, arguments, committed.timestamp_ms)
+        call.unchecked_open_decision = to_decision_metadata(record)
+        self.targets.record_if_target_at_risk(call, arguments, record.timestamp_ms)
         # Duplicates wait only for a call that may get undone. Another replica can crash unnoticed at any time, but
         # a call running here need not be indexed until it is aborted.
-        if call.call_id not in self.local_task_counts:
+        is_from_other_replica = call.call_id not in self.local_task_counts
+        if is_from_other_replica:
             self.targets.add(call.call_id, compute_target(tool, arguments))
 
     def _on_undo_dispatched(
-        self, call: UnfinishedCall, tool: Tool, committed: CommittedDecision, arguments: bytes | None
+        self, call: UnfinishedCall, tool: Tool, record: CommittedDecision, arguments: bytes | None
     ) -> None:
-        call.undo_decision = committed
-        if is_new_undo_request(committed.decision):  # e.g. by an operator, as opposed to an automatic retry
+        call.undo_decision = record
+        if is_new_undo_request(record.decision):  # e.g. by an operator, as opposed to an automatic retry
             call.is_undo_refused = False
         self.targets.add(call.call_id, compute_target(tool, arguments))
 
-    def _reopen(self, committed: CommittedDecision) -> UnfinishedCall | None:
-        """Track a dropped call again, because a late result arrived and no epoch was left to dispatch its undo.
+    def _reopen(self, record: CommittedDecision) -> UnfinishedCall | None:
+        """Track a dropped call again, because a late result arrived and its undo could not be dispatched.
 
-        Recovery then requests an extra epoch. Return None if this process could neither undo nor keep the result.
+        Each dispatch uses one of the call's limited epochs, and none was left. An operator may exceed that limit, so
+        `CallSweeper` will ask for one more as an operator would. Return None if the result can be neither undone
+        nor kept.
         """
-        decision = committed.decision
+        decision = record.decision
         tool = self.tools.get(decision.tool or "")
         if tool is None or decision.incarnation is None:
             return None
+        # Only a result that forward recovery obtained names its source, such as a lookup or a retry.
         recovers_forward = parse_result_source(decision) is not None
         if tool.undo is None and not recovers_forward:
             return None
         token = FenceToken(decision.incarnation, decision.live_epoch)
-        position = committed.partition, committed.offset
+        position = record.partition, record.offset
         call = UnfinishedCall(decision.call_id, tool, token, position, tool.timeout_in_log_ms, runner=None)
         call.recovers_forward = recovers_forward
-        call.aborted_at_ms = committed.timestamp_ms
-        call.reopened_by = committed
+        call.aborted_at_ms = record.timestamp_ms
+        call.reopened_by = record
         self.calls[decision.call_id] = call
         return call
 
@@ -269,5 +201,90 @@ class OpenCalls:
 
     def _legacy_detect_older_replica(self, call: UnfinishedCall, opened_ms: int) -> None:
         """If a tool uses forward recovery here but was called without it, record that an older replica is running."""
-        if call.tool.finishes and not call.recovers_forward and not is_undo(call.call_id):
+        should_recover_forward = call.tool.finishes
+        if should_recover_forward and not call.recovers_forward and not is_undo(call.call_id):
             self.older_replicas.record_call(call.tool.name, opened_ms)
+
+
+def was_closed_before_undo(call: UnfinishedCall) -> bool:
+    """Whether the call already had a final outcome when its current undo was ordered, as for a late result."""
+    return call.undo_decision is not None and call.undo_decision.decision.status is Status.COMMITTED
+
+
+def compute_target(tool: Tool, arguments: bytes | None, precomputed: bytes | None = None) -> Target | None:
+    """Return the call's target, or None if its undo cannot affect other calls.
+
+    `precomputed` is the value of `Tool.target(arguments)`, if available.
+    """
+    if tool.undo is None:
+        return None
+    value = precomputed or tool.target(arguments or b"")
+    return None if value is None else hash_target(tool, value)
+
+
+def hash_target(tool: Tool, value: bytes) -> Target:
+    return tool.target_scope or tool.name, sha256(value).digest()
+
+
+class _TargetIndex:
+    """Keeps the undo of `reserve(seat=12)` from cancelling a duplicate: a later call with the same target.
+
+    Before the undo, the duplicate finds the call with `find_calls`, and waits.
+
+    If the undo ran before the tool returned, a late result may cause a second undo. `watch_if_undone_early` then marks
+    the target as at risk, `record_if_target_at_risk` lists each new call on it, and the second undo checks that list
+    with `find_duplicates_since`.
+    """
+
+    def __init__(self) -> None:
+        self._call_ids_by_target: dict[Target, set[str]] = {}
+        self._target_by_call_id: dict[str, Target] = {}
+        self._at_risk_targets: BoundedDict[Target, list[tuple[int, str]]] = BoundedDict(_MAX_AT_RISK_TARGETS)
+        """Each with the (opened_ms, call_id) of its newest calls."""
+
+    def find_calls(self, target: Target | None) -> list[str]:
+        """Return the ids of calls on `target` that are aborted or open in another process. Some may have ended."""
+        return [] if target is None else sorted(self._call_ids_by_target.get(target, ()))
+
+    def add(self, call_id: str, target: Target | None) -> None:
+        if target is not None and call_id not in self._target_by_call_id:
+            self._target_by_call_id[call_id] = target
+            self._call_ids_by_target.setdefault(target, set()).add(call_id)
+
+    def discard(self, call_id: str) -> None:
+        target = self._target_by_call_id.pop(call_id, None)
+        if target is not None:
+            self._call_ids_by_target[target].discard(call_id)
+            if not self._call_ids_by_target[target]:
+                del self._call_ids_by_target[target]
+
+    def find_duplicates_since(self, call_id: str, target: Target | None, since_ms: int) -> list[str]:
+        """Return the duplicates opened after `since_ms`, whose effects a repeated undo of `call_id` could remove."""
+        duplicates = [] if target is None else self._at_risk_targets.get(target, [])
+        return [later_id for opened_ms, later_id in duplicates if opened_ms > since_ms and later_id != call_id]
+
+    def may_get_late_result(self, tool: Tool, arguments: bytes) -> bool:
+        """Return whether a call with this target was undone before its tool returned."""
+        return bool(self._at_risk_targets) and compute_target(tool, arguments) in self._at_risk_targets
+
+    def watch_if_undone_early(self, call: UnfinishedCall) -> None:
+        """If the call was undone before its tool returned, start recording its duplicates."""
+        if call.undo_decision is None or call.last_result_at_ms is not None:
+            return
+        if is_undo(call.call_id):  # a rollback opened it only to undo another call, so it ran no tool
+            return
+        dispatch = call.undo_decision.decision.dispatch
+        if dispatch is None:
+            return
+        target = compute_target(call.tool, dispatch.arguments)
+        if target is not None:
+            # Assign even if the target is present, because the least recently written one is evicted first.
+            self._at_risk_targets[target] = self._at_risk_targets.get(target, [])
+
+    def record_if_target_at_risk(self, call: UnfinishedCall, arguments: bytes | None, opened_ms: int) -> None:
+        if not self._at_risk_targets or is_undo(call.call_id):
+            return
+        target = compute_target(call.tool, arguments)
+        if target is not None and target in self._at_risk_targets:
+            duplicates = sorted([*self._at_risk_targets[target], (opened_ms, call.call_id)])
+            self._at_risk_targets[target] = duplicates[-_MAX_DUPLICATES_PER_TARGET:]

@@ -1,4 +1,4 @@
-"""Recover an agent's unfinished tool calls, including those of replicas that have died.
+"""Recover an agent's open tool calls, including those of replicas that have died.
 
 A central processor logs a *decision* for each event of a call. In each replica, a `Compensator` reads the decisions,
 runs the undos that they order, and calls the hooks of `CallRecovery`. Say a replica dies during `book`:
@@ -8,6 +8,9 @@ runs the undos that they order, and calls the hooks of `CallRecovery`. Say a rep
 3. If the undo fails, `backoff_ms` paces the retries.
 4. After several failures, the processor *escalates* the call to an operator, and stops ordering undos. The backend may
    only be down, so the replicas keep retrying on their own, unless the undo has *refused*: said that no retry can help.
+
+The hooks run in this order: `apply` for each decision, `on_caught_up` after each batch once at the end of the log, and
+`on_start` before the first undo. Shutdown calls `before_stopping`, `on_stopping` and `close`.
 """
 
 import asyncio
@@ -49,7 +52,7 @@ class CallRecovery(RecoveryPolicy):
     """The recovery policy of one replica. It is active inside `async with self.compensator`."""
 
     positions_suffix = " 4"
-    """A version tag in the key of the saved read positions. Those of 0.2.0, without it, would skip escalated undos."""
+    """Makes the key of the saved read positions "<name> 4". Those that 0.2.0 saved would skip escalated undos."""
     has_dependent_undos = True
     """A call's undo waits for those of its nested calls, so new undos must still start during shutdown."""
 
@@ -67,7 +70,7 @@ class CallRecovery(RecoveryPolicy):
             journal=journal,
             name=call_log.source,
             concurrency=_UNDO_CONCURRENCY,
-            is_ours=open_calls.is_local,
+            is_ours=open_calls.is_local,  # the replica that made or adopted a call tries its undo first
             on_attention=on_attention,
             policy=self,
             grace_ms=SHUTDOWN_GRACE_MS,
@@ -133,7 +136,7 @@ class CallRecovery(RecoveryPolicy):
         self._sweeper.ensure_running()
 
     def hold_back_positions(self, positions: Mapping[int, int]) -> Mapping[int, int]:
-        """Hold back the saved positions, so that a restart reads each unfinished call from its first decision."""
+        """Hold back the saved positions, so that a restart reads each open call from its first decision."""
         safe_positions = dict(positions)
         for partition, offset in (call.first_position for call in self.open_calls):
             safe_positions[partition] = min(offset, safe_positions.get(partition, offset))
@@ -146,11 +149,11 @@ class CallRecovery(RecoveryPolicy):
             return  # the sweeper will request a new undo for it
         # Without an undo function, a `lookup` in the backend may still show that there is no effect to remove.
         can_retry = call.tool.undo is not None or call.tool.lookup is not None
-        undo_order = call.undo_decision  # None if this replica began to track the call after that order
-        if call.is_undo_refused or not can_retry or undo_order is None:
+        undo_decision = call.undo_decision  # None if this replica began to track the call after that decision
+        if call.is_undo_refused or not can_retry or undo_decision is None:
             self.open_calls.drop(call)
         elif not self.shutdown.has_started:
-            self.compensator.reopen(undo_order)
+            self.compensator.reopen(undo_decision)  # queue it again locally, as the processor will not
 
     def backoff_ms(self, open_dispatch: OpenDispatch, head_start_ms: int, default_backoff_ms: int) -> int:
         """Return the delay before an undo attempt. `head_start_ms` lets the process that made the call go first."""
@@ -172,10 +175,11 @@ class CallRecovery(RecoveryPolicy):
             )
 
     def is_responsible_for(self, tool: str) -> bool:
+        """Warn about a missing undo function only for this agent's tools, since agents can share a log."""
         return belongs_to_agent(tool, self._agent)
 
     def also_alerts_for(self, tool: str) -> bool:
-        """Return whether this process has escalated a call because this tool is not registered."""
+        """Alert for an unregistered tool too, if a rollback here has escalated a call for lack of it."""
         return tool in self.open_calls.missing_tools
 
     async def deliver_alert(self, cause: CommittedDecision, send: Callable[[], Awaitable[None]]) -> bool:

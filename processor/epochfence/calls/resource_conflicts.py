@@ -1,11 +1,14 @@
 """Keep an undo from overwriting what a later call has written to the same resource.
 
 Call A sets a price from 10 to 20, and call B then sets it to 30. Undoing A would restore 10 and lose B's write. Each
-has locked the *resource* `price/42` by appending a *claim* to its list in the log. A claim's `ClaimPosition` names the
-`previous` writer, so the later writers can be found by following these links from the newest claim.
+has appended a *claim* to the ledger (an append-only list in the log) of the resource `price/42`. A claim links to the
+previous writer, so following the links from the newest claim finds the later writers. The claim of an undo counts as
+a write by the call that it undoes.
 
-If the tool of a parent call P locked the price and then called A, P is among the `ancestors` of A's position. P may
-have written after A without a new claim. So A cannot be undone while P's effect stays (`_has_parent_effect`).
+A claim also links to the parent calls that had claimed the same resource. Such a parent may have written after A
+without a new claim, so A cannot be undone while the parent's effect stays.
+
+A rollback calls `wait_for_parents` before it starts its undos. Each undo then calls `claim_for_undo`.
 """
 
 import math
@@ -39,53 +42,55 @@ class ResourceConflicts:
     def __init__(self, call_log: CallLog) -> None:
         self._call_log = call_log
 
-    async def has_undo_conflict(self, call: CallRef, rollback_ids: Collection[str]) -> bool:
-        """Return, without waiting, whether the call's undo would conflict even after undoing `rollback_ids`."""
+    async def has_undo_conflict(self, call: CallRef, ids_to_undo: Collection[str]) -> bool:
+        """Return, without waiting, whether the call's undo would conflict even after undoing `ids_to_undo`."""
         for name, position in (await fetch_claim_positions(self._call_log, call)).items():
             claim = await self._call_log.ledger(ledgers.resource_claims(name)).fetch_newest_entry()
             last_writer = None if claim is None else get_writer(claim)
             # If the newest claim is by a call nested in `call`, no outsider wrote later. Nested calls are undone too.
             is_nested_claim = claim is not None and call in claim.position.ancestors
-            if not is_nested_claim and await self._find_later_effect(name, last_writer, call, position, rollback_ids):
+            if not is_nested_claim and await self._find_later_effect(name, last_writer, call, position, ids_to_undo):
                 return True
-            if await _has_parent_effect(self._call_log, position, rollback_ids):
+            if await _has_parent_effect(self._call_log, position, ids_to_undo):
                 return True
         return False
 
     async def claim_for_undo(
-        self, locks: Resources, undo: CallRef, call: CallRef, positions: Mapping[str, ClaimPosition], keep_ms: int
+        self, resources: Resources, undo: CallRef, call: CallRef, positions: Mapping[str, ClaimPosition], keep_ms: int
     ) -> None:
         """Lock the resources of `call` for its `undo`, once none of them has a later write."""
         names = sorted(positions)
         while True:
-            free = [await self._wait_until_undoable(locks, name, undo, call, positions[name]) for name in names]
+            free = [await self._wait_until_undoable(resources, name, undo, call, positions[name]) for name in names]
             for resource in free:
-                if not await locks.append_claim(resource, Claim(undo, positions[resource.name], undoes=call), keep_ms):
+                if not await resources.append_claim(
+                    resource, Claim(undo, positions[resource.name], undoes=call), keep_ms
+                ):
                     break  # another call claimed it first, so check all of them again
             else:
                 return
 
     async def _wait_until_undoable(
-        self, locks: Resources, name: str, undo: CallRef, call: CallRef, position: ClaimPosition
+        self, resources: Resources, name: str, undo: CallRef, call: CallRef, position: ClaimPosition
     ) -> FreeResource:
         """Wait until the resource is free and has no write later than `call`. Raise PersonNeeded if one remains.
 
         A later writer's rollback may be under way, so wait once for its undo before handing `call` to an operator.
         """
-        own_holder_ids = {undo.call_id, call.call_id, *(parent.call_id for parent in position.ancestors)}
+        exempt_ids = {undo.call_id, call.call_id, *(parent.call_id for parent in position.ancestors)}
         awaited: list[CallRef] = []
         while True:
-            resource = await locks.wait_until_free(name, own_holder_ids, deadline_s=math.inf)
+            resource = await resources.wait_until_free(name, exempt_ids, deadline_s=math.inf)
             if not resource.entry_count:  # even the claim of `call` has expired
                 raise PersonNeeded("the log has forgotten the later calls on the resource")
-            later_effect = await self._find_later_effect(name, resource.last_writer, call, position, rollback_ids=())
+            later_effect = await self._find_later_effect(name, resource.last_writer, call, position, ids_to_undo=())
             if later_effect is None:
                 break
             if later_effect.call is None or later_effect.call in awaited:  # still in effect after the wait for its undo
                 raise PersonNeeded(RESOURCE_CHANGED_REASON)
             awaited.append(later_effect.call)
             await self._wait_for_undo(later_effect.call)
-        if await _has_parent_effect(self._call_log, position, rollback_ids=()):
+        if await _has_parent_effect(self._call_log, position, ids_to_undo=()):
             raise PersonNeeded(PARENT_EFFECT_REASON)
         return resource
 
@@ -96,7 +101,7 @@ class ResourceConflicts:
                     return
 
     async def _find_later_effect(
-        self, name: str, writer: CallRef | None, call: CallRef, position: ClaimPosition, rollback_ids: Collection[str]
+        self, name: str, writer: CallRef | None, call: CallRef, position: ClaimPosition, ids_to_undo: Collection[str]
     ) -> _LaterEffect | None:
         """Return the newest change that a call after `call` may have made, or None.
 
@@ -107,15 +112,15 @@ class ResourceConflicts:
         while writer not in (call, position.previous):
             if writer is None:
                 return _LaterEffect(call=None)
-            if writer.call_id not in rollback_ids:
+            if writer.call_id not in ids_to_undo:
                 may_have_effect = await self._call_log.may_have_effect(writer.call_id)
                 has_expired = may_have_effect is None
                 if may_have_effect or has_expired:
                     return _LaterEffect(writer)
-            link = (await fetch_claim_positions(self._call_log, writer)).get(name)
-            if link is None:
+            writer_position = (await fetch_claim_positions(self._call_log, writer)).get(name)
+            if writer_position is None:
                 return _LaterEffect(call=None)
-            writer = link.previous
+            writer = writer_position.previous
         return None
 
 
@@ -136,7 +141,7 @@ async def fetch_own_and_ancestor_resources(call_log: CallLog, call: CallRef) -> 
             if LOCK_COUNT_LABEL in labels:
                 names.update(await fetch_claim_positions(call_log, call))
             parent = await call_log.fetch_state(labels[PARENT_LABEL]) if PARENT_LABEL in labels else None
-            if parent is None or isinstance(parent, Cancelled):
+            if parent is None or isinstance(parent, Cancelled):  # cancelled before it opened, so it has no labels
                 break
             call = to_call_ref(parent)
     return names
@@ -157,24 +162,21 @@ async def wait_for_parents(call_log: CallLog, call: CallRef, exempt_ids: Collect
                     break
 
 
-async def _has_parent_effect(call_log: CallLog, position: ClaimPosition, rollback_ids: Collection[str]) -> bool:
-    """Whether a parent that shares the lock leaves an effect: an operator kept it, or its success is not undone.
-
-    `rollback_ids` are calls that are about to be undone.
-    """
+async def _has_parent_effect(call_log: CallLog, position: ClaimPosition, ids_to_undo: Collection[str]) -> bool:
+    """Whether a parent that shares the lock leaves an effect: an operator kept it, or its success is not undone."""
     for parent in position.ancestors:
         state = await call_log.fetch_state(parent.call_id)
         if isinstance(state, Kept):
             return True
-        is_outside_rollback = parent.call_id not in rollback_ids
+        is_outside_rollback = parent.call_id not in ids_to_undo
         if isinstance(state, Committed) and is_outside_rollback and not await _has_undo_started(call_log, parent):
             return True
     return False
 
 
 async def _has_undo_started(call_log: CallLog, call: CallRef) -> bool:
-    # An undo begins by closing the log's list (ledger) of the call's nested calls.
-    # A call that resumes an earlier one after user input shares that call's list.
+    # An undo begins by closing the ledger of the call's nested calls, so that no more can start.
+    # A call that resumes an earlier one after user input shares that call's ledger.
     ledger_id = (await call_log.fetch_tool_call(*call)).labels.get(RESUMED_FROM_LABEL, str(call))
     return await call_log.ledger(ledgers.nested_calls(ledger_id)).is_closed()
 

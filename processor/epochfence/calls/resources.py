@@ -4,14 +4,18 @@ Call A sets a price from 10 to 20 and times out. If call B sets it to 30 before 
 So both name a *resource*, such as `price/42`, and B waits until A has *settled*: neither its tool nor its undo has work
 left.
 
-Each resource has a ledger (an append-only list in the log) of *claims*, the newest of which is the lock. A call waits
-until the resource is free, and appends its claim with a compare-and-set. There is no unlock entry: waiters watch the
-state of the *holders*. These are the claimant and, if it was called by tools with the same resource, those ancestors.
+Each resource has a ledger (an append-only list in the log) of *claims*, the newest of which is the lock. Its holders
+are the claimant and any of its parent calls that have the same resource. There is no unlock: a claim stops blocking
+when its holders have settled. B's caller takes these steps:
 
-    claimed for                                      claim.call   claim.undoes
-    the tool of A                                    A            None
-    the undo of A, after A was aborted               A            A
-    a separate call U that rolls back A's success    U            A
+1. `ResourceWait.wait_for_all`, first with NO_WAIT and, if a resource is busy, again with a deadline.
+2. Open call B in the log. This precedes the claim, so that waiters can always query a holder's state.
+3. `Resources.claim`, a compare-and-set against what step 1 saw, and then run the tool. If another call claimed first,
+   B fails without running its tool, which frees whatever it did claim. The caller returns to step 1 with a new call.
+4. `Resources.record_success` if B succeeded, and `ResourceWait.leave_queues` in any case.
+
+An undo locks the resource too, but skips the queues: it calls `wait_until_free` and then `append_claim`, with
+`claim.undoes` set. The claimant is A itself if A was aborted, or a separate call if A's success is being rolled back.
 """
 
 import asyncio
@@ -43,7 +47,7 @@ from epochfence.system.bounded_dict import BoundedDict
 
 _CACHE_SIZE = 10_000
 _QueueKey = tuple[str, str]
-"""(name, scope) of a local queue. The scope is "" for a resource's main queue, the only one that takes tickets."""
+"""(resource name, scope). The scope is the id of the waiters' nearest parent that holds a lock, or "" if none does."""
 
 _CONTENTION_WINDOW_S = 5.0
 """How long calls keep using the cross-process queue after contention was last seen."""
@@ -65,7 +69,7 @@ class FreeResource(NamedTuple):
     name: str
     entry_count: int
     last_writer: CallRef | None
-    """The newest claimant whose effect may still exist."""
+    """The newest claimant whose effect may still exist. Each claim links to it, so an undo can find later writes."""
 
 
 @dataclass(slots=True)
@@ -76,7 +80,7 @@ class _LockSnapshot:
     ledger: TypedLedger[Claim]
     head: LedgerHead
     claim: Claim | None
-    has_claimant_no_effect: bool = False
+    claimant_left_no_effect: bool = False
     """Set by `_check_holder` if the claimant failed or was undone. It then does not count as the last writer."""
 
     def get_holders(self, exempt_ids: Collection[str]) -> list[CallRef]:
@@ -92,14 +96,14 @@ class _LockSnapshot:
     def to_free_resource(self) -> FreeResource:
         last_writer = None
         if self.claim is not None:
-            last_writer = self.claim.position.previous if self.has_claimant_no_effect else get_writer(self.claim)
+            last_writer = self.claim.position.previous if self.claimant_left_no_effect else get_writer(self.claim)
         return FreeResource(self.name, self.head.count, last_writer)
 
     async def read_expiry_ms(self, holder: CallRef) -> float:
         """Return when the holder can no longer write. That is never (infinity) if its tool has an undo."""
         async for record in self.ledger.iter_newest_first(self.head):
             claim = record.entry
-            is_original_claim = claim.call == holder and claim.undoes != holder  # not row 2 of the table above
+            is_original_claim = claim.call == holder and claim.undoes != holder  # not for its own undo
             if is_original_claim:
                 return math.inf if claim.free_after_ms is None else record.at_ms + claim.free_after_ms
         return math.inf
@@ -156,11 +160,12 @@ class Resources:
         return _LockSnapshot(name, ledger, head, None if newest is None else newest.entry)
 
     async def _check_holder(self, lock: _LockSnapshot, holder: CallRef) -> _Blocker | None:
+        """Return the holder if it still blocks. For the claimant, also note in `lock` whether it left an effect."""
         if holder in self._succeeded:
             return None
         state = await self._call_log.fetch_state(holder.call_id)
         if lock.claim is not None and holder is lock.claim.call:
-            lock.has_claimant_no_effect = has_no_effect(state)
+            lock.claimant_left_no_effect = has_no_effect(state)
         if is_settled(state):
             return None
         expiry_ms = await lock.read_expiry_ms(holder)
@@ -238,6 +243,99 @@ def get_writer(claim: Claim) -> CallRef:
     return claim.undoes or claim.call
 
 
+class ResourceWait:
+    """One call's wait for its resources. Call `leave_queues` once it has locked them or ended.
+
+    It waits in the local queue, then in the ticket queue, and then for the lock itself, which it does not acquire.
+    A nested call shares the locks of its parents. Deadlines use the event loop's clock. `is_call_running` takes the
+    call_id of a ticket ahead, to tell a slow call from a dead process.
+    """
+
+    def __init__(
+        self,
+        resources: Resources,
+        names: Collection[str],
+        parent: ToolExecution | None,
+        is_call_running: Callable[[str], bool],
+        spawn: Callable[[Coroutine[Any, Any, None]], object],
+    ) -> None:
+        self._is_running = is_call_running
+        self._spawn = spawn
+        self._tickets: dict[str, Ticket] = {}
+        self._resources = resources
+        self._queues = resources.queues
+        self._names = sorted(names)
+        ancestors = [] if parent is None else parent.chain
+        self._ancestor_ids = {ancestor.call_id for ancestor in ancestors}
+        # Nested calls get a separate queue. Queuing behind a call that waits for their parent would deadlock.
+        self._holding_parent_id = next((ancestor.call_id for ancestor in ancestors if ancestor.resources), "")
+        self._joined_queues: dict[_QueueKey, asyncio.Event] = {}
+
+    async def wait_for_local_turn(self, queue_key: _QueueKey, deadline_s: float | None) -> bool:
+        """Wait to reach the front of a local queue. Raise BusyError at the deadline.
+
+        With NO_WAIT, return whether the call is at the front. It keeps its position either way.
+        `Admission` also uses this, with keys of its own, to order conflicting calls that have no resource.
+        """
+        if queue_key not in self._joined_queues:
+            self._joined_queues[queue_key] = self._queues.join_queue(queue_key)
+        is_first = self._joined_queues[queue_key]
+        if deadline_s is not NO_WAIT:
+            try:
+                async with timeout_at(deadline_s):
+                    await is_first.wait()
+            except TimeoutError:
+                raise BusyError(earlier=None) from None
+        return is_first.is_set()
+
+    async def wait_for_all(self, call_id: str, deadline_s: float | None) -> list[FreeResource] | None:
+        """Return the resources once all are free. Raise BusyError at the deadline, or return None with NO_WAIT."""
+        for name in self._names:
+            if not await self.wait_for_local_turn((name, self._holding_parent_id), deadline_s):
+                return None
+        resources_to_lock = []
+        for name in self._names:
+            if deadline_s is NO_WAIT:
+                resource = await self._check_resource(name)
+            else:
+                resource = await self._wait_for_resource(name, call_id, deadline_s)
+            if resource is None:
+                return None
+            resources_to_lock.append(resource)
+        return resources_to_lock
+
+    def _can_skip_ticket_queue(self, name: str) -> bool:
+        """Whether the call must not queue behind others because a parent holds a lock, or has queued already."""
+        return bool(self._holding_parent_id) or name in self._tickets
+
+    async def _check_resource(self, name: str) -> FreeResource | None:
+        """Return the resource if it is free and taking it would not jump the queue."""
+        if not self._can_skip_ticket_queue(name) and self._queues.poll_contention(name):
+            return None
+        return await self._resources.fetch_if_free(name, self._ancestor_ids)
+
+    async def _wait_for_resource(self, name: str, call_id: str, deadline_s: float) -> FreeResource:
+        wait_until_free = partial(self._resources.wait_until_free, name, self._ancestor_ids, deadline_s)
+        if self._can_skip_ticket_queue(name):
+            return await wait_until_free()
+        if (resource := await self._check_resource(name)) is not None:
+            return resource
+        ticket = self._tickets[name] = self._queues.create_ticket(name, self._is_running)
+        # Wait for the earlier tickets to leave. If they stall and none of their calls is running, the ticket calls
+        # `wait_until_free`. If they still stall after that, their processes may have died, so it jumps the queue.
+        await ticket.wait(call_id, wait_until_free, deadline_s)
+        if ticket.has_waited:
+            self._queues.record_contention(name)
+        return await wait_until_free()  # the ticket only orders the waiters, so the resource may still be held
+
+    def leave_queues(self) -> None:
+        while self._tickets:
+            _, ticket = self._tickets.popitem()
+            self._spawn(ticket.leave())
+        while self._joined_queues:
+            self._queues.leave_queue(*self._joined_queues.popitem())
+
+
 class _WaitQueues:
     """Orders this process's waiters. The lock is safe without that, but all would race whenever it becomes free.
 
@@ -286,99 +384,10 @@ class _WaitQueues:
             self._queue_watches[name] = watch_queue(self._call_log, name).__enter__()
         # Contention is only a hint. If the log has failed, the next request to it raises the error.
         with suppress(EpochfenceError):
-            while (committed := poll_decision(self._queue_watches[name])) is not None:
-                if is_foreign_ticket(committed, self._waiter_id):
+            while (record := poll_decision(self._queue_watches[name])) is not None:
+                if is_foreign_ticket(record, self._waiter_id):
                     self.record_contention(name)
         return asyncio.get_running_loop().time() < self._contended_until_s.get(name, -math.inf)
 
-    def create_ticket(self, name: str, is_running: Callable[[str], bool]) -> Ticket:
-        return Ticket(self._call_log, name, self._waiter_id, is_running)
-
-
-class ResourceWait:
-    """One call's wait for its resources. Call `leave_queues` once it has locked them or ended.
-
-    It waits in the local queue, then in the ticket queue, and then for the lock itself, which it does not acquire.
-    A nested call shares the locks of its parents. Deadlines use the event loop's clock.
-    """
-
-    def __init__(
-        self,
-        resources: Resources,
-        names: Collection[str],
-        parent: ToolExecution | None,
-        is_running: Callable[[str], bool],
-        spawn: Callable[[Coroutine[Any, Any, None]], object],
-    ) -> None:
-        self._is_running = is_running
-        self._spawn = spawn
-        self._tickets: dict[str, Ticket] = {}
-        self._resources = resources
-        self._queues = resources.queues
-        self._names = sorted(names)
-        ancestors = [] if parent is None else parent.chain
-        self._ancestor_ids = {ancestor.call_id for ancestor in ancestors}
-        # Nested calls get a separate queue. Queuing behind a call that waits for their parent would deadlock.
-        self._holding_parent_id = next((ancestor.call_id for ancestor in ancestors if ancestor.resources), "")
-        self._joined_queues: dict[_QueueKey, asyncio.Event] = {}
-
-    async def join(self, queue_key: _QueueKey, deadline_s: float | None) -> bool:
-        """Wait to reach the front of a local queue. Raise BusyError at the deadline.
-
-        With NO_WAIT, return whether the call is at the front. It keeps its position either way.
-        """
-        if queue_key not in self._joined_queues:
-            self._joined_queues[queue_key] = self._queues.join_queue(queue_key)
-        is_first = self._joined_queues[queue_key]
-        if deadline_s is not NO_WAIT:
-            try:
-                async with timeout_at(deadline_s):
-                    await is_first.wait()
-            except TimeoutError:
-                raise BusyError(earlier=None) from None
-        return is_first.is_set()
-
-    async def wait_for_all(self, call_id: str, deadline_s: float | None) -> list[FreeResource] | None:
-        """Return the resources once all are free. Raise BusyError at the deadline, or return None with NO_WAIT."""
-        for name in self._names:
-            if not await self.join((name, self._holding_parent_id), deadline_s):
-                return None
-        resources_to_lock = []
-        for name in self._names:
-            if deadline_s is NO_WAIT:
-                resource = await self._check_resource(name)
-            else:
-                resource = await self._wait_for_resource(name, call_id, deadline_s)
-            if resource is None:
-                return None
-            resources_to_lock.append(resource)
-        return resources_to_lock
-
-    def _can_skip_ticket_queue(self, name: str) -> bool:
-        """Whether the call must not queue behind others because a parent holds a lock, or has queued already."""
-        return bool(self._holding_parent_id) or name in self._tickets
-
-    async def _check_resource(self, name: str) -> FreeResource | None:
-        """Return the resource if it is free and taking it would not jump the queue."""
-        if not self._can_skip_ticket_queue(name) and self._queues.poll_contention(name):
-            return None
-        return await self._resources.fetch_if_free(name, self._ancestor_ids)
-
-    async def _wait_for_resource(self, name: str, call_id: str, deadline_s: float) -> FreeResource:
-        wait_until_free = partial(self._resources.wait_until_free, name, self._ancestor_ids, deadline_s)
-        if self._can_skip_ticket_queue(name):
-            return await wait_until_free()
-        if (resource := await self._check_resource(name)) is not None:
-            return resource
-        ticket = self._tickets[name] = self._queues.create_ticket(name, self._is_running)
-        await ticket.wait(call_id, wait_until_free, deadline_s)
-        if ticket.has_waited:
-            self._queues.record_contention(name)
-        return await wait_until_free()  # the ticket only orders the waiters, so the resource may still be held
-
-    def leave_queues(self) -> None:
-        while self._tickets:
-            _, ticket = self._tickets.popitem()
-            self._spawn(ticket.leave())
-        while self._joined_queues:
-            self._queues.leave_queue(*self._joined_queues.popitem())
+    def create_ticket(self, name: str, is_call_running: Callable[[str], bool]) -> Ticket:
+        return Ticket(self._call_log, name, self._waiter_id, is_call_running)

@@ -1,13 +1,16 @@
 """Periodically look for open tool calls that nobody else will move forward.
 
-Replicas send events to a central processor, which answers each with a decision. A call's *epoch* is a counter that the
-processor raises on a Timeout event: it then rejects the tool's result and orders an undo. There are three cases:
+Replicas send events to a central processor, which answers each with a decision. On a Timeout event, it raises the
+call's *epoch*, a counter: it then rejects the tool's result and orders an undo. A sweep handles three cases:
 
-1. Never started. The call opened only after its caller had stopped waiting. It is closed without an undo.
+1. Never started. A caller asks to open a call, and may start the tool only if the decision comes within a time limit
+   that its event states. After an outage, the decision comes too late: the call is open, but nobody runs the tool.
+   The sweep closes it without an undo.
 2. Overdue. Replica A dies during a booking with a 30 s timeout. At 32 s, replica B finds no heartbeat and sends the
    Timeout. The processor's own watchdog would do so too, but too late for a short-lived program.
-3. Out of epochs. A late success needs an undo, but the call has reached `max_epochs`, so the processor cannot order one
-   (`call.needs_epoch_for_undo`). If the tool can undo or accept that result, the sweep requests an extra epoch.
+3. Out of epochs. A late success arrives after the call has reached `max_epochs`, so the processor cannot order its
+   undo. The sweep requests an extra epoch if the tool has an undo function, or if the call uses forward recovery,
+   which accepts the result instead. With neither, the call is left to an operator.
 """
 
 import asyncio
@@ -45,7 +48,10 @@ class CallSweeper:
         self._task: asyncio.Task[None] | None = None
 
     def ensure_running(self) -> None:
-        """Sweep in the background until no call is open."""
+        """Sweep in the background until no call is open. Called after each batch of decisions, once caught up.
+
+        Shutdown does not wait for this loop. It calls `sweep` one last time, and then `close`.
+        """
         if self._open_calls.calls and self._task is None:
             self._task = self._compensator.spawn(self._sweep_loop(), delays_end=False)
 
@@ -70,16 +76,20 @@ class CallSweeper:
     async def _close_never_started_calls(self) -> None:
         candidates = [call for call in self._open_calls if self._may_never_have_started(call)]
         for call in candidates:
-            call.opening = None  # drop its opening decision, so that each call is checked only once
+            call.unchecked_open_decision = None
         await _gather_best_effort([close_if_never_started(self._call_log, call) for call in candidates])
 
     def _may_never_have_started(self, call: UnfinishedCall) -> bool:
-        if call.opening is None or call.aborted_at_ms is not None or not self._is_assigned_to_this_program(call):
+        """A filter that needs no request. The proof is left to `close_if_never_started`."""
+        open_decision = call.unchecked_open_decision
+        if open_decision is None or call.aborted_at_ms is not None or not self._is_assigned_to_this_program(call):
             return False
         if self._open_calls.is_local(call.call_id):
+            return False  # this process is running it, waiting for it, or has already timed it out
+        # Either the decision's recorded latency exceeds the caller's limit, or a caller in this process gave up.
+        has_caller_missed_decision = may_have_unused_start_right(open_decision)
+        if not has_caller_missed_decision:
             return False
-        if not may_have_unused_start_right(call.opening):
-            return False  # its caller got the permission to start the tool in time
         # Leave the first half of the timeout for a repeated request to start the tool.
         return self._call_log.now_ms() >= (call.opened_at_ms or 0) + call.timeout_ms // 2
 
@@ -87,7 +97,9 @@ class CallSweeper:
         return call.runner == self._call_log.source  # all replicas of a program share this name
 
     def _needs_new_epoch(self, call: UnfinishedCall) -> bool:
-        return call.has_pending_late_result if call.needs_epoch_for_undo else self._is_overdue(call)
+        if call.needs_epoch_for_undo:  # case 3
+            return call.can_undo_or_accept_late_result
+        return self._is_overdue(call)
 
     def _is_overdue(self, call: UnfinishedCall) -> bool:
         has_local_task = call.call_id in self._open_calls.local_task_counts  # that task enforces the timeout itself
@@ -118,23 +130,25 @@ class CallSweeper:
         if must_not_undo:
             self._open_calls.drop(call)
             return
-        epoch_token = call.token
+        token_before_request = call.token
         # Forward recovery accepts a late result instead of undoing it. Without the reason code, the
         # Timeout would look like a cancellation.
         reason_code = ReasonCode.LATE_RESULT.value if call.recovers_forward else ""
         await self._send_timeout(call, Cause.OPERATOR, reason_code)
-        if call.token == epoch_token:  # the new epoch has not been read yet, so the next sweep would ask again
+        if call.token == token_before_request:  # the new epoch has not been read yet, so the next sweep would ask again
             call.needs_epoch_for_undo = False  # only now, so that an outage merely delays the request
 
     async def _may_be_kept_by_operator(self, call: UnfinishedCall) -> bool:
         """Whether an operator may have closed the call to keep the effect that its late result now reports."""
-        late_result = call.reopened_by  # None unless it arrived after the call was closed
+        late_result = call.reopened_by
+        # An undo that was ordered after the late result supersedes the way in which the call was closed before.
         if late_result is None or call.undo_decision is not None:
             return False
         return await may_be_kept_by_operator(self._connection, late_result)
 
     async def _send_timeout(self, call: UnfinishedCall, cause: Cause, reason_code: str = "") -> None:
-        self._open_calls.adopted_ids.add(call.call_id)  # from now on, it counts as this process's call
+        # Replicas delay the undo of a call that is not theirs. Adopting it lets this one start without that delay.
+        self._open_calls.adopted_ids.add(call.call_id)
         incarnation, epoch = call.token
         source = self._call_log.source
         event = Timeout(new_id(reason_code), call.call_id, epoch, incarnation, cause, source, self._connection.now_ms())

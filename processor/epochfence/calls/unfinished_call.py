@@ -1,7 +1,8 @@
 """What a replica knows about a tool call that is open or not yet fully undone.
 
-It is built from the processor's decisions in the log. A *dispatch* is a decision's instruction to execute the tool or
-its undo. Each dispatch uses up one of the call's limited number of *epochs*.
+It is built from the decisions that a central processor writes to the log. Each time the processor dispatches the tool
+or its undo, the call uses up one of a limited number of *epochs*. In every replica, a background task (`CallSweeper`)
+scans these records for calls that never started, are overdue or have run out of epochs.
 """
 
 import asyncio
@@ -22,7 +23,7 @@ class UnfinishedCall(CallProgress):
     - `aborted_at_ms`, `last_result_at_ms`: None until the call is aborted, or until its tool reports a result.
     - `has_failed_late`: after the abort, the tool reported a failure without an effect.
     - `recovers_forward`: after a timeout, the call is completed instead of undone (*forward recovery*).
-    - `needs_epoch_for_undo`: a late result needs an undo, but the call has used up its epochs.
+    - `needs_epoch_for_undo`: a late result must be undone or accepted, but the call has used up its epochs.
     """
 
     call_id: str
@@ -31,10 +32,10 @@ class UnfinishedCall(CallProgress):
     """The current epoch, and the incarnation, which tells apart calls that reuse a call_id."""
     first_position: tuple[int, int]
     """(partition, offset) of the first decision about the call that this process read."""
-    timeout_in_log_ms: int  # from the dispatch; the tool's options may have changed since
+    timeout_in_log_ms: int  # the processor's limit per epoch, derived from the tool's options at the time
     runner: str | None  # the client that was named to run the tool
-    opening: DecisionMetadata | None = None
-    """The decision that opened the call. Cleared once recovery checks whether the tool ever started."""
+    unchecked_open_decision: DecisionMetadata | None = None
+    """The decision that opened the call. Cleared once the sweeper checks whether the tool ever started."""
     undo_decision: CommittedDecision | None = None
     """The decision that dispatched the current undo."""
     reopened_by: CommittedDecision | None = None
@@ -42,7 +43,7 @@ class UnfinishedCall(CallProgress):
     is_undo_refused: bool = False
     """Set by this process's undo when it finds that a retry cannot help."""
     next_check_ms: int = 0
-    """Set by recovery from the call's latest sign of life. The call is not overdue before this time."""
+    """Set by the sweeper from the call's latest sign of life. The call is not overdue before this time."""
     lease: UndoLeaseEntry = field(default_factory=UndoLeaseEntry)
     """The lease on the undo. Normally it is stored in the log; this is the fallback for older protocol versions."""
     changed: asyncio.Event = field(default_factory=asyncio.Event)
@@ -59,12 +60,15 @@ class UnfinishedCall(CallProgress):
 
     @property
     def has_pending_late_result(self) -> bool:
-        """Whether recovery must request an extra epoch in which to undo or keep a late result."""
-        return self.needs_epoch_for_undo and (self.tool.undo is not None or self.recovers_forward)
+        return self.needs_epoch_for_undo and self.can_undo_or_accept_late_result
+
+    @property
+    def can_undo_or_accept_late_result(self) -> bool:
+        return self.tool.undo is not None or self.recovers_forward
 
     @property
     def timeouts_ms(self) -> tuple[int, int]:
-        """(timeout, maximum timeout with heartbeats)."""
+        """The tool's (timeout, maximum with heartbeats). If its options have changed, both are the logged timeout."""
         return self.tool.timeouts_of(self.timeout_in_log_ms)
 
     @property

@@ -5,7 +5,7 @@ succeeds in time never enters the backlog. If `book` times out, it takes one of 
 
                                             enters with             leaves with
     it is undone (the default)              "a call is given up"    "a call is undone"
-    its result is recovered, as by a retry  "a call is in doubt"    "a call is finished"
+    forward recovery, such as a retry       "a call is in doubt"    "a call is finished"
 
 If neither works, it stays, escalated to an operator. The `Status` in a single decision is the same on both paths. So a
 `CallView` combines a call's decisions into the `State` that users see.
@@ -68,9 +68,9 @@ class Backlog:
         return None
 
     def _create_view(self, decision: Decision) -> CallView | None:
-        """Return a view if the call needs more work, or if its lost result was just recovered."""
+        """Return a view if the call needs more work, or if forward recovery has just completed it."""
         state = state_after(decision)
-        if state is None or (not state.is_open and parse_result_source(decision) is None):
+        if state is None or (not state.is_open and parse_result_source(decision) is None):  # ended without recovery
             return None
         tool = decision.tool or ""
         # A rollback escalates a call whose tool this process lacks, and that must show up too.
@@ -86,7 +86,8 @@ class Backlog:
 
 def _describe_transition(view: CallView, decision: Decision) -> BacklogChange | None:
     """Describe the state that a call has just entered. Escalations are logged by the alerting code instead."""
-    if view.state is State.RUNNING:  # `apply` skips healthy calls, so this one's result is being recovered
+    is_in_doubt = view.state is State.RUNNING  # because `apply` skips healthy calls
+    if is_in_doubt:
         return BacklogChange("a call is in doubt", is_problem=True, reason=view.given_up_why)
     if view.state is State.BEING_UNDONE:
         if view.has_needed_a_person:

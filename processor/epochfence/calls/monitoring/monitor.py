@@ -60,8 +60,8 @@ class Monitor:
         self._probe = LogProbe(runtime.log.connection, self._recovery.compensator.until_current)
         self._closing_reason: str | None = None
         self._slow_close_timer: asyncio.TimerHandle | None = None
-        self._changed_since_start: set[str] | None = None
-        """Ids of calls with a state change read since startup. Only tracked while earlier escalations are loading."""
+        self._ids_changed_while_loading: set[str] | None = None
+        """Calls whose newer state `_load_earlier_escalations` must not overwrite. None unless it is loading."""
 
     @asynccontextmanager
     async def running(self, *, has_journal: bool) -> AsyncIterator[None]:
@@ -69,13 +69,13 @@ class Monitor:
         self._recovery.observers.append(self._on_decision)
         tasks = [asyncio.create_task(self._probe.run())]
         if has_journal:  # recovery then resumes from stored offsets, and skips older decisions
-            self._changed_since_start = set()
-            tasks.append(asyncio.create_task(self._load_earlier_escalations(self._changed_since_start)))
+            self._ids_changed_while_loading = set()
+            tasks.append(asyncio.create_task(self._load_earlier_escalations(self._ids_changed_while_loading)))
         try:
             yield
         finally:
             self._closing_reason = "the fence is closing"
-            self._log_open_work(is_overdue=False)
+            self._log_what_delays_close(is_overdue=False)
             self._probe.close()
             await cancel_and_wait(tasks)
 
@@ -99,11 +99,11 @@ class Monitor:
 
     @property
     def _is_backlog_loaded(self) -> bool:
-        return self._recovery.caught_up.is_set() and self._changed_since_start is None
+        return self._recovery.caught_up.is_set() and self._ids_changed_while_loading is None
 
     def _on_decision(self, decision: Decision) -> None:
-        if self._changed_since_start is not None and state_after(decision) is not None:
-            self._changed_since_start.add(decision.call_id)
+        if self._ids_changed_while_loading is not None and state_after(decision) is not None:
+            self._ids_changed_while_loading.add(decision.call_id)
         change = self.backlog.apply(decision)
         if change is None:
             return
@@ -119,57 +119,66 @@ class Monitor:
         details = {} if change.reason is None else {"why": change.reason}
         emit(change.message, tool=decision.tool, call_id=_to_display_id(decision.call_id), **details)
 
-    async def _load_earlier_escalations(self, changed_since_start: set[str]) -> None:
+    async def _load_earlier_escalations(self, changed_ids: set[str]) -> None:
         """Load the escalated calls that were skipped at startup because the journal shows their alerts as sent."""
         try:
             await self._recovery.caught_up.wait()
             if self._recovery.compensator.has_skipped:
                 escalated = (await retry(self._read_full_backlog)).in_state(State.NEEDS_A_PERSON)
-                self.backlog.add(call for call in escalated if call.call_id not in changed_since_start)
+                self.backlog.add(call for call in escalated if call.call_id not in changed_ids)
         except EpochfenceError as error:
             log.warning("calls that were escalated before this start are not counted", why=str(error))
         finally:
-            self._changed_since_start = None
+            self._ids_changed_while_loading = None
 
     async def _read_full_backlog(self) -> Backlog:
+        """Rebuild the backlog from the part of the log that is not archived.
+
+        The reader first skips ahead where it can, returning only the decisions of unfinished calls. Each partition is
+        then read on from where that stopped, or else from the end of the archive.
+        """
         connection = self._runtime.log.connection
         backlog = Backlog(self._runtime.unfinished)
-        start_offsets = await as_log_reader(connection).archived_to()
-        open_work = await as_log_reader(connection).open_work(start_offsets, self._agent)
-        for committed in open_work.decisions:
-            backlog.apply(committed.decision)
-        async for batch in connection.read({**start_offsets, **open_work.next_offsets}):
-            for committed in batch.decisions:
-                backlog.apply(committed.decision)
+        archive_end_offsets = await as_log_reader(connection).archived_to()
+        unfinished = await as_log_reader(connection).open_work(archive_end_offsets, self._agent)
+        for record in unfinished.decisions:
+            backlog.apply(record.decision)
+        async for batch in connection.read({**archive_end_offsets, **unfinished.next_offsets}):
+            for record in batch.decisions:
+                backlog.apply(record.decision)
             if batch.caught_up:
                 break
         return backlog
 
-    def _log_open_work(self, *, is_overdue: bool) -> None:
+    def _log_what_delays_close(self, *, is_overdue: bool) -> None:
         """Log what delays the close. Waiting for an aborted call's tool is routine, unless that tool seems to hang."""
-        work = self._summarize_open_work()
+        work = self._summarize_what_delays_close()
         if not work:
             return
         message = "the fence closes, and waits for its open work"
         running_ids = {call_id for _, call_id in self._runtime.running()}
         aborted_ids = {run.call_id for run in self._runtime.unfinished.executions.values() if run.is_aborted}
-        if running_ids - aborted_ids or (running_ids and is_overdue):
+        has_live_calls = bool(running_ids - aborted_ids)
+        has_hanging_tools = bool(running_ids) and is_overdue
+        if has_live_calls or has_hanging_tools:
             log.warning(message, **work)
         elif not is_overdue:
             log.info(message, **work)
-            check_again = partial(self._log_open_work, is_overdue=True)
+            check_again = partial(self._log_what_delays_close, is_overdue=True)
             self._slow_close_timer = asyncio.get_running_loop().call_later(SLOW_CLOSE_S, check_again)
 
     def log_close_timeout(self) -> None:
-        work = self._summarize_open_work()
+        """Called if the fence stops waiting for its calls and undos while it closes."""
+        work = self._summarize_what_delays_close()
         log.warning("close_timeout is over: open work is left to another replica or the next start", **work)
 
     def mark_closed(self) -> None:
+        """Called last, once the runtime has closed."""
         self._closing_reason = "the fence is closed"
         if self._slow_close_timer is not None:
             self._slow_close_timer.cancel()
 
-    def _summarize_open_work(self) -> dict[str, object]:
+    def _summarize_what_delays_close(self) -> dict[str, object]:
         """Return log fields with the number of open calls per tool and a sample of their ids."""
         running = self._runtime.running()
         undos = [(call.tool, call.call_id) for call in self.backlog.in_state(State.BEING_UNDONE)]
