@@ -18,15 +18,10 @@ from typing import NamedTuple
 from epochfence.calls.bookmarks import Bookmark
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import is_settled
-from epochfence.calls.conversation_scan import (
-    ConversationRecord,
-    ConversationScan,
-    IsMissing,
-    find_results_delivered_on_repeat,
-)
+from epochfence.calls.conversation_scan import ConversationRecord, ConversationScan, IsMissing
 from epochfence.calls.conversations import ConversationUpdates, LoggedCall
 from epochfence.calls.exclusive_runs import ExclusiveRun, read_unsuperseded_records
-from epochfence.calls.interim_results import report_outcomes
+from epochfence.calls.interim_results import find_results_delivered_on_repeat, report_outcomes
 from epochfence.calls.lost_calls import LostCallCollector, LostCalls
 from epochfence.calls.rollback import find_first_requests
 from epochfence.calls.typed_ledger import LedgerRecord
@@ -85,10 +80,10 @@ async def fetch_updates(
 
     # 2. Outcomes. Conversations with the same deduplication key share a call, so this step can find a success that
     # another conversation is rolling back. It leaves those to step 3.
-    def is_already_covered(interim: LedgerRecord[InterimReported]) -> bool:
+    def is_already_reported(interim: LedgerRecord[InterimReported]) -> bool:
         return interim.entry.call_id in delivered_ids or lost_calls.covers_outcome(scan, interim)
 
-    rolled_back_elsewhere = await report_outcomes(scan, records, requests, should_skip=is_already_covered)
+    rolled_back_elsewhere = await report_outcomes(scan, records, requests, is_already_reported)
 
     # 3. Rollbacks.
     for rollback in _list_rollbacks(records, rolled_back_elsewhere, head.now_ms):
@@ -139,7 +134,7 @@ async def _report_rollback(scan: ConversationScan, rollback: _Rollback, lost_cal
     """Report a rollback once while its undo is in progress, and again when that has settled."""
     record = rollback.record
     call_id = record.entry.call_id
-    if call_id in lost_calls.ids:  # covered by step 1
+    if call_id in lost_calls.handled_or_deferred_ids:  # covered by step 1
         undo = lost_calls.undo_by_id.get(call_id)
     else:
         state, undo = await scan.call_log.fetch_with_undo(await scan.call_log.fetch_state(call_id))

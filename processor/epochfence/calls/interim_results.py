@@ -11,17 +11,22 @@ ended by then, that is reported. If not, the next scan is asked to revisit the r
 reported before the end is an escalation, and only once.
 """
 
+import math
 from collections.abc import Callable
 
 from epochfence.calls.call_states import CallState, has_no_effect
 from epochfence.calls.conversation_calls import load_call
-from epochfence.calls.conversation_scan import ConversationRecord, ConversationScan, RequestRecord
+from epochfence.calls.conversation_scan import ConversationRecord, ConversationScan, IsMissing, RequestRecord
 from epochfence.calls.conversations import LoggedCall
 from epochfence.calls.repetition_rules import is_final
+from epochfence.calls.rollback.holding import record_reuse
 from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.outcomes import Cancelled, Committed, Escalated, Failed, Running
-from epochfence.protocol.conventions.ledgers import InterimReported
+from epochfence.protocol.conventions.json_mapping import Fields
+from epochfence.protocol.conventions.ledgers import ConversationEntry, InterimReported, OutcomeReported, fit_into_label
 from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
+from epochfence.protocol.conventions.relations import CONVERSATION_LABEL, KEY_LABEL
+from epochfence.protocol.conventions.request_metadata import RequestView
 
 _InterimRecord = LedgerRecord[InterimReported]
 
@@ -30,9 +35,11 @@ async def report_outcomes(
     scan: ConversationScan,
     records: list[ConversationRecord],
     requests: list[RequestRecord],
-    should_skip: Callable[[_InterimRecord], bool],
+    is_already_reported: Callable[[_InterimRecord], bool],
 ) -> list[_InterimRecord]:
     """Add the calls that have ended or been escalated to `scan.updates`. `requests` are the tool calls among `records`.
+
+    A call `is_already_reported` if, for example, the model repeated its request and got the result.
 
     Return the successes that another conversation is rolling back. The caller must report those as rollbacks.
     """
@@ -40,14 +47,14 @@ async def report_outcomes(
     rolled_back_elsewhere: list[_InterimRecord] = []
     escalated_ids = _find_reported_escalations(scan, records)
     for call_id, interim in _index_interim_results(records).items():
-        if should_skip(interim):
+        if is_already_reported(interim):
             continue
         state = await scan.call_log.fetch_state(call_id)
         is_escalation_reported = call_id in escalated_ids
         model_assumes_no_effect = interim.entry.says_not_done and not is_escalation_reported
         if model_assumes_no_effect and has_no_effect(state):
             continue
-        if isinstance(state, Committed) and await scan.subscribe_and_check_rollback_elsewhere(state):
+        if isinstance(state, Committed) and await _check_and_subscribe_to_rollback(scan, state):
             rolled_back_elsewhere.append(interim)
         elif outcome := await _load_outcome_or_defer(
             scan, interim, state, is_escalation_reported=is_escalation_reported
@@ -117,3 +124,44 @@ async def _has_failed_and_been_made_again(
             if later is not None and later.may_stand and later.call.arguments == original.call.arguments:
                 return True
     return False
+
+
+def find_results_delivered_on_repeat(entries: list[ConversationEntry], is_missing: IsMissing) -> set[str]:
+    """Return the calls whose final outcome is in the history as a tool result.
+
+    A model that was told "in progress" may repeat its request and get the result, so it needs no follow-up. But if the
+    repeat was nested deeper, inside another tool, only that tool got the result, and the model is still waiting.
+    """
+    min_depth_by_id: dict[str, float] = {}
+    for interim in entries:
+        if isinstance(interim, InterimReported):
+            depth = _get_nesting_depth(interim.metadata)
+            min_depth_by_id[interim.call_id] = min(depth, min_depth_by_id.get(interim.call_id, math.inf))
+    delivered_ids = set()
+    for entry in entries:
+        if not isinstance(entry, OutcomeReported) or entry.metadata is None:  # only a repeated request has metadata
+            continue
+        if is_missing(entry.to_request_dict()):  # a caller that is still waiting (None) is about to get the result
+            continue
+        if _get_nesting_depth(entry.metadata) <= min_depth_by_id.get(entry.call_id, math.inf):
+            delivered_ids.add(entry.call_id)
+    return delivered_ids
+
+
+def _get_nesting_depth(metadata: Fields) -> float:
+    """Return how deep inside fenced tools a request was made. An unknown depth counts as the deepest."""
+    return float(RequestView(metadata).tool_depth) if metadata else math.inf
+
+
+async def _check_and_subscribe_to_rollback(scan: ConversationScan, success: Committed) -> bool:
+    """Return whether another conversation is rolling the call back. If it does so later, this one gets a record.
+
+    Conversations that use the same deduplication key share one call, and the one that opened it may roll it back.
+    """
+    labels = (await scan.call_log.fetch_tool_call(success.call_id, success.incarnation)).labels
+    is_shared = KEY_LABEL in labels and labels.get(CONVERSATION_LABEL) != fit_into_label(scan.conversation)
+    if not is_shared:
+        return False
+    # A rollback notifies every conversation that is recorded here. Only a `parent` call could keep it from happening.
+    reuse = await record_reuse(scan.call_log, success, scan.conversation, parent=None)
+    return reuse.is_withheld  # a result is withheld once its rollback starts

@@ -1,11 +1,17 @@
 """Find the calls whose results were lost from a chat history, so that the model does not repeat them.
 
 An agent books a flight, and crashes before it saves the result. The request is still in the conversation's ledger, an
-append-only list in the log. For each request whose result the history lacks:
+append-only list in the log. `fetch_updates` scans the entries that are new since the last scan's bookmark, and first
+calls `LostCallCollector.collect`. For each request whose result the history lacks, that waits for the call and its
+parents, and then decides:
 
-1. Wait for the call and its parents. If one is still running at the deadline, leave the call for the next scan.
-2. If its effect may exist, add it to `updates.lost`. If it succeeded but was rolled back, add it to
-   `updates.lost_and_undone`. Any other call left no effect, and needs no report.
+    it or a parent is still running     defer it to the next scan
+    its effect may exist                report it in `updates.lost`
+    it succeeded, but was rolled back   report it in `updates.lost_and_undone`
+    otherwise                           no report, since it left no effect
+
+The scan then goes on to report the outcomes of calls that had returned "in progress", and finally rollbacks. It uses
+the returned `LostCalls` to skip the calls that were dealt with here.
 """
 
 import asyncio
@@ -31,24 +37,25 @@ from epochfence.protocol.conventions.attempts import AttemptOutcome
 from epochfence.protocol.conventions.finishing import uses_forward_recovery
 from epochfence.protocol.conventions.ledgers import CallRequested, InterimReported
 
-_IsRequestMissing = Callable[[CallRequested], bool | None]
-"""Returns whether the history lacks the request's result, or None if that is not known yet."""
+_IsResultMissing = Callable[[CallRequested], bool | None]
+"""Returns whether the history lacks the request's result, or None while a caller is still waiting for that result."""
 
 _REQUERY_INTERVAL_S = 30
 
 
 class LostCalls(NamedTuple):
-    ids: set[str]
-    """Includes the calls left for the next scan. None of them needs a separate report of its rollback."""
+    handled_or_deferred_ids: set[str]
+    """The scan skips these when it reports rollbacks."""
     undo_by_id: dict[str, OpenedState]
+    """The state of each rolled-back call's undo, so that the scan can revisit the unfinished ones."""
 
-    def covers_outcome(self, scan: ConversationScan, interim: LedgerRecord[InterimReported]) -> bool:
-        """Whether a call that returned "in progress" is handled as lost, so its outcome needs no separate report."""
-        call_id = interim.entry.call_id
-        has_model_seen_interim = interim.number <= scan.old_bookmark.seen_count
-        if not has_model_seen_interim:
-            return call_id in self.ids
-        # Step 2 omits calls without an effect. But a model that saw "in progress" must hear of a failure too.
+    def covers_outcome(self, scan: ConversationScan, in_progress: LedgerRecord[InterimReported]) -> bool:
+        """Whether the scan should skip this call when it reports outcomes."""
+        call_id = in_progress.entry.call_id
+        has_model_seen_in_progress = in_progress.number <= scan.old_bookmark.seen_count
+        if not has_model_seen_in_progress:
+            return call_id in self.handled_or_deferred_ids
+        # `collect` omits calls without an effect. But a model that saw "in progress" must hear of a failure too.
         return any(lost.call.call_id == call_id for lost in scan.updates.lost)
 
 
@@ -66,33 +73,33 @@ class LostCallCollector:
         self._parent_ids = parent_ids
         self._deadline_s = deadline_s
         self._exclusive_run = exclusive_run
-        self._lost_ids: set[str] = set()
+        self._handled_or_deferred_ids: set[str] = set()
         self._undo_by_id: dict[str, OpenedState] = {}
 
     async def collect(
-        self, requests: list[RequestRecord], delivered_ids: set[str], is_request_missing: _IsRequestMissing
+        self, requests: list[RequestRecord], delivered_ids: set[str], is_result_missing: _IsResultMissing
     ) -> LostCalls:
         """Calls in `delivered_ids` are not lost, because the model repeated the request and got the result."""
         scan = self._scan
-        lost_requests = []
+        requests_without_result = []
         for request in requests:
-            is_result_missing = is_request_missing(request.entry)
-            if is_result_missing is None:
+            is_missing = is_result_missing(request.entry)
+            if is_missing is None:
                 scan.revisit_next_time(request)
-            elif is_result_missing and request.entry.call_id not in delivered_ids:
-                await self._collect_lost(request)
-                lost_requests.append(request)
-        # Treat these as not lost after all, so that the caller does report their rollback.
-        known_ids = await _find_calls_known_by_key(scan, lost_requests, is_request_missing)
+            elif is_missing and request.entry.call_id not in delivered_ids:
+                await self._report_or_defer(request)
+                requests_without_result.append(request)
+        # The model believes that these succeeded. Leave them out, so that the scan does report their rollback.
+        known_ids = await _find_calls_known_by_key(scan, requests_without_result, is_result_missing)
         undone = scan.updates.lost_and_undone
         scan.updates.lost_and_undone = [lost for lost in undone if lost.call.call_id not in known_ids]
-        return LostCalls(self._lost_ids - known_ids, self._undo_by_id)
+        return LostCalls(self._handled_or_deferred_ids - known_ids, self._undo_by_id)
 
     def _defer(self, request: RequestRecord) -> None:
-        self._lost_ids.add(request.entry.call_id)
+        self._handled_or_deferred_ids.add(request.entry.call_id)
         self._scan.revisit_next_time(request)
 
-    async def _collect_lost(self, request: RequestRecord) -> None:
+    async def _report_or_defer(self, request: RequestRecord) -> None:
         call_log = self._scan.call_log
         call_id = request.entry.call_id
         if self._exclusive_run is not None and request.entry.run_id not in (None, self._exclusive_run.id):
@@ -102,6 +109,8 @@ class LostCallCollector:
             self._defer(request)
             return
         state: CallState | None = await wait_while_running(call_log, call_id, self._deadline_s)
+        # An aborted call may have an effect while its undo runs (Compensating) or needs an operator (Escalated), and
+        # even after that undo (Compensated) while another attempt's effect is still being undone.
         if isinstance(state, Compensating | Compensated | Escalated) and not has_no_effect(state):
             state = await self._resolve_aborted_state(state)
         if isinstance(state, Running) or (state is None and self._scan.may_still_appear(request.at_ms)):
@@ -111,9 +120,11 @@ class LostCallCollector:
         if lost is None:
             # It never opened, has expired, or was opened by another conversation that used the same key.
             return
-        self._lost_ids.add(call_id)
+        self._handled_or_deferred_ids.add(call_id)
         if lost.undo is not None:
             self._undo_by_id[call_id] = lost.undo
+        # Applies the table's last three rows. By now `parent` is None or is being undone. In that case a success is
+        # reported as being undone too, since the parent's undo will reach it.
         self._scan.updates.add_lost(lost, parent)
 
     async def _wait_for_superseded_call(self, request: RequestRecord) -> None:
@@ -153,6 +164,7 @@ class LostCallCollector:
                 if not isinstance(state, Compensating):
                     return state
                 attempt_outcome = await read_attempt_outcome(call_log, to_call_ref(state))
+                # No outcome is stored until the retries end.
                 is_retrying_or_accepting_late_result = attempt_outcome in (None, AttemptOutcome.KEPT)
                 if not is_retrying_or_accepting_late_result:
                     return state
@@ -161,7 +173,7 @@ class LostCallCollector:
 
 
 async def _find_calls_known_by_key(
-    scan: ConversationScan, lost_requests: list[RequestRecord], is_request_missing: _IsRequestMissing
+    scan: ConversationScan, requests_without_result: list[RequestRecord], is_result_missing: _IsResultMissing
 ) -> set[str]:
     """Return the calls that only seem lost, because the model knows them through another request.
 
@@ -170,7 +182,7 @@ async def _find_calls_known_by_key(
     """
     # A lost call whose effect may exist is reported in any case.
     ids_with_effect = {lost.call.call_id for lost in scan.updates.lost}
-    position_by_id = {record.entry.call_id: record.number for record in lost_requests}
+    position_by_id = {record.entry.call_id: record.number for record in requests_without_result}
     shared_ids = {call_id for call_id in position_by_id if call_id.startswith(ledgers.KEY_PREFIX)} - ids_with_effect
     if not shared_ids:
         return set()
@@ -181,7 +193,9 @@ async def _find_calls_known_by_key(
         entry = record.entry
         if isinstance(entry, CallRequested) and entry.call_id in shared_ids:
             is_other_request = record.number != position_by_id[entry.call_id]
-            was_handled_earlier = record.number <= bookmark.seen_count and record.number not in bookmark.unreported
-            if is_other_request and (was_handled_earlier or is_request_missing(entry) is False):
+            was_handled_by_earlier_scan = (
+                record.number <= bookmark.seen_count and record.number not in bookmark.unreported
+            )
+            if is_other_request and (was_handled_by_earlier_scan or is_result_missing(entry) is False):
                 known_ids.add(entry.call_id)
     return known_ids

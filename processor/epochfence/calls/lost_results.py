@@ -1,8 +1,12 @@
 """Save a call whose result was lost from being undone, by finding the result in the backend.
 
-A booking may exist although its response never arrived (`execute_with_lookup`), or its process died
-(`complete_by_lookup`). The tool's `lookup`, a user function, searches the backend for it. If it finds the booking
-before the call's deadline, the call succeeds. If it raises NoEffect, the backend certainly did nothing.
+A booking may exist although its result never arrived. The tool's `lookup`, a user function, searches the backend for
+it. If it finds the booking before the call's deadline, the call succeeds. If it raises NoEffect, the backend certainly
+did nothing. There are two independent uses:
+
+- `execute_with_lookup`: this process runs the tool, which raises, say after a connection reset.
+- `complete_by_lookup`: a repeated request finds the call already running in another process. Nobody knows whether that
+  process is alive, so `SingleAttempt.join` polls in the background while it waits for the call to end.
 
 The lookup also receives the old value of the data that the tool changes, so that it can tell whether it has changed.
 """
@@ -26,7 +30,11 @@ from epochfence.protocol.conventions import ledgers
 
 
 async def execute_with_lookup(request: Request, context: ExecutionContext, old_value: bytes | None) -> bytes:
-    """Run the tool. After an ambiguous error, poll `lookup` for the result, and re-raise if none is found."""
+    """Run the tool. If it raises, poll `lookup` for the result, and re-raise if none is found.
+
+    Every error needs a lookup, except NoEffect on the first attempt. On a retry, NoEffect proves nothing about the
+    earlier attempts. There is no lookup once the call is late: aborted, or past its deadline.
+    """
     execution = context.run
     is_retry = context.attempt > 1
     try:
@@ -35,7 +43,9 @@ async def execute_with_lookup(request: Request, context: ExecutionContext, old_v
         verdict = classify_attempt(error, is_declared_no_effect=isinstance(error, NoEffect), earlier_in_doubt=is_retry)
         if not verdict.needs_lookup or request.tool.lookup is None or execution.is_late:
             raise
-        execution.apply(ExecutionEvent.RESULT_LOST)
+        execution.apply(ExecutionEvent.RESULT_LOST)  # from phase RUNNING to LOOKING_UP
+        # After a timeout or on a retry, a request may still be in flight, so an empty lookup is repeated. After a
+        # definite rejection of the first attempt, one is enough.
         result = await poll_lookup(
             request.tool,
             build_lookup_argument(context, old_value, request.labels),
@@ -49,9 +59,13 @@ async def execute_with_lookup(request: Request, context: ExecutionContext, old_v
 
 
 async def complete_by_lookup(
-    call_log: CallLog, request: Request, open_state: Running, ledger: AttemptLedger | None
+    call_log: CallLog, request: Request, open_state: Running, shared_attempts: AttemptLedger | None
 ) -> None:
-    """Complete another process's open call with what `lookup` finds before the deadline. Ignore log errors."""
+    """Complete another process's open call with what `lookup` finds before the deadline. Ignore log errors.
+
+    If the tool is idempotent, any waiting process may start a second attempt once the first seems dead. They agree on
+    that through `shared_attempts`, a record in the log. It is None if the call cannot have a second attempt.
+    """
     with suppress(EpochfenceError):
         tool_call = await call_log.fetch_tool_call(open_state.call_id, open_state.incarnation)
         start = await call_log.ledger(ledgers.tool_start(to_call_ref(open_state))).fetch_newest_entry()
@@ -59,13 +73,18 @@ async def complete_by_lookup(
         if remaining_ms <= 0:
             return
         deadline_s = asyncio.get_running_loop().time() + remaining_ms / 1000
-        key = open_state.idempotency_key
-        # A stand-in for attempt 1, whose execution id is unknown here.
-        attempt_info = ToolRun(
-            tool_call.call_id, tool_call.tool, tool_call.arguments, open_state.token, key, "", deadline_s, 1
+        first_attempt = ToolRun(
+            tool_call.call_id,
+            tool_call.tool,
+            tool_call.arguments,
+            open_state.token,
+            open_state.idempotency_key,
+            execution_id="",  # known only to the other process
+            deadline_s=deadline_s,
+            attempt=1,
         )
         old_value = None if start is None else start.before
-        lookup_argument = build_lookup_argument(attempt_info, old_value, request.labels)
+        lookup_argument = build_lookup_argument(first_attempt, old_value, request.labels)
         try:
             result = await poll_lookup(
                 request.tool,
@@ -75,7 +94,10 @@ async def complete_by_lookup(
                 should_continue=lambda: True,
             )
         except NoEffect as no_effect:
-            if await try_rule_out_second_attempt(ledger):
+            # Failing the call promises that it has no effect, so first forbid a second attempt. If one has already
+            # started, it may yet succeed: leave the call open for it.
+            is_only_attempt = await try_rule_out_second_attempt(shared_attempts)
+            if is_only_attempt:
                 await call_log.planner.fail(open_state, no_effect.payload)
             return
         if result is not None:

@@ -123,12 +123,14 @@ class Transaction:
         self._prepare_repetition(call_result.outcome, outer)
         return None
 
-    def _build_identity(self, conversation: str | None, outer: ToolExecution | None, step: str, occurrence: int) -> Key:
+    def _build_identity(
+        self, conversation: str | None, parent: ToolExecution | None, step: str, occurrence: int
+    ) -> Key:
         parts = [self._services.agent + self.name]
         if conversation:
             parts.append(conversation)
-        if outer is not None:
-            parts.append(str(outer.lineage))
+        if parent is not None:
+            parts.append(str(parent.lineage))
         if step:
             parts.append(step)
         if occurrence:
@@ -141,17 +143,18 @@ class Transaction:
 
         return Key(set_number_and_build_id(0), run_id=set_number_and_build_id, step=step)
 
-    def _prepare_repetition(self, committed: Committed, outer: ToolExecution | None) -> None:
+    def _prepare_repetition(self, committed: Committed, parent: ToolExecution | None) -> None:
         """Nest the block's calls in the committed transaction, so that they find their stored results."""
         self.is_repeated = True
-        self.outer = ToolExecution(self._tool, committed.call_id, outer, self._services.record_heartbeat)
-        # Stored results are found by the call's id and log offset (incarnation). It inherits none from another call.
+        self.outer = ToolExecution(self._tool, committed.call_id, parent, self._services.record_heartbeat)
+        # Stored results are found by the call's id and log offset (incarnation). Only a call that resumes another
+        # passes `lineage`, to use the id and offset of that one.
         self.outer.mark_opened(committed.incarnation, lineage=None)
         self.outer.has_transaction_exited = True  # rejects new nested calls
 
-    async def _execute(self, call: ExecutionContext) -> bytes:
+    async def _execute(self, context: ExecutionContext) -> bytes:
         """Act as the transaction's tool: unblock `begin`, then wait for the block to exit."""
-        execution = call.run
+        execution = context.run
         self._tool_started.set_result(execution)
         error = await self._block_exit
         if error is not None:
@@ -181,7 +184,7 @@ class Transaction:
     def abandon(self, call: NestedCall, *, may_be_repeated: bool) -> None:
         """Roll back a call whose caller stopped waiting.
 
-        If a model may repeat the request and so get the result after all, defer the rollback until `end`.
+        If a model may send this one request again and so get the result after all, defer the rollback until `end`.
         """
         call.is_abandoned = True
         if not may_be_repeated and self._is_undecided:

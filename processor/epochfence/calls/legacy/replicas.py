@@ -1,7 +1,7 @@
 """Watch the processor's decisions for mistakes by replicas of older releases, as during a rolling upgrade.
 
-1. An early undo. Version 0.2.0 closes a timed-out call while its request can still take effect. This is repaired by
-   requesting another undo.
+1. An early undo. A timed-out request can still take effect during the tool's *settle time*, so a final undo must run
+   after that. Version 0.2.0 closes the call sooner. This is repaired by requesting another undo.
 2. A stale result. Version 0.2.0 answers a repeated request with the stored success, even after a rollback. A rollback
    is logged as a separate *undo call*, which 0.2.0 does not look for.
 3. An unwanted undo. With *forward recovery* (`in_doubt="finish"`), a timed-out call should be completed, but 0.2.0 and
@@ -63,7 +63,7 @@ class LegacyReplicaMonitor:
         if decision.event is EventType.TIMEOUT:
             self._record_rollback_start(committed)
         elif decision.event is EventType.TOOL_CALL and decision.committed_outcome is Outcome.SUCCESS:
-            return self._check_repeated_call(committed)
+            return self._check_repeat_of_successful_call(committed)
         elif decision.event is EventType.COMPENSATION and _is_closed_by_undo(decision):
             return self._check_undo(committed)
         return None
@@ -72,7 +72,7 @@ class LegacyReplicaMonitor:
         call = self._open_calls.calls.get(committed.decision.call_id)
         if call is None:
             return None
-        execution = self._open_calls.executions.get(call.call_id)
+        execution = self._open_calls.executions.get(call.call_id)  # None unless this process ran the tool
         if execution is not None and _is_closed_early(call, execution, committed.timestamp_ms):
             return _request_another_undo(self._call_log, self._open_calls, call, execution)
         is_effect_wanted = call.recovers_forward and not call.is_cancelled
@@ -90,7 +90,7 @@ class LegacyReplicaMonitor:
         if is_aborted and is_undo(call_id) and call_id in self._open_calls.calls:
             self._rollback_ms_by_undo_id.setdefault(call_id, committed.timestamp_ms)
 
-    def _check_repeated_call(self, committed: CommittedDecision) -> FollowUp | None:
+    def _check_repeat_of_successful_call(self, committed: CommittedDecision) -> FollowUp | None:
         decision = committed.decision
         rolled_back_ms = self._rollback_ms_by_undo_id.get(to_undo_id(decision.call_id))
         if rolled_back_ms is None or committed.timestamp_ms < rolled_back_ms or not self._is_recent(committed):
@@ -176,13 +176,13 @@ def _must_wait_for_final_undo(call: UnfinishedCall) -> bool:
     is_transaction_or_rollback = get_group_kind(call.call_id, call.tool.name) is not None
     if is_transaction_or_rollback:
         return False  # it only groups other calls, and sends no request of its own
-    finishes = call.tool.in_doubt == "finish"  # such a tool is retried, with a deadline for each attempt
-    return call.tool.undo is not None and not finishes
+    recovers_forward = call.tool.in_doubt == "finish"  # such a tool is retried, with a deadline for each attempt
+    return call.tool.undo is not None and not recovers_forward
 
 
 def _final_undo_due_ms(call: UnfinishedCall) -> int:
     """Return the settle time after the tool's latest possible deadline, or after its last result if that is later."""
-    # Until the abort, each heartbeat could restart the timeout, up to `longest_ms` in total.
+    # Until the abort, each heartbeat could restart the timeout, up to `max_duration_ms` in total.
     timeout_ms, max_duration_ms = call.timeouts_ms
     deadline_ms = min((call.opened_at_ms or 0) + max_duration_ms, (call.aborted_at_ms or 0) + timeout_ms)
     return max(deadline_ms, call.last_result_at_ms or 0) + call.tool.settle_ms

@@ -1,13 +1,16 @@
 """The entry points for undoing tool calls.
 
-Say `book_trip` made the nested calls `book_flight` and `buy_visa`, and must be rolled back. `execute_plan` does this:
+Say `book_trip` made the nested calls `book_flight` and `buy_visa`. Undoing it by its id goes like this:
 
-1. `PlanLoader` reads the calls from the event log and plans one `UndoStep` for each: the visa, the flight, the trip.
-   It also writes to the log that the trip may make no more nested calls, unless it is only a preview.
-2. `StepExecutor` stores each undo in the log, so that another process can complete it after a crash, and waits for it.
+1. `undo` stores the trip's undo in the event log, so that it survives a crash, and waits for it.
+2. A process that has the tool picks that up, and calls `find_undo_target` to learn which call it is for.
+3. That process calls `roll_back_nested_calls`, which undoes the visa and then the flight through `execute_plan`.
 
-Two things complicate this. Tools can lock resources, so an undo may have to wait for a parent that has the same lock.
-And trips that use the same deduplication key share one visa. Each *holds* it, and it is undone with its last holder.
+The rollback of a whole conversation calls `execute_plan` directly. An aborted transaction gets its undo without
+step 1, and only calls `wait_until_undone`.
+
+Trips that use the same deduplication key share one visa. Each *holds* it: a second trip calls `acquire_hold` before it
+reuses the result. The visa is undone when its last holder is, or when `undo` of the visa itself forces that.
 """
 
 import asyncio
@@ -37,7 +40,7 @@ from epochfence.calls.rollback.plan_types import (
 )
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason, RollbackReport, UndoResult, build_report
 from epochfence.calls.rollback.reruns import fetch_latest_call_id
-from epochfence.calls.rollback.shared_call_reports import wait_for_shared_calls, wait_for_shared_calls_of_transaction
+from epochfence.calls.rollback.shared_call_reports import wait_for_shared_undos, wait_for_shared_undos_of_transaction
 from epochfence.calls.rollback.step_executor import StepExecutor, UndoContext
 from epochfence.calls.rollback.undo_requests import wait_for_undo
 from epochfence.calls.rollback.undo_targets import SuccessfulCall, is_id_reused, read_undo_target
@@ -77,6 +80,9 @@ class RollbackExecutor:
     ) -> list[tuple[UndoStep, UndoResult]]:
         """Load a plan and execute its steps, retrying while the log is unavailable.
 
+        There is one step per call, newest first. `parent` is the call whose nested calls these are, or None for the
+        rollback of a conversation.
+
         `retry_escalated` also retries undos that were left to an operator, e.g. for fear of overwriting a later write.
         """
         steps = await retry(loader.load_steps)
@@ -92,7 +98,9 @@ class RollbackExecutor:
                 await retry(
                     partial(_wait_for_parents_with_same_lock, self._call_log, steps, loader.scope.requester_ids)
                 )
-            else:  # an undo may need a lock of `parent`, so an unlimited wait could deadlock
+            else:
+                # An undo may need a resource that `parent` has locked, so an unlimited wait could deadlock. When a
+                # limit runs out, that undo stays pending and the next step starts.
                 wait_limits_s = await retry(partial(fetch_wait_limits_s, self._call_log, parent, steps))
             executor = StepExecutor(self._context, loader, parent, wait_limits_s, retry_escalated=retry_escalated)
             return await executor.execute_all(steps)
@@ -107,17 +115,17 @@ class RollbackExecutor:
     async def roll_back_nested_calls(
         self, parent: RollbackParent, local_call_ids: Sequence[str], *, retry_escalated: bool = True
     ) -> NestedRollbackResult:
-        """Undo the calls that `parent` made, as listed in the log.
+        """Undo the calls that `parent` made, as listed in its ledger, an append-only list in the log.
 
-        `local_call_ids`, the ones that this process has seen, stand in if the log is too old to store such lists.
+        `local_call_ids`, the ones that this process has seen, stand in if the log is too old to store ledgers.
         """
-        list_id = fit_into_label(parent.nested_ledger_id)
-        parent = parent._replace(nested_ledger_id=list_id)
-        scope = RollbackScope(ScopeKind.NESTED_CALLS, list_id)
+        ledger_id = fit_into_label(parent.nested_ledger_id)  # a long id is stored in shortened form
+        parent = parent._replace(nested_ledger_id=ledger_id)
+        scope = RollbackScope(ScopeKind.NESTED_CALLS, ledger_id)
         loader = PlanLoader(self._call_log, scope, is_preview=False, local_call_ids=local_call_ids)
         step_results = await self.execute_plan(loader, parent, retry_escalated=retry_escalated)
-        nested_calls = loader.inputs.nested_calls[list_id]
-        return NestedRollbackResult(is_empty=not nested_calls, error=build_parent_error(list_id, step_results))
+        nested_calls = loader.inputs.nested_calls[ledger_id]
+        return NestedRollbackResult(is_empty=not nested_calls, error=build_parent_error(ledger_id, step_results))
 
     async def undo(self, call_id: str, *, wait: bool = True, requester_ids: Collection[str] = ()) -> RollbackReport:
         """Roll back one call, even if others hold it. Without `wait`, report it as undone once the undo is stored.
@@ -126,8 +134,8 @@ class RollbackExecutor:
         """
         call_id = await fetch_latest_call_id(self._call_log, call_id)  # a failed call may have been rerun
         scope = RollbackScope(ScopeKind.ONE_CALL, selected=[RollbackCandidate(call_id)], requester_ids=requester_ids)
-        # Only the call's own step is executed here. Whichever process runs that undo calls `roll_back_nested_calls`,
-        # which makes the writes that a preview omits.
+        # Plan as a preview, which neither stops new nested calls nor releases holds: step 3 above does both. Only the
+        # call's own step is then executed, and that does write to the log.
         loader = PlanLoader(self._call_log, scope, is_preview=True)
         steps = await loader.load_steps()
         await _wait_for_parents_with_same_lock(self._call_log, steps, requester_ids)
@@ -145,7 +153,8 @@ class RollbackExecutor:
         result = await StepExecutor(self._context, loader, wait=wait).execute(step)
         if result is None:  # the call turned out to have no effect
             return RollbackReport()
-        shared_results = await wait_for_shared_calls(self._context, loaded) if wait else []
+        # The trip's undo can end before that of a shared visa. Wait for that too, or report who still holds it.
+        shared_results = await wait_for_shared_undos(self._context, loaded) if wait else []
         return build_report([result, *shared_results])
 
     async def wait_until_undone(self, aborted: Compensating | Escalated) -> RollbackReport:
@@ -155,11 +164,15 @@ class RollbackExecutor:
         """
         call = await self._call_log.fetch_tool_call(aborted.call_id, aborted.incarnation)
         blocker = await wait_for_undo(self._call_log, self._call_log.watch_states(call.call_id), call)
-        shared_results = await wait_for_shared_calls_of_transaction(self._context, LoadedCall(aborted, call))
+        shared_results = await wait_for_shared_undos_of_transaction(self._context, LoadedCall(aborted, call))
         return build_report([UndoResult(call.call_id, call.tool, blocker), *shared_results])
 
     async def acquire_hold(self, success: Committed, conversation: str | None, parent: ToolExecution | None) -> bool:
-        """Record that `parent` shares a successful call. Return False if it is too late: the call is to be undone."""
+        """Record that `parent` shares a successful call. Return whether its result may be reused.
+
+        The result is withheld once the call is due to be undone, either because its last hold was released, or because
+        `undo` has ended all holds (`is_undo_forced`).
+        """
         holds = await record_reuse(self._call_log, success, conversation, parent)
         if holds.is_undo_forced and await self._call_log.is_still_in_effect(success):
             # A process may have died in `undo`, between the forced release and storing the undo. Complete its work.

@@ -8,7 +8,7 @@ A and B may be in different processes, and a booking that A is about to undo mus
 
     B reuses the result (`record_reuse`)       A releases the last hold (`HoldsLedger.update`)
     1. Append a hold.                          1. Read the ledger.
-    2. Check `_UndoPendingFlag`.               2. Set `_UndoPendingFlag`.
+    2. Check `_WithheldFlag`.                  2. Set `_WithheldFlag`.
     3. If it is set, read the ledger.          3. Append the release, unless the ledger has grown since step 1.
 
 If B's hold is appended first, A's step 3 fails. A reads again and finds that its hold is no longer the last. If A's
@@ -41,10 +41,13 @@ from epochfence.protocol.conventions.ledgers import UNDO_KEEP_MS, CallRef, Neste
 from epochfence.protocol.conventions.relations import PARENT_LABEL
 
 HoldsUpdate = Callable[[HoldState], HoldRelease | ForcedUndo | None]
-"""Given the current holds, returns the entry to append, or None once they reflect the desired change."""
+"""Given the current holds, returns the entry to append, or None once they reflect the desired change.
+
+A's update returns `HoldRelease(A, rollback_id, is_last=True)` if A is the only holder, and None once A is not a holder.
+"""
 
 
-class _UndoPendingFlag:
+class _WithheldFlag:
     """Spares B from reading a long ledger in the usual case. It is stored as an empty ledger that is open or closed."""
 
     def __init__(self, call_log: CallLog, ref: CallRef) -> None:
@@ -71,7 +74,7 @@ async def record_reuse(
     if conversation is not None or holder is not None:
         hold = holds.RepeatRequest(conversation and fit_into_label(conversation), holder)
         head = await ledger.append(hold)
-    if not await _UndoPendingFlag(call_log, to_call_ref(success)).is_set():
+    if not await _WithheldFlag(call_log, to_call_ref(success)).is_set():
         return HoldState()
     records = await ledger.read_records(head or await ledger.fetch_head())
     # `parent_id` affects only the set of holders, which is not needed here.
@@ -85,15 +88,15 @@ async def _register_with_parent(call_log: CallLog, success: Committed, parent: T
     missed, so the list is written first. Return None, meaning no hold, if the list is already closed.
     """
     parent_ref = parent.lineage
-    list_id = fit_into_label(str(parent_ref))
+    nested_ledger_id = fit_into_label(str(parent_ref))
     call = await call_log.fetch_tool_call(success.call_id, success.incarnation)
     entry = NestedCallEntry(success.call_id, call.tool, parent_ref.call_id)
     max_effect_delay_ms = parent.tool.quiet_ms  # the parent's undo may wait this long
-    head = await call_log.ledger(ledgers.nested_calls(list_id)).append(entry, keep_ms=max_effect_delay_ms)
+    head = await call_log.ledger(ledgers.nested_calls(nested_ledger_id)).append(entry, keep_ms=max_effect_delay_ms)
     if head is None or not head.accepted:
         return None
     parent.nested_call_ids.append(success.call_id)
-    return Holder(parent_ref.call_id, list_id)
+    return Holder(parent_ref.call_id, nested_ledger_id)
 
 
 class HoldsLedger:
@@ -103,7 +106,7 @@ class HoldsLedger:
         self._call_log = call_log
         self._loaded = loaded
         self._ledger = call_log.ledger(holds.ledger(to_call_ref(loaded.state)))
-        self._undo_pending = _UndoPendingFlag(call_log, to_call_ref(loaded.state))
+        self._withheld_flag = _WithheldFlag(call_log, to_call_ref(loaded.state))
         self._original_caller_id = loaded.call.labels.get(PARENT_LABEL)
         self._is_preview = is_preview
         self._entries: list[HoldsEntry] = []
@@ -143,7 +146,7 @@ class HoldsLedger:
             await self._record_fully_released(entry.rollback_id)
         if isinstance(entry, ForcedUndo) or entry.is_last:
             # Set the flag before the entry, because `record_reuse` reads the entries only if the flag is set.
-            await self._undo_pending.set()
+            await self._withheld_flag.set()
         head = await self._ledger.append(entry, expect=expected_count)
         # Without ledgers nobody else can have recorded a hold, so there is no conflict.
         if head is None or head.accepted:
@@ -174,7 +177,7 @@ def force_release_holds(current: HoldState) -> ForcedUndo | None:
 
 
 class TakenBackInPartError(BusyError):
-    """The earlier call with this key may be partly undone. Its tool has no undo, or the wait for it timed out."""
+    """B's error if the result is withheld and the key is not freed: there is no undo, or the wait for it timed out."""
 
     def __init__(self, earlier: str, *, has_undo: bool) -> None:
         problem = f"an earlier call has this key ({earlier}), and it is being taken back"

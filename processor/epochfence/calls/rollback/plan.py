@@ -7,6 +7,9 @@ Calls can be shared. Say trips A and B each call `buy_visa` with the same dedupl
 buys the visa, and B reuses the result. Both now *hold* it. Rolling back a trip releases its hold, and only the last
 release undoes the visa.
 
+A tool can be *suspended* to ask for user input. It has no effect itself, but its nested calls may. It resumes as a new
+call, which inherits them.
+
 The walk starts from what `scope.kind` says:
 
     CONVERSATION  the selected calls of a conversation
@@ -23,7 +26,7 @@ from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from epochfence.calls.rollback.plan_ancestors import AncestorCheck, check_shareable_ancestor
-from epochfence.calls.rollback.plan_holds import find_hold_blocker, find_permanent_blocker, plan_release
+from epochfence.calls.rollback.plan_holds import find_hold_blocker, find_permanent_blocker, queue_release
 from epochfence.calls.rollback.plan_types import (
     UNORDERED,
     DeferredReader,
@@ -58,7 +61,11 @@ class _Node(NamedTuple):
     candidate: RollbackCandidate
     position: _Position
     order_group: str
-    """Logged with the undo, so that an audit can check that each group was undone newest first. UNORDERED opts out."""
+    """Logged with the undo, so that an audit can check that each group was undone newest first.
+
+    Selected calls are grouped by the rollback's id, and nested calls by their parent's ledger. A shared call and all
+    calls below it are UNORDERED, because another holder's rollback may undo them at any time.
+    """
     parent_ledger_id: str | None = None
 
     @property
@@ -102,12 +109,12 @@ class _PlanBuilder:
 
     def build(self) -> UndoPlan:
         for call_id in self._scope.requester_ids:
-            # Load the running calls that asked for this rollback, for `check_shareable_ancestor`.
+            # Load the running calls that asked for this rollback: `check_shareable_ancestor` exempts their parts.
             self._reader.get_call(RollbackCandidate(call_id))
         if self._scope.kind is ScopeKind.NESTED_CALLS:
-            self._roll_back_nested_calls(self._scope.parent_ledger_id, _Position(), is_ordered=True)
+            self._plan_nested_calls(self._scope.parent_ledger_id, _Position(), is_ordered=True)
         for node in self._selected.values():
-            self._roll_back_selected(node)
+            self._plan_selected_call(node)
         self._queue_fully_released()
         # Undoing a reused call rolls back its own nested calls, which can add to the queue.
         while self._reused_calls:
@@ -115,27 +122,28 @@ class _PlanBuilder:
         newest_first = sorted(self._steps.values(), key=lambda step: self._positions[step.call_id], reverse=True)
         return UndoPlan(newest_first, self._pending)
 
-    def _roll_back_selected(self, node: _Node) -> None:
+    def _plan_selected_call(self, node: _Node) -> None:
         loaded = self._load_or_report_expired(node)
-        if (
-            loaded is None
-            or loaded.call.call_id in self._ids_to_undo
-            or not node.candidate.is_original_request(loaded.call)
-        ):
+        if loaded is None or loaded.call.call_id in self._ids_to_undo:
             return
+        has_only_reused_result = not node.candidate.is_original_request(loaded.call)
+        if has_only_reused_result:
+            return  # unlike a parent call, a conversation gets no hold by reusing a result, so it has none to release
         # A part of the visa, such as its fee, is not undone alone while others can still reuse the whole.
         ancestor_check = check_shareable_ancestor(self._reader, self._scope, loaded)
         if ancestor_check is AncestorCheck.UNBLOCKED:
-            self._roll_back_for_original_caller(node, loaded)
+            self._plan_for_original_caller(node, loaded)
         elif isinstance(ancestor_check, Blocker) and not loaded.is_suspended:
             self._set_step(node, loaded, ancestor_check)
+        # Otherwise a read is queued (NEEDS_READ), or the call is suspended and has no effect to report.
 
-    def _roll_back_for_original_caller(self, node: _Node, loaded: LoadedCall) -> None:
+    def _plan_for_original_caller(self, node: _Node, loaded: LoadedCall) -> None:
+        """Decide what becomes of a call when the conversation or parent that made it is rolled back."""
         if loaded.is_suspended:
-            # It stopped to ask for user input, so only its nested calls have effects. A call that resumes it owns them.
-            if loaded.nested_ledger_id not in self._inputs.resumed_by:
-                self._roll_back_nested_calls(loaded.nested_ledger_id, node.position, is_ordered=node.is_ordered)
-        elif (blocker := find_permanent_blocker(loaded)) is not None:
+            has_been_resumed = loaded.nested_ledger_id in self._inputs.resumed_by
+            if not has_been_resumed:
+                self._plan_nested_calls(loaded.nested_ledger_id, node.position, is_ordered=node.is_ordered)
+        elif (blocker := find_permanent_blocker(loaded)) is not None:  # it has no undo, or an operator has kept it
             self._set_step(node, loaded, blocker)
         elif not loaded.has_deduplication_key:
             self._schedule_undo(node, loaded)
@@ -146,11 +154,10 @@ class _PlanBuilder:
 
     def _release_original_hold(self, node: _Node, loaded: LoadedCall) -> None:
         """Undo the call if no hold remains or its undo has started anyway. Otherwise report who still holds it."""
-        holds = plan_release(self._reader, loaded, lambda holder: holder == ORIGINAL_CALLER)
+        holds = queue_release(self._reader, loaded, lambda holder: holder == ORIGINAL_CALLER)
         if holds is None:
             return
         if holds.was_shared:
-            # Another holder's rollback may undo the call at any time, so this rollback cannot promise an order.
             node = node._replace(order_group=UNORDERED)
         if holds.should_undo or self._reader.has_undo_started(loaded.nested_ledger_id):
             self._schedule_undo(node, loaded)
@@ -182,8 +189,8 @@ class _PlanBuilder:
         call = loaded.call
         if call.call_id in self._ids_to_undo or loaded.is_suspended or find_permanent_blocker(loaded) is not None:
             return
-        holds = plan_release(self._reader, loaded, reused.is_reused_by)
-        if holds is None or holds.last_release is None:
+        holds = queue_release(self._reader, loaded, reused.is_reused_by)
+        if holds is None or holds.last_release is None:  # I/O is queued, a holder remains, or the undo was forced
             return
         release = holds.last_release
         is_released_by_this_rollback = release.rollback_id == self._scope.rollback_id
@@ -199,12 +206,13 @@ class _PlanBuilder:
     def _schedule_undo(self, node: _Node, loaded: LoadedCall) -> None:
         self._ids_to_undo.add(loaded.call.call_id)
         self._set_step(node, loaded, blocker=None)
-        # A single call has no siblings to be ordered with, but its nested calls do.
+        # ONE_CALL has an empty rollback id, which equals UNORDERED. Its nested calls must still be ordered.
         is_ordered = node.is_ordered or self._scope.kind is ScopeKind.ONE_CALL
-        self._roll_back_nested_calls(loaded.nested_ledger_id, node.position, is_ordered=is_ordered)
+        self._plan_nested_calls(loaded.nested_ledger_id, node.position, is_ordered=is_ordered)
 
-    def _roll_back_nested_calls(self, parent_ledger_id: str, position: _Position, *, is_ordered: bool) -> None:
-        nested_calls = self._reader.get_final_nested_calls(parent_ledger_id)
+    def _plan_nested_calls(self, parent_ledger_id: str, position: _Position, *, is_ordered: bool) -> None:
+        # The ledger is closed before it is read, so that the parent cannot add a call that the plan would miss.
+        nested_calls = self._reader.get_nested_calls_or_queue_close(parent_ledger_id)
         if nested_calls is None:
             return
         for node in _to_nodes(nested_calls, position, order_group=parent_ledger_id, parent_ledger_id=parent_ledger_id):
@@ -212,11 +220,11 @@ class _PlanBuilder:
             if loaded is None:
                 continue
             if node.candidate.is_original_request(loaded.call):
-                self._roll_back_made_by_parent(node, loaded, is_ordered=is_ordered)
+                self._plan_call_made_by_parent(node, loaded, is_ordered=is_ordered)
             elif loaded.has_deduplication_key:
                 self._reused_calls.append(_ReusedCall(loaded, parent_ledger_id))
 
-    def _roll_back_made_by_parent(self, node: _Node, loaded: LoadedCall, *, is_ordered: bool) -> None:
+    def _plan_call_made_by_parent(self, node: _Node, loaded: LoadedCall, *, is_ordered: bool) -> None:
         call_id = loaded.call.call_id
         # A call that resumed a suspended one is listed after the nested calls that it inherited. Those may therefore be
         # scheduled already, and lack only their parent.
@@ -229,7 +237,7 @@ class _PlanBuilder:
             node = selected._replace(parent_ledger_id=node.parent_ledger_id)
         if not is_ordered:
             node = node._replace(order_group=UNORDERED)
-        self._roll_back_for_original_caller(node, loaded)
+        self._plan_for_original_caller(node, loaded)
 
     def _load_or_report_expired(self, node: _Node) -> LoadedCall | None:
         """Return the call if it is loaded and may have an effect. Add a blocked step if it has expired."""

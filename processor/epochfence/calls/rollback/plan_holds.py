@@ -3,7 +3,11 @@
 Two `book_trip` calls that each call `buy_visa` with the same deduplication key share one visa. Each trip *holds* it
 until the trip is rolled back, and the last release undoes it. A `Blocker` is the reason why a call is not undone.
 
-Reads and writes are only queued, in `reader.pending`. The caller performs them and plans again.
+The first trip, which opened the visa call, is among the holders from the start, as the constant ORIGINAL_CALLER. Later
+trips are listed by their call_id.
+
+`reader` returns None for what has not been read yet, and queues the read in `reader.pending`, as is done for writes.
+While anything is queued, the caller discards the plan, performs the I/O and plans again.
 """
 
 from collections.abc import Callable, Sequence
@@ -24,17 +28,17 @@ from epochfence.protocol.conventions.failed_undos import has_no_undo
 from epochfence.protocol.conventions.holds import ORIGINAL_CALLER, Holder, HoldState
 
 
-def plan_release(
+def queue_release(
     reader: DeferredReader, loaded: LoadedCall, should_release: Callable[[Holder], bool]
 ) -> HoldState | None:
-    """Queue the release of the holders that match. Return the remaining holds, or None while I/O is still queued.
+    """Queue the release of the holders that match. Return the holds, or None if they are unread or about to change.
 
     This takes several passes: one reads the holds, the next releases the matching ones, and later ones release
     stale holds, which would otherwise keep the call forever.
     """
     call_id = loaded.call.call_id
     holds = reader.get_holds(call_id)
-    if holds is None or holds.should_undo:
+    if holds is None or holds.should_undo:  # no holder is left, or an undo by call_id has overridden them all
         return holds
     holders = sorted(holds.holders, key=str)
     to_release = [holder for holder in holders if should_release(holder)]
@@ -47,13 +51,16 @@ def plan_release(
 
 def _find_stale_holders(reader: DeferredReader, holders: Sequence[Holder]) -> list[Holder]:
     """One live hold is enough to keep the call, and there may be thousands. So stop at the first live one."""
-    if ORIGINAL_CALLER in holders:
+    if ORIGINAL_CALLER in holders:  # it has no call_id to look up, so it counts as live
         return []
     return list(takewhile(partial(_is_stale, reader), holders))
 
 
 def _is_stale(reader: DeferredReader, holder: Holder) -> bool:
-    """Whether the holder has no effect or its undo has started. An expired holder may still be live.
+    """Whether the holder has no effect or its undo has started.
+
+    False if a read is still queued: the next pass decides. That the holder's call has expired from the log does not
+    make it stale, since its effect may remain.
 
     Any plan may release a stale hold. This cleans up holds that arrived after their holder's undo started, and
     holds that version 0.3.0 never released.
@@ -61,6 +68,7 @@ def _is_stale(reader: DeferredReader, holder: Holder) -> bool:
     loaded = reader.get_call(RollbackCandidate(holder.call_id))
     if loaded is SkipReason.NO_EFFECT:
         return True
+    # An undo starts by closing the holder's ledger (its list of nested calls), so that is where to look.
     nested_ledger_id = holder.nested_ledger_id
     if nested_ledger_id is None and isinstance(loaded, LoadedCall):  # version 0.3.0 did not store it
         nested_ledger_id = loaded.nested_ledger_id
@@ -85,7 +93,10 @@ def find_permanent_blocker(loaded: LoadedCall) -> Blocker | None:
 
 
 def find_retained_shared_calls(steps: Sequence[UndoStep], inputs: PlanInputs) -> list[UndoResult]:
-    """Return the shared calls that stay in effect and have no step, because the undone calls only reused them."""
+    """Return the shared calls that stay in effect, but that the finished plan (`steps`) does not mention.
+
+    The second trip only reused the visa, so its plan has no step for a visa that stays. Its report must still list it.
+    """
     seen = {step.call_id for step in steps}
     retained = []
     for candidate in chain.from_iterable(inputs.nested_calls.values()):
@@ -94,7 +105,7 @@ def find_retained_shared_calls(steps: Sequence[UndoStep], inputs: PlanInputs) ->
             candidate.call_id in seen
             or not isinstance(loaded, LoadedCall)
             or not loaded.has_deduplication_key
-            or loaded.is_suspended
+            or loaded.is_suspended  # it stopped to ask for user input, and has no effect
         ):
             continue
         seen.add(candidate.call_id)

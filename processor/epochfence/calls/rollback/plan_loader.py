@@ -8,7 +8,11 @@ So whoever executes or previews a rollback calls `PlanLoader.load_steps`, which 
 2. `_perform_io` does those and adds their results to `inputs`.
 
 The writes keep the plan valid. For example, the trip's list is closed, so that no nested call can start after it was
-read. Such append-only lists in the log are called *ledgers*. A preview only simulates the writes.
+read. Such append-only lists in the log are called *ledgers*. A closed ledger is thus the sign that its parent's undo
+has started. A preview only simulates the writes.
+
+If two trips call `buy_visa` with the same deduplication key, they share one call, and each has a *hold* on it. Rolling
+back a trip releases its hold. The plan that leaves the call *fully released* must undo it.
 
 The log expires a finished call after `retention_ms`, possibly before a slow rollback reaches it. The record with its
 result can still be read by its sequence number (`result_seq`), which `RollbackIndex` saves.
@@ -49,17 +53,17 @@ class PlanLoader:
     ) -> None:
         self._call_log = call_log
         self._is_preview = is_preview
-        self._legacy_nested_ids = local_call_ids
+        self._local_call_ids = local_call_ids
         self._holds_ledgers: dict[str, HoldsLedger] = {}
         self.scope = scope
         self.inputs = PlanInputs()
         self.rollback_index = RollbackIndex(call_log, scope)
-        self.retention = PlanRetention(call_log, scope, self.rollback_index)
+        self.retention = PlanRetention(call_log, scope, self.rollback_index)  # renewed while the steps are executed
         self._reader = CallReader(call_log, self.rollback_index, is_preview=is_preview)
 
     @property
-    def _rollback_id(self) -> str:
-        """Identifies the plan across restarts: the id of the rollback, or of the parent's ledger. May be empty."""
+    def _plan_id(self) -> str:
+        """Identifies the plan across restarts: a rollback's id, a parent's ledger id, or empty for a single call."""
         return self.scope.rollback_id
 
     async def load_steps(self) -> list[UndoStep]:
@@ -74,7 +78,9 @@ class PlanLoader:
     async def _perform_io(self, pending: PendingIO) -> None:
         await run_in_batches(pending.calls.values(), self._load_call)
         await run_in_batches(pending.ledgers_to_close, self._close_nested_ledger)
-        await run_in_batches(pending.ledgers_to_read.keys() - pending.ledgers_to_close.keys(), self._read_is_closed)
+        await run_in_batches(
+            pending.ledgers_to_read.keys() - pending.ledgers_to_close.keys(), self._read_has_undo_started
+        )
         await run_in_batches(pending.releases.items(), self._release_holds)
         if pending.should_read_fully_released:
             await self._read_fully_released()
@@ -85,7 +91,7 @@ class PlanLoader:
     # ---- calls -------------------------------------------------------------------------------------------------------
 
     async def read_call(self, candidate: RollbackCandidate) -> LoadedCall | SkipReason:
-        """Read a call without adding it to the plan, or return why it will not be undone."""
+        """Read a call without adding it to the plan. Cancel it if it was requested but has not reached the log."""
         return await self._reader.read_or_cancel(candidate)
 
     async def _load_call(self, candidate: RollbackCandidate) -> None:
@@ -93,7 +99,7 @@ class PlanLoader:
         if isinstance(loaded, LoadedCall):
             await self._load_resuming_run(loaded)
         else:
-            self._request_fully_released()
+            self._mark_fully_released_list_stale()
         self.inputs.calls[candidate.call_id] = loaded
 
     async def _load_resuming_run(self, loaded: LoadedCall) -> None:
@@ -122,7 +128,7 @@ class PlanLoader:
         is_closed = self._call_log.info.has_ledgers and self.scope.kind is not ScopeKind.ONE_CALL
         return not is_closed or self.inputs.nested_calls.get(parent.nested_ledger_id) != []
 
-    async def _read_is_closed(self, ledger_id: str) -> None:
+    async def _read_has_undo_started(self, ledger_id: str) -> None:
         ledger = self._call_log.ledger(ledgers.nested_calls(ledger_id))
         self.inputs.has_undo_started[ledger_id] = await ledger.is_closed()
 
@@ -144,30 +150,28 @@ class PlanLoader:
         self.inputs.has_undo_started[ledger_id] = True
 
     # ---- shared calls ------------------------------------------------------------------------------------------------
-    # If two trips call `buy_visa` with the same deduplication key, they share one call. Each has a *hold* on it, as in
-    # reference counting. Rolling back a trip releases its hold, and whoever releases the last one undoes the call.
 
     async def write_forced_release_of_holds(self, loaded: LoadedCall) -> None:
-        """End all holds on a call in the log, replacing what a preview has simulated."""
+        """End all holds on a call in the log. An undo by call_id does this once its preview has found no obstacle."""
         ledger = HoldsLedger(self._call_log, loaded, is_preview=False)
         self.inputs.holds[loaded.call.call_id] = await ledger.update(force_release_holds)
 
     async def _release_holds(self, released: tuple[str, list[holds.Holder]]) -> None:
         call_id, holders = released
-        updates = [partial(holds.build_release, holder=holder, rollback_id=self._rollback_id) for holder in holders]
+        updates = [partial(holds.build_release, holder=holder, rollback_id=self._plan_id) for holder in holders]
         await self._update_holds(call_id, *updates)
 
-    def _request_fully_released(self) -> None:
+    def _mark_fully_released_list_stale(self) -> None:
         """Make the next round run `_read_fully_released`, because a listed call turned out to be missing.
 
         This plan may have released the visa, undone the trip and crashed. The trip then no longer leads it to the visa.
         """
-        if self._rollback_id:
+        if self._plan_id:
             self.inputs.is_fully_released_list_stale = True
 
     async def _read_fully_released(self) -> None:
         """Load the calls whose last hold this plan has released, and which it must therefore undo."""
-        ledger = self._call_log.ledger(holds.fully_released_ledger(self._rollback_id))
+        ledger = self._call_log.ledger(holds.fully_released_ledger(self._plan_id))
         candidates = []
         for record in await ledger.read_records(await ledger.fetch_head()):
             released = record.entry
@@ -189,9 +193,9 @@ class PlanLoader:
 
     def _legacy_list_nested_calls(self, ledger_id: str) -> dict[str, RollbackCandidate]:
         """Return the nested calls that this process has seen. It knows only those of the parent being undone."""
-        if ledger_id != self._rollback_id:
+        if ledger_id != self._plan_id:
             return {}
-        numbered_ids = enumerate(self._legacy_nested_ids, 1)
+        numbered_ids = enumerate(self._local_call_ids, 1)
         return {call_id: RollbackCandidate(call_id, entry_number=number) for number, call_id in numbered_ids}
 
 

@@ -190,7 +190,7 @@ class DeferredReader:
             self.pending.calls[candidate.call_id] = candidate
         return loaded
 
-    def get_final_nested_calls(self, nested_ledger_id: str) -> Sequence[RollbackCandidate] | None:
+    def get_nested_calls_or_queue_close(self, nested_ledger_id: str) -> Sequence[RollbackCandidate] | None:
         nested_calls = self.inputs.nested_calls.get(nested_ledger_id)
         if nested_calls is None:
             self.pending.ledgers_to_close[nested_ledger_id] = None

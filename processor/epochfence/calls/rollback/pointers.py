@@ -2,12 +2,17 @@
 
 A finished call expires after `retention_ms`, say one day. If a rollback is stuck for three days on cancelling a hotel,
 the flight that it must cancel next can no longer be looked up by call_id. But the record with the flight's result is
-still in the topic, and can be read by its sequence number. So each rollback keeps an index:
+still in the topic, and can be read by its sequence number. So each rollback keeps an index of such pointers:
 
     {"flight": 812, "car": NOTHING_TO_UNDO}    call_id -> result_seq
 
 The index is saved under the rollback's id in a *ledger*, an append-only list in the log whose lifetime can be extended.
-A rollback covers either a conversation (CONVERSATION) or the calls that one parent call made (NESTED_CALLS).
+Its use depends on what is rolled back:
+
+    scope                           saves its index   reads it back            also reads, once a call is missing
+    CONVERSATION                    yes               at the start             those of earlier, unfinished rollbacks
+    NESTED_CALLS (of one parent)    yes               once a call is missing
+    ONE_CALL (has no rollback id)   no
 
 A log that keeps calls until they are archived (not `expires_by_time`) needs no index.
 """
@@ -30,21 +35,29 @@ from epochfence.protocol.conventions.relations import parse_success_seq, to_undo
 
 
 class RollbackIndex:
+    """The index of one rollback, used in this order:
+
+    1. Planning calls `load`, then `fetch_state` for each call, and `add` for pointers that it comes across.
+    2. Before the first undo, and periodically after that, `PlanRetention` calls `index_finished_call` for each planned
+       call that has ended, such as the flight, and then `save`.
+    3. If the rollback aborts a running call, it calls `record_aborted`.
+    """
+
     def __init__(self, call_log: CallLog, scope: RollbackScope) -> None:
         self._call_log = call_log
         self._scope = scope
-        # The rollback of a single call has no id, and saves nothing.
         self._ledger = _get_index_ledger(call_log, scope.rollback_id) if scope.rollback_id else None
         self.result_seqs: dict[str, int] = {}
         # The parts of `result_seqs` that `save` need not write again.
         self._saved_in_own_ledger: dict[str, int] = {}
         self._saved_in_other_ledgers: dict[str, int] = {}
-        self._earlier_indexes: dict[str, int] | None = None  # read once, when a call is first found missing
+        self._earlier_result_seqs: dict[str, int] | None = None  # read once, when a call is first found missing
         self.calls_with_expired_undo: list[CallRef] = []
-        """Only a marker still shows that these were undone. The caller must renew it as long as it renews the index."""
+        """Undos expire too, so starting one also writes a long-lived marker to the log. For these calls, only that
+        marker still prevents a second undo. Step 2 renews it."""
 
     async def load(self) -> None:
-        """Load what a conversation's rollback saved before a restart. Others do so only when a call is missing."""
+        """Load what a conversation's rollback saved before a restart."""
         is_conversation = self._scope.kind is ScopeKind.CONVERSATION
         if is_conversation and self._ledger is not None and self._call_log.info.expires_by_time:
             self._saved_in_own_ledger.update(await _read_index(self._ledger))
@@ -55,6 +68,10 @@ class RollbackIndex:
         self.result_seqs[call_id] = result_seq
         if self._scope.kind is ScopeKind.NESTED_CALLS:  # it reads that ledger again after a restart, so needs no copy
             self._saved_in_other_ledgers[call_id] = result_seq
+
+    def index_finished_call(self, call_id: str, state: CallState) -> None:
+        if (result_seq := to_result_seq(state)) is not None:
+            self.result_seqs[call_id] = result_seq
 
     async def save(self) -> None:
         """Append the unsaved part of the index to its ledger, and extend its lifetime."""
@@ -121,9 +138,9 @@ class RollbackIndex:
 
     async def _recover_result_seq(self, call_id: str) -> None:
         """Index an expired call from what an unfinished rollback or undo saved, so that a stuck one can be retried."""
-        if self._earlier_indexes is None:
-            self._earlier_indexes = await self._read_earlier_indexes()
-        result_seq = self._earlier_indexes.get(call_id)
+        if self._earlier_result_seqs is None:
+            self._earlier_result_seqs = await self._read_earlier_indexes()
+        result_seq = self._earlier_result_seqs.get(call_id)
         if result_seq is None:
             result_seq = await self._read_result_seq_from_undo(call_id)
         if result_seq is not None:

@@ -8,6 +8,9 @@ A conversation's *ledger* is the numbered list of its tool requests, stored in t
 
 A call is selected by its *original request*, the one that created it. So the range after entry 1 selects only the
 hotel. Several agents can share a ledger, and each rolls back only its own requests.
+
+Calls expire before the ledger does. Had the flight expired before request 3, that would have created a new call with
+the same id. Request 3 would then be the *current* original request, and request 1 a *replaced* one.
 """
 
 import json
@@ -85,7 +88,6 @@ async def load_scope(
     # Earlier rollbacks saved the log positions of their calls, through which this one can still find expired calls.
     # A position is no longer valid once its call was requested again, since the id may now mean a new call.
     other_rollbacks = [other for other in find_rollbacks_with_valid_positions(records) if other != rollback_id]
-    # Calls expire before the ledger does. Repeating a request then replaces the expired call with a new one.
     expired_with_reused_id = [
         to_listed_call(record, entry_range.conversation)
         for record in originals.replaced
@@ -121,8 +123,8 @@ def to_listed_call(record: LedgerRecord[CallRequested], conversation: str) -> Ro
     label = fit_into_label(conversation)
     entry = record.entry
 
-    def is_original_request(call: ToolCall) -> bool:
-        """Whether this conversation created the call, rather than sharing the result of another's."""
+    def was_created_by_conversation(call: ToolCall) -> bool:
+        """Asked once the call is loaded. False if the request only shared the result of another conversation."""
         if call.tool != entry.tool:
             return False
         if CONVERSATION_LABEL in call.labels:
@@ -133,7 +135,7 @@ def to_listed_call(record: LedgerRecord[CallRequested], conversation: str) -> Ro
         entry.call_id,
         entry.tool,
         at_ms=record.at_ms,
-        is_original_request=is_original_request,
+        is_original_request=was_created_by_conversation,
         entry_number=record.number,
     )
 

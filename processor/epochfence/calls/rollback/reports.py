@@ -15,8 +15,11 @@ class NotUndoneReason(Enum):
 
     NO_UNDO = "no undo"
     HELD = "another call or transaction has got its answer by its key, and still holds it ({})"
+    """Another caller reused the result through a deduplication key, and relies on it. The detail is its call_id."""
     HELD_BY_OPENER = "another call or conversation has made it, and still holds it"
+    """The caller that is rolled back only reused the result. The original caller still relies on it."""
     PART_OF_KEYED_CALL = "its outer call {} has a key, and is taken back only as a whole"
+    """It is nested in a call whose result others can still reuse. The detail is that parent's call_id."""
     KEPT_BY_OPERATOR = "a person has decided that its effect stays"
     TOOL_NOT_REGISTERED = "this fence does not have its tool"
     NO_PROCESS_HAS_TOOL = "this fence does not have its tool, and no other has begun the undo. It needs a person"

@@ -19,7 +19,7 @@ from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import has_no_effect, to_call_ref
 from epochfence.calls.rollback.batches import run_in_batches
 from epochfence.calls.rollback.plan_types import LoadedCall, PlanInputs, RollbackScope, SkipReason
-from epochfence.calls.rollback.pointers import RollbackIndex, to_result_seq
+from epochfence.calls.rollback.pointers import RollbackIndex
 from epochfence.calls.rollback.undo_markers import has_undo_call, mark_undo_started
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.ledgers import LedgerHead
@@ -67,8 +67,8 @@ class PlanRetention:
         if isinstance(state, Committed):
             await self._add_missing_undo_marker(ref)
         has_ended = isinstance(state, Committed | Failed) or has_no_effect(state)
-        if state is not None and has_ended and (result_seq := to_result_seq(state)) is not None:
-            self._index.result_seqs[ref.call_id] = result_seq
+        if state is not None and has_ended:
+            self._index.index_finished_call(ref.call_id, state)
         if loaded.has_deduplication_key:  # its undo must know who else shares it
             await self._extend(holds.ledger(ref))
         if loaded.locks_resources:

@@ -23,12 +23,12 @@ from epochfence.clients.outcomes import Compensating
 from epochfence.protocol.conventions.relations import to_undo_id
 
 
-async def wait_for_shared_calls(context: UndoContext, parent: LoadedCall) -> list[UndoResult]:
+async def wait_for_shared_undos(context: UndoContext, parent: LoadedCall) -> list[UndoResult]:
     return await _wait_and_report(context, _preview_nested_calls(context.call_log, parent))
 
 
-async def wait_for_shared_calls_of_transaction(context: UndoContext, transaction: LoadedCall) -> list[UndoResult]:
-    """Like `wait_for_shared_calls`, for a parent that is a `with` block, possibly inside a running tool."""
+async def wait_for_shared_undos_of_transaction(context: UndoContext, transaction: LoadedCall) -> list[UndoResult]:
+    """Like `wait_for_shared_undos`, for a parent that is a `with` block, possibly inside a running tool."""
     preview = _preview_nested_calls(context.call_log, transaction)
     parent = RollbackParent(to_call_ref(transaction.state), transaction.nested_ledger_id, is_resumed=False)
     # An undo has a wait limit if it may need a lock of the enclosing tool. Do not wait for those at all.

@@ -9,7 +9,16 @@ undoing `reserve`, whose undo waits for that of `checkout`. So how long a parent
     older, on a resource of the parent        not at all
 
 A call can be older if the parent reused it, or made it before pausing for user input and resuming as a new call.
-An undo that is not awaited still runs.
+An undo that is not awaited still runs. An undo on other resources may itself be waiting for one that needs the seat.
+If neither the parent nor a call around it claims anything, no undo waits for it, and there are no limits.
+
+`steps` is the flattened tree of the calls to undo. Each call lists its nested calls in a *ledger*, and a step points to
+the ledger of the call that made it. A call that was only reused points to none:
+
+    call                          nested_ledger_id   parent_ledger_id
+    checkout (the parent)         checkout@7
+    pay, made by checkout         pay@8              checkout@7
+    reserve, reused by checkout   reserve@3          None
 """
 
 from collections.abc import Collection, Mapping, Sequence
@@ -27,11 +36,11 @@ WAIT_FOR_OLDER_S = 5.0
 
 
 class RollbackParent(NamedTuple):
-    """The call whose nested calls are being rolled back. Each of them is an `UndoStep`."""
+    """The call whose nested calls are being rolled back. It is not among the steps."""
 
     ref: CallRef
-    nested_ledger_id: str  # the id of the list of its nested calls, whose steps have it as `parent_ledger_id`
-    is_resumed: bool  # it inherited that list from a run that paused for user input
+    nested_ledger_id: str
+    is_resumed: bool  # it inherited that ledger from a run that paused for user input
 
 
 async def fetch_wait_limits_s(call_log: CallLog, parent: RollbackParent, steps: Sequence[UndoStep]) -> dict[str, float]:
@@ -55,9 +64,9 @@ def find_possibly_older_calls(parent: RollbackParent, steps: Sequence[UndoStep])
         if step.loaded is None or step.blocker is not None:  # the call has expired, or cannot be undone
             continue
         path = _path_to_root(step, by_ledger_id)
-        is_descendant = path[-1].parent_ledger_id == parent.nested_ledger_id
-        has_resumed_ancestor = parent.is_resumed or any(map(_is_resumed, path[1:]))
-        if not is_descendant or (has_resumed_ancestor and step.loaded.locks_resources):
+        is_in_reused_subtree = path[-1].parent_ledger_id != parent.nested_ledger_id
+        has_resumed_caller = parent.is_resumed or any(map(_is_resumed, path[1:]))
+        if is_in_reused_subtree or (has_resumed_caller and step.loaded.locks_resources):
             older.append(step.loaded)
     return older
 
@@ -70,7 +79,7 @@ def compute_wait_limits_s(
 ) -> dict[str, float]:
     """Return the wait timeouts by call_id. Steps without one are awaited indefinitely.
 
-    `held_resources` belong to `parent` and its ancestors. `claims_by_call_id` covers the possibly older calls.
+    `held_resources` belong to `parent` and the calls around it. `claims_by_call_id` covers the possibly older calls.
     """
     by_ledger_id = _index_by_ledger_id(steps)
     limits_s: dict[str, float] = {}
@@ -96,9 +105,9 @@ def _is_resumed(step: UndoStep) -> bool:
 
 
 def _path_to_root(step: UndoStep, by_ledger_id: Mapping[str | None, UndoStep]) -> list[UndoStep]:
-    """Return the step followed by the steps of its ancestors, whose undos wait for it."""
+    """Return the step, its caller's step, and so on upwards. All their undos wait for the first."""
     path = [step]
-    # Parent labels can form a cycle.
-    while (parent := by_ledger_id.get(path[-1].parent_ledger_id)) is not None and parent not in path:
-        path.append(parent)
+    # The links come from ids stored in the log, and nothing there rules out a cycle.
+    while (caller := by_ledger_id.get(path[-1].parent_ledger_id)) is not None and caller not in path:
+        path.append(caller)
     return path
