@@ -22,8 +22,8 @@ from epochfence.protocol.events import ToolCall
 
 IsSame = Callable[[ToolCall], bool]
 """Return whether a stored ToolCall is this call, even though its bytes differ."""
-DoubtCheck = Callable[[ToolCall], Exception | None]
-"""Return an error if there is doubt about whether a stored ToolCall is this call, otherwise None.
+AmbiguityCheck = Callable[[ToolCall], Exception | None]
+"""Return an error if it is ambiguous whether a stored ToolCall is this call, otherwise None.
 
 For example, the tool's parameters changed between a crash and the retry. Running the tool could then book twice, and
 reusing the stored result could skip a booking, so the request must fail.
@@ -51,6 +51,7 @@ class Identity:
     is_key = False
     """Whether this is a `Key`."""
     refuses_conflicts = False
+    """Whether a request fails if its key is in use with other arguments. Only a `Key` sets this."""
     step = ""
     """The agent's step, such as one model message, that made the call. When a step is replayed after a crash, a failed
     call does not run again if a later call of the step had an effect."""
@@ -62,14 +63,14 @@ class Identity:
         is_same: IsSame = lambda _: False,
         changed_id: str | None = None,
         earlier: Iterable[str] = (),
-        doubt_about: DoubtCheck = lambda _: None,
+        doubt_about: AmbiguityCheck = lambda _: None,
     ) -> None:
         self.first_id = call_id or call_ids.mint()
         self.is_minted = not call_id
         self._is_same = is_same
-        self._doubt_about = doubt_about
+        self._check_ambiguity = doubt_about
         self._id_if_request_changed = changed_id
-        self._earlier_ids = [earlier_id for earlier_id in earlier if earlier_id != call_id]
+        self._ids_before_upgrade = [earlier_id for earlier_id in earlier if earlier_id != call_id]
 
     def run_id(self, number: int) -> str:
         """Return the call_id of run `number`, counting from 0."""
@@ -81,14 +82,14 @@ class Identity:
 
     async def choose(self, calls: CallLog) -> None:
         """Switch to an earlier id if the log has a call under it."""
-        while self._earlier_ids:
-            earlier_id = self._earlier_ids.pop(0)
+        while self._ids_before_upgrade:
+            earlier_id = self._ids_before_upgrade.pop(0)
             if await calls.fetch_state(earlier_id) is not None:
                 self.first_id = earlier_id
-                self._earlier_ids = []
+                self._ids_before_upgrade = []
 
     def opened(self, tool: str, *, is_new: bool) -> None:
-        """Note that the call has opened under `first_id`, either just now (`is_new`) or for an earlier request."""
+        """Note that the call has opened under `first_id`, either just now (`is_new`) or for another request."""
 
     async def is_ours(self, calls: CallLog, state: CallState) -> bool:
         """Return whether the call at `first_id` is ours. If not, set `first_id` to the changed id, or raise."""
@@ -100,7 +101,7 @@ class Identity:
         if self._id_if_request_changed is None:
             message = f"call {self.first_id!r} already exists with another tool or other arguments"
             raise CallConflictError(message, state)
-        error = await find_doubt(calls, self._doubt_about, [call])
+        error = await find_ambiguity_error(calls, self._check_ambiguity, [call])
         if error is not None:
             raise error
         self.first_id = self._id_if_request_changed
@@ -109,7 +110,7 @@ class Identity:
 
     @property
     def next_in_step(self) -> str | None:
-        """The call_id of the next call in `step`, if it can be predicted."""
+        """The call_id of the next call in `step`, if predictable. A replay looks there for a later effect."""
         return None
 
 
@@ -142,7 +143,7 @@ class Key(Identity):
         self.differences = differences
         self.refuses_conflicts = refuses_conflicts
         self._legacy_ids = list(legacy)
-        self._is_legacy = is_legacy
+        self._has_same_key = is_legacy
         super().__init__(call_id, earlier=[*earlier, *self._legacy_ids])
         self._run_id = run_id
         self.step = step
@@ -153,28 +154,30 @@ class Key(Identity):
 
     async def choose(self, calls: CallLog) -> None:
         """Switch to the first `earlier` or `legacy` id that may have an effect, which a new id would duplicate."""
-        earlier_ids = self._earlier_ids
-        self._earlier_ids = []
+        earlier_ids = self._ids_before_upgrade
+        self._ids_before_upgrade = []
         if not earlier_ids:
             return
         effects = await asyncio.gather(*(has_run_with_effect(calls, call_id) for call_id in earlier_ids))
         for call_id, has_effect in zip(earlier_ids, effects, strict=True):
-            if has_effect and (call_id not in self._legacy_ids or await self._is_legacy_call(calls, call_id)):
+            if has_effect and (call_id not in self._legacy_ids or await self._legacy_id_belongs_to_key(calls, call_id)):
                 self.first_id = call_id
                 return
 
-    async def _is_legacy_call(self, calls: CallLog, call_id: str) -> bool:
+    async def _legacy_id_belongs_to_key(self, calls: CallLog, call_id: str) -> bool:
         state = await calls.fetch_state(call_id)
         if state is None or isinstance(state, Cancelled):
             return False
-        return self._is_legacy(await calls.fetch_tool_call(call_id, state.incarnation))
+        return self._has_same_key(await calls.fetch_tool_call(call_id, state.incarnation))
 
     async def is_ours(self, calls: CallLog, state: CallState) -> bool:
         """Return True: the key alone identifies the call."""
         return True
 
 
-async def find_doubt(calls: CallLog, check: DoubtCheck, candidates: Iterable[ToolCall]) -> Exception | None:
+async def find_ambiguity_error(
+    calls: CallLog, check: AmbiguityCheck, candidates: Iterable[ToolCall]
+) -> Exception | None:
     """Return the error for the first candidate that may be this call and may have an effect."""
     for call in candidates:
         error = check(call)

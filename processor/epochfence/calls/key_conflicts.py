@@ -1,4 +1,4 @@
-"""Detect a request that reuses an existing call's business key with different arguments.
+"""Detect a request that reuses an existing call's deduplication key with different arguments.
 
 Example: `charge(order=42, amount=20)` after `charge(order=42, amount=10)`, keyed by order. The tool does not run while
 the earlier call may have an effect.
@@ -45,11 +45,11 @@ class KeyConflict(NamedTuple):
 class KeyConflictError(EpochfenceError):
     """The key is in use with different arguments, so the tool did not start. The message is written for a model."""
 
-    def __init__(self, conflict: KeyConflict, earlier: CallState, *, is_rolled_back: bool = False) -> None:
+    def __init__(self, conflict: KeyConflict, earlier: CallState, *, is_rollback_pending: bool = False) -> None:
         self.earlier = earlier
-        if isinstance(earlier, Committed | Kept) and not is_rolled_back:
+        if isinstance(earlier, Committed | Kept) and not is_rollback_pending:  # it succeeded, or an operator kept it
             status = "The earlier call was done, with its own arguments, and its effect stands."
-        elif is_rolled_back:
+        elif is_rollback_pending:
             status = "The earlier call is being rolled back, and its effect may still stand."
         elif isinstance(earlier, Escalated):
             status = f"It is not known whether the earlier call took effect. {FLAGGED}"
@@ -78,16 +78,20 @@ async def wait_for_free_key_or_raise(
     earlier: CallState,
     tool_name: str,
 ) -> CallState:
-    """Wait for the earlier call and any undo, and return its state. Raise KeyConflictError if an effect may be left."""
+    """Wait for the earlier call and any undo, and return its state. Raise KeyConflictError if an effect may be left.
+
+    `wait_for_call` returns the latest state by the request's deadline, or None if the log no longer has the call.
+    """
     state = await wait_for_call(earlier.call_id)
     _, undo = await call_log.fetch_with_undo(state)  # a success is rolled back by a separate undo call
     final_state = state if undo is None else await wait_for_call(undo.call_id)
-    if state is None or not has_no_effect(final_state):
+    is_effect_gone = has_no_effect(final_state)  # an undo call's state describes the effect that it removes
+    if state is None or not is_effect_gone:
         conflict.log_warning(tool_name)
-        raise KeyConflictError(conflict, state or earlier, is_rolled_back=undo is not None)
+        raise KeyConflictError(conflict, state or earlier, is_rollback_pending=undo is not None)
     return state
 
 
 def find_differing_keys(expected: Mapping[str, object], actual: Mapping[str, object]) -> list[str]:
-    """Return the keys whose values differ between two JSON objects. A missing value equals null."""
+    """Return the fields whose values differ between two JSON objects. A missing value equals null."""
     return sorted(name for name in expected.keys() | actual.keys() if expected.get(name) != actual.get(name))

@@ -3,13 +3,20 @@
 Two replicas both request a booking with the deduplication key `order-42`. From the key, both derive the same call_id.
 (Without a key, it comes from the model's message, or is random.) In each replica, `Call.execute` does this:
 
-1. Try to open that call_id in the shared log. The log lets only one request start the tool, and the other joins it.
-2. Wait until the state is no longer `Running`. `Committed` (it succeeded), `Failed` (it had no effect) and `Cancelled`
-   (it never opened) are final. Any other state is an `AbortedState`, as after a timeout. The booking is then undone,
-   or with forward recovery completed by a lookup or a retry. Its outcome is final only after that.
-3. The request that started the tool returns that outcome. The one that joined returns it too, unless the booking
-   failed or was undone. Then it goes back to step 1 with the next call_id. Each such pass is a *run* of the call.
-4. Record which outcome the caller received, so that the model can be told if it changes.
+1. Reserve a thread, queue behind conflicting calls, subscribe to the call_id, and try to open it in the shared log.
+   The log elects one request to start the tool: the one that opened it, or, if that took so long that its sender may
+   be gone, the first to ask afterwards. The starter takes its locks and runs the tool. The other request joins it.
+2. Wait until the state is no longer `Running`. A timeout aborts the call, and its undo follows in the background.
+   Only with forward recovery does the wait go on, while a lookup or a retry tries to complete the call.
+3. The starter returns that outcome, even if an undo is pending. What the other request does depends on the outcome:
+
+       succeeded (`Committed`), or left to an operator     return it
+       had no effect (`Failed`), or has been undone        go back to step 1 with the next call_id: a new *run*
+       is being undone                                     wait for the undo, and decide again; at a timeout, return it
+
+   Without a key or forward recovery, an aborted run is returned at once, whether undone or not.
+4. Record which outcome the caller received, so that the model can be told if it changes. An aborted run `is_final`
+   only once it is fully undone, or an operator has kept its effect.
 
 If another tool, say `book_trip`, made the request, that parent must also learn of the call, so that it can undo it.
 """
@@ -30,7 +37,7 @@ from epochfence.calls.registration import Registration
 from epochfence.calls.repetition_rules import RunOutcome, is_final
 from epochfence.calls.request import CallResult, Request, Services
 from epochfence.calls.rollback.pointers import record_nested_outcome
-from epochfence.calls.run_opener import OpenResponse, RequestWait, RunOpener
+from epochfence.calls.run_opener import CancellableWait, OpenResponse, RunOpener
 from epochfence.calls.run_sequence import RunSequence
 from epochfence.calls.run_state import ToolExecution
 from epochfence.calls.single_attempt import SingleAttempt
@@ -56,15 +63,14 @@ class Call:
         self._call_log = services.call_log
         self._on_open = on_open
 
-        # Supplies the call_id of each run.
         self._runs = runs = RunSequence(services.call_log, request.identity)
         # Reserves a thread, and a place in the queue for each resource that the tool must lock.
         admission = Admission(services, request)
-        # Lists the call under its conversation and its parent, where a rollback looks for it.
+        # Lists the call under its conversation and its parent, for a rollback. The opener begins this write.
         self._registration = registration = Registration(services, request, runs)
-        # Limits how long the request waits for other calls.
-        self._wait_for_others = wait = RequestWait(services, registration)
+        self._cancellable_wait = wait = CancellableWait(services, registration)
         self._opener = RunOpener(services, request, runs, admission, registration, wait)  # step 1
+        # The runner awaits these just before the tool: finish the registration, record the key, take the locks.
         self._writes_before_start = Prerequisites(services, request, runs, admission, registration)
         self._outcome_reuse = OutcomeReuse(services, request, runs, wait)  # step 3
 
@@ -77,10 +83,10 @@ class Call:
         self.advice_inputs = AdviceInputs()
         """Determines the advice that the model gets about an aborted call, such as whether to retry it."""
         self._retry_loop: RetryLoop | None = None
-        self._should_stop_waiting = False
+        self._should_return_early = False
 
     async def execute(self) -> CallResult:
-        """Return the outcome, with the tool's execution if that happened here.
+        """Return the outcome, with the execution only if this request started the run or took over its single attempt.
 
         Raises if the tool cannot start: other calls block it for too long (BusyError), its parent has ended
         (OuterCallEndedError), its key is taken (KeyConflictError), the request is invalid or one of its callbacks
@@ -114,8 +120,8 @@ class Call:
             call_result = await self._outcome_reuse.accept_or_advance_to_next_run(
                 run_result, has_created_run=response.has_created_run
             )
-            if call_result is None:
-                self._registration.reset()
+            if call_result is None:  # `_runs` now points to the call_id to try next
+                self._registration.reset_for_next_run()
                 continue
 
             # 4. Record what the caller receives.
@@ -154,17 +160,17 @@ class Call:
         event = await self._call_log.fetch_tool_call(state.call_id, state.incarnation)
         is_forward_recovery = uses_forward_recovery(event.labels)
         if is_aborted and not is_forward_recovery:
-            return None  # it can no longer succeed
+            return None  # it can no longer succeed, and step 3 decides whether to wait for its undo
         # At the timeout, forward recovery continues in this request. Any other run is aborted in the background.
         self._opener.subscribe(state.call_id, enforce_timeout=is_forward_recovery)
         return self._create_runner(state, event)
 
     def _create_runner(self, state: OpenedState, event: ToolCall) -> _Runner:
-        subscription = self._opener.subscription
+        subscription = self._opener.subscription  # from `open` for the starter, otherwise from `_join`
         assert subscription is not None, "the run is watched"
         request = self.request
         execution = ToolExecution(request.tool, state.call_id, self._parent, self._services.record_heartbeat)
-        self._runs.link_to_earlier_runs(execution, state.incarnation)
+        self._runs.mark_opened(execution, state.incarnation)
         execution.resources = frozenset(request.resources)
         writes = self._writes_before_start
         if uses_forward_recovery(event.labels):
@@ -176,8 +182,9 @@ class Call:
     async def _wait_for_outcome(self, runner: _Runner, state: CallState, *, is_starter: bool) -> RunOutcome:
         self.call_id = state.call_id
         self._on_open(self)
-        if self._should_stop_waiting:  # requested while the run was being opened
+        if self._should_return_early:  # requested while the run was being opened
             self.stop_waiting()
+        # `join` waits too, but may also run the tool here, if the starter has died or its attempt has failed.
         outcome = await (runner.wait(state) if is_starter else runner.join())
         self._cache_success(outcome)
         return outcome
@@ -185,20 +192,20 @@ class Call:
     async def _conclude_run(self, runner: _Runner | None, state: RunOutcome, *, is_starter: bool) -> CallResult:
         """Record the outcome for the call's key and its parent. Then return it, or raise why the tool did not start."""
         if runner is not None and isinstance(state, Failed):
-            # Otherwise the undo of a later call with this key would be escalated, to protect this run's effect.
-            await self._runs.record_no_effect_under_key(state)
+            # Before the tool started, its key was marked as possibly having an effect.
+            await self._runs.withdraw_key_use(state)
         if not self.is_cancelled:
             # A parent must not continue while this call's undo could still erase its next write.
             state = await wait_for_nested_undo(self._services, self.request, state)
         is_forward_recovery = isinstance(runner, RetryLoop)
         if is_forward_recovery:
-            self._wait_for_others.restart_timeout()  # time spent on retries must not count as waiting
+            self._cancellable_wait.restart_timeout()  # time spent on retries must not count as waiting
         may_still_succeed = is_forward_recovery and not is_final(state)
         if self._parent is not None and not may_still_succeed:
             # The parent may have to undo this call after the log has expired it.
             await record_nested_outcome(self._call_log, self._parent, self.request.tool.name, state)
 
-        # A failed write, such as taking a lock, kept the tool from starting. Raising sooner would leave the run open.
+        # Set in the tool's task if a write, such as taking a lock, raised. Raising sooner would leave the run open.
         if self._writes_before_start.error_for_caller is not None:
             raise self._writes_before_start.error_for_caller
         # A request that joined may have taken over from a dead process.
@@ -222,8 +229,8 @@ class Call:
             await self._registration.register_joined_call(holder.call_id)
             return holder
         self._opener.release()
-        self._wait_for_others.raise_if_cancelled()
-        wait_for_call = self._wait_for_others.wait_until_settled_or_escalated
+        self._cancellable_wait.raise_if_cancelled()
+        wait_for_call = self._cancellable_wait.wait_until_settled_or_escalated
         tool_name = self.request.tool.name
         holder = await wait_for_free_key_or_raise(self._call_log, wait_for_call, self.conflict, holder, tool_name)
         self.conflict = None
@@ -249,21 +256,21 @@ class Call:
     @property
     def is_waiting(self) -> bool:
         """Whether the request is queued behind other calls."""
-        return self._wait_for_others.is_blocked
+        return self._cancellable_wait.is_blocked
 
     @property
     def is_cancelled(self) -> bool:
-        return self._wait_for_others.is_cancelled
+        return self._cancellable_wait.is_cancelled
 
     def mark_cancelled(self) -> None:
-        self._wait_for_others.is_cancelled = True
+        self._cancellable_wait.is_cancelled = True
 
     def is_same_call(self, other: "Call") -> bool:
         """Return whether both requests are known to share a call, which one of them leaving must not abort."""
         if other.conflict is not None and other._runs.identity.refuses_conflicts:
             return False
         first_id = self._runs.id_known_before_opening
-        if first_id is None:  # an id derived from a position in the model's message can change until the run is open
+        if first_id is None:  # this request may still switch ids, so only open runs can be compared
             return self.call_id is not None and self.call_id == other.call_id
         return first_id == other._runs.identity.first_id
 
@@ -276,6 +283,6 @@ class Call:
 
     def stop_waiting(self) -> None:
         """Make `execute` return now, while forward recovery continues in the background."""
-        self._should_stop_waiting = True
+        self._should_return_early = True
         if self._retry_loop is not None:
             self._retry_loop.caller.stop_waiting()

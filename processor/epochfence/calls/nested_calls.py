@@ -32,13 +32,13 @@ class InnerCallsStandError(EpochfenceError):
 async def roll_back_nested_calls(services: Services, execution: ToolExecution, no_effect: NoEffect) -> None:
     """Undo the nested calls of a tool that raised NoEffect. Raise InnerCallsStandError if one cannot be undone."""
     # A tool that only paused for user input, or never started, resumes as a new call that inherits the nested calls.
-    may_resume = parse_no_effect_reason(no_effect.payload).kind is not NoEffectKind.REFUSED
-    if may_resume:
+    is_final_failure = parse_no_effect_reason(no_effect.payload).kind is NoEffectKind.REFUSED
+    if not is_final_failure:
         return
     original_call = execution.lineage
     is_resumed = original_call.call_id != execution.call_id
     parent = RollbackParent(execution.ref, nested_ledger_id=str(original_call), is_resumed=is_resumed)
-    may_have_run_in_other_process = execution.tool.finishes
+    may_have_run_in_other_process = execution.tool.finishes  # any replica may retry such a tool to finish its call
     may_have_unseen_calls = is_resumed or may_have_run_in_other_process
     if not execution.nested_call_ids and not may_have_unseen_calls:
         return

@@ -5,7 +5,7 @@ import os
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.identity import Identity
 from epochfence.calls.request import Request
-from epochfence.calls.run_state import Lineage
+from epochfence.calls.run_sequence import RunSequence
 from epochfence.clients import tracing
 from epochfence.clients.start_rights import new_opening_id
 from epochfence.protocol.conventions import relations
@@ -15,23 +15,21 @@ from epochfence.protocol.events import ToolCall
 from epochfence.protocol.vocabulary import Orphans, Policy
 
 _RANDOM_BYTES = 7
+_DEFAULT_IDEMPOTENCY_KEY = ""
 
 
 def build_opening_event(
-    call_log: CallLog,
-    request: Request,
-    identity: Identity,
-    run_number: int,
-    lineage: Lineage | None,
-    idempotency_key: str | None,
+    call_log: CallLog, request: Request, runs: RunSequence, idempotency_key: str | None
 ) -> ToolCall:
-    """Build the ToolCall for one run of a call. A call runs again only if its earlier runs left no effect.
+    """Build the ToolCall for the current run. A call runs again, under a new call_id, if it has left no effect.
 
-    `lineage` is the earlier run whose nested calls this one inherits. `idempotency_key` overrides the default.
+    `idempotency_key` overrides the default.
     """
-    call_id = identity.run_id(run_number)
+    identity = runs.identity
+    call_id = identity.run_id(runs.number)
     tool = request.tool
     return ToolCall(
+        # The id tells other replicas how long this sender waits for the log, and so whether it may be gone.
         event_id=new_opening_id(call_log.answer_timeout_ms, recovers_forward=tool.finishes),
         call_id=call_id,
         tool=tool.name,
@@ -44,38 +42,38 @@ def build_opening_event(
         runner=call_log.source,
         source=call_log.source,
         occurred_at_ms=call_log.connection.now_ms(),
-        labels=_build_labels(request, identity, run_number, lineage),
+        labels=_build_labels(request, runs),
     )
 
 
 def _choose_idempotency_key(call_id: str, identity: Identity) -> str:
     """Return the key by which the backend deduplicates the call.
 
-    - A business key uses its call_id, which stays the same even after the call expires from the log.
-    - A random (minted) id is unique, so it uses the processor's default, which is based on the incarnation.
-    - Any other id can be reused by an unrelated call, in another log even with the same incarnation. It gets a random
-      suffix, stored in the event so that replicas of every release agree on it.
+    - An id made from a deduplication key is used as it is, so it stays the same after the call expires from the log.
+    - A randomly minted id is unique. The server's default will do, which is based on the call's offset in the log.
+    - Any other id, such as "msg-7", can be reused by an unrelated call, in another log even at the same offset. It gets
+      a random suffix, stored in the event so that replicas of every release agree on it.
     """
     if identity.is_key:
         return call_id
     if identity.is_minted:
-        return ""
+        return _DEFAULT_IDEMPOTENCY_KEY
     return f"{call_id}@{int.from_bytes(os.urandom(_RANDOM_BYTES))}"
 
 
-def _build_labels(request: Request, identity: Identity, run_number: int, lineage: Lineage | None) -> dict[str, str]:
+def _build_labels(request: Request, runs: RunSequence) -> dict[str, str]:
     labels = {**request.labels, **tracing.get_span_labels()}
     if request.conversation is not None:
         labels[relations.CONVERSATION_LABEL] = fit_into_label(request.conversation)
-    if request.outer is not None:
-        labels[relations.PARENT_LABEL] = request.outer.lineage.call_id
+    if (parent := request.outer) is not None:
+        labels[relations.PARENT_LABEL] = parent.lineage.call_id  # its original id, even if it has resumed
     if request.resources:
         labels[relations.LOCK_COUNT_LABEL] = str(len(request.resources))
-    if lineage is not None:
-        labels[relations.RESUMED_FROM_LABEL] = fit_into_label(str(lineage))
-    if identity.is_key:
-        labels[relations.KEY_LABEL] = identity.first_id
-        labels[relations.KEY_RUN_LABEL] = str(run_number)
+    if runs.resumed_from is not None:  # an earlier run stopped to ask for user input
+        labels[relations.RESUMED_FROM_LABEL] = fit_into_label(str(runs.resumed_from))
+    if runs.identity.is_key:
+        labels[relations.KEY_LABEL] = runs.identity.first_id
+        labels[relations.KEY_RUN_LABEL] = str(runs.number)
     if request.tool.finishes:
         labels[relations.FORWARD_RECOVERY_LABEL] = (
             UndoAvailability.NO_UNDO if request.tool.undo is None else UndoAvailability.UNDO

@@ -42,28 +42,29 @@ class OutcomeRecorder:
             return
         if not is_final(outcome):
             await self.append(self.build_interim_entry(outcome.call_id, outcome))
-        elif not self.is_caller_cancelled and self._may_be_owed(call_result):
+        elif not self.is_caller_cancelled and self._may_follow_interim_outcome(call_result):
             await self.append(OutcomeReported(outcome.call_id, self.services.agent, metadata=self.request.note))
 
-    def _may_be_owed(self, call_result: CallResult) -> bool:
+    def _may_follow_interim_outcome(self, call_result: CallResult) -> bool:
         """Whether an earlier request for this call may have received an interim outcome."""
         outcome, execution = call_result
-        has_run_tool = execution is not None
-        was_kept_after_abort = isinstance(outcome, KeptAnswer | Kept)
-        if has_run_tool and not was_kept_after_abort:
-            return False  # this request saw the call through from its start
+        has_own_execution = execution is not None
+        was_kept_after_abort = isinstance(outcome, KeptAnswer | Kept)  # by a late result, or by an operator
+        if has_own_execution and not was_kept_after_abort:
+            return False  # this request started the call or took it over, and saw it end
         is_aborted = not isinstance(outcome, Committed | Failed)
+        # With forward recovery, even a plain success or failure may have been reported as "in progress".
         return is_aborted or self.request.tool.finishes
 
     def build_interim_entry(self, call_id: str, outcome: RunOutcome | None = None) -> InterimReported:
         """Build the entry for a caller that got an interim `outcome`. A cancelled caller got none."""
-        request = self.request
+        request, parent = self.request, self.request.outer
         effect = classify_effect(outcome, self.advice_inputs) if isinstance(outcome, AbortedState) else None
         return InterimReported(
             call_id,
             request.tool.name,
             self.services.agent,
-            parent_id=None if request.outer is None else request.outer.lineage.call_id,
+            parent_id=None if parent is None else parent.lineage.call_id,
             metadata=request.note,
             expects_escalation=effect in (ReportedEffect.UNKNOWN, ReportedEffect.ESCALATED),
             says_not_done=effect in NOT_DONE_EFFECTS and not self.is_caller_cancelled,

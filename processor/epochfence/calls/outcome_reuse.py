@@ -5,13 +5,15 @@ crash. Each time that the booking is made is a *run*, logged under a call_id of 
 decides what the second request does:
 
     Committed      it succeeded              return its result, unless it has been rolled back
+                   and has since expired     open the same call_id again
     Failed         it had no effect          advance to the next run
     Compensating   it is being undone        wait for the undo, and decide again (*)
     Compensated    it was undone             advance (*)
     Cancelled      it never opened           advance (*)
     Escalated      an operator must check    return that outcome
 
-    (*) only if the call `may_rerun`, as one with a key may. Otherwise return that outcome.
+    (*) only if the call `may_rerun`, as one with a key may. Otherwise return that outcome. Without a key, it takes
+        forward recovery, which tries to complete a timed-out run instead of undoing it.
 
 There is one exception to advancing. Say hotel A failed, and the same *step* (model message) went on to book hotel B.
 A replay of that step must not book A too, so after such a *later effect* it gets A's failure again.
@@ -33,7 +35,7 @@ from epochfence.calls.finishing.rules import can_rerun
 from epochfence.calls.repetition_rules import EarlierRun, RunAction, RunOutcome
 from epochfence.calls.request import CallResult, Request, Services
 from epochfence.calls.rollback import TakenBackInPartError
-from epochfence.calls.run_opener import RequestWait
+from epochfence.calls.run_opener import CancellableWait
 from epochfence.calls.run_sequence import RunSequence
 from epochfence.calls.run_state import ExecutionPhase
 from epochfence.calls.step_progress import has_later_effect
@@ -44,7 +46,7 @@ from epochfence.protocol.conventions.relations import to_undo_id
 class OutcomeReuse:
     """Loads the facts that `choose_action` needs to apply the table, and acts on its choice for one request."""
 
-    def __init__(self, services: Services, request: Request, runs: RunSequence, wait: RequestWait) -> None:
+    def __init__(self, services: Services, request: Request, runs: RunSequence, wait: CancellableWait) -> None:
         self._services = services
         self._call_log = services.call_log
         self._request = request
@@ -73,10 +75,11 @@ class OutcomeReuse:
     async def _try_accept_own_result(self, result: CallResult, *, has_hold: bool) -> bool:
         """A request that ran the tool itself skips the table, unless a rollback keeps it from holding its success."""
         outcome, execution = result
-        if execution is None:  # another request ran the tool
+        if execution is None:  # this request only joined the run
             return False
-        if not repetition_rules.is_own_outcome(outcome, has_started=execution.phase is not ExecutionPhase.NOT_STARTED):
-            return False
+        has_started = execution.phase is not ExecutionPhase.NOT_STARTED
+        if not repetition_rules.can_starter_return_outcome(outcome, has_started=has_started):
+            return False  # the run failed before its tool started, say because a lock was refused
         if isinstance(outcome, Committed):
             needs_hold = self._runs.has_deduplication_key and not has_hold
             return not needs_hold or await self._try_acquire_hold(outcome)
@@ -106,7 +109,7 @@ class OutcomeReuse:
             return EarlierRun(outcome, undo=undo_call, is_expired=current_state is None, may_rerun=has_key)
         if has_key or isinstance(outcome, Failed | Cancelled) or not self._uses_forward_recovery:
             return EarlierRun(outcome, may_rerun=has_key)
-        # Forward recovery tries to complete a timed-out run. How that ended decides whether another run may follow.
+        # How forward recovery ended decides whether another run may follow.
         attempt_outcome = await read_attempt_outcome(self._call_log, to_call_ref(outcome))
         return EarlierRun(outcome, may_rerun=can_rerun(to_recovery_options(self._request.tool), attempt_outcome))
 
@@ -127,7 +130,7 @@ class OutcomeReuse:
 
     async def _wait_for_undo(self, earlier: EarlierRun) -> EarlierRun:
         """Wait on the undo call if there is one, or else on the aborted run, and update that one's state."""
-        state = await self._wait_for_others.wait_until_settled_or_escalated(earlier.undo_or_outcome.call_id)
+        state = await self._wait_for_others.wait_until_settled_or_escalated(earlier.effective_state.call_id)
         if isinstance(state, Committed):  # forward recovery has turned the timed-out run into a success
             return await self._hold_and_load_run(state)
         earlier = replace(earlier, has_waited_for_undo=True)
@@ -151,9 +154,9 @@ class OutcomeReuse:
 
     async def _load_caller_outcome(self, earlier: EarlierRun) -> RunOutcome:
         """Report an undone run as escalated if it took effect again afterwards, and a second undo was refused."""
-        state = earlier.undo_or_outcome
+        state = earlier.effective_state
         is_undo_refused = False
-        if isinstance(state, Compensated) and state.unsettled:
+        if isinstance(state, Compensated) and state.unsettled:  # a further undo is pending
             is_undo_refused = await undo_refusals.fetch_reason(self._call_log, state) is not None
         return repetition_rules.to_caller_outcome(earlier, is_undo_refused=is_undo_refused)
 

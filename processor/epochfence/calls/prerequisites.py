@@ -2,9 +2,10 @@
 
 Suppose a tool changes a seat from 12 to 14, and its process dies. Another replica can roll that back only if, first:
 
-1. the call was registered under its conversation and its parent call;
+1. the call was registered under its conversation and its parent call, which also reveals if it is a duplicate;
 2. the use of its deduplication key, if any, was recorded;
-3. the booking was locked, and its value before the change, 12, was stored.
+3. its resource, the booking, was locked, and the value before the change, 12, was stored. A call that locks nothing is
+   instead listed under its *target*, the seat, if an earlier call's undo could still affect that.
 
 Each write goes to a ledger, an append-only list in the shared log. If one is rejected, the tool does not start.
 """
@@ -24,7 +25,7 @@ from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD
 
 
 class Prerequisites:
-    """Makes the writes for one request, after `admission` has waited for other calls on the same booking to end."""
+    """Makes the writes for one request, once other calls on the same resource or target have ended."""
 
     def __init__(
         self, services: Services, request: Request, runs: RunSequence, admission: Admission, registration: Registration
@@ -94,23 +95,24 @@ class Prerequisites:
         locks = await self._services.resources.claim(execution, resources_to_lock)
         if locks is None:
             return None
-        value_before = None if self._request.before is None else await self._request.before()
+        read_value = self._request.before
+        value_before = None if read_value is None else await read_value()
         start_entry = StartEntry(claims=locks, before=value_before)
         start_ledger = self._call_log.ledger(ledgers.tool_start(execution.ref))
         response = await start_ledger.append(start_entry, keep_ms=compute_retention_for_undo_ms(execution))
         return start_entry if response is not None and response.accepted else None
 
     async def _protect_from_late_undo(self, execution: ToolExecution) -> None:
-        """Keep the undo of an earlier call with equal arguments from removing this call's effect.
+        """Keep the undo of an earlier call on the same target from removing this call's effect.
 
         Suppose "book seat 12" timed out and was undone, and this call books it again. A late result of the first call
         triggers another undo, possibly in a process that has not seen this call yet. So list this call under the
         undo's target, seat 12. The undo finds the entry and escalates to an operator instead.
         """
         arguments = self._request.arguments
-        follows_undo = self.admission.has_waited_for_undo or self._runs.undone_run_id is not None
+        follows_undo = self.admission.has_waited_for_undo or self._runs.undone_previous_run_id is not None
         if not follows_undo and not self._services.open_calls.targets.may_get_late_result(self._tool, arguments):
-            return  # this process knows of no equal call whose undo could run again
+            return  # this process knows of no call on this target whose undo could run again
         target = compute_target(self._tool, arguments)
         if target is not None:
             target_ledger = self._call_log.ledger(ledgers.equal_calls(*target))  # never closed, so it rejects no append

@@ -1,14 +1,25 @@
 """List a call under its conversation and its parent call, so that a rollback of either finds it.
 
-Say `book_trip` calls `book_seat(12)`. While that call is being opened in the log, `register_while_opening` appends it
-to two ledgers (append-only lists in the log): the conversation's and that of `book_trip`. Then
-`register_before_tool_starts` awaits both writes. Their responses also reveal whether the tool must not start, because:
+Say `book_trip` calls `book_seat(12)`. Registering appends that call to two ledgers (append-only lists in the log): the
+conversation's and that of `book_trip`. The responses also reveal whether the tool must not start, because:
 
-- `book_trip` has ended, or the conversation was rolled back. Both enclose the call, and raise OuterCallEndedError;
+- `book_trip` has ended, or the conversation was rolled back (OuterCallEndedError);
 - a newer turn of the agent has taken exclusive use of the conversation (SupersededError);
 - the call has a newer *run*: it left no effect, and another request has made it again under a new call_id;
 - it duplicates an earlier `book_seat(12)` that is being finished after a timeout. The duplicate then fails with an
   error that names the original, and the request switches to that call.
+
+A request calls the methods in this order, skipping the lines that do not apply:
+
+    1. another call on seat 12 blocks it        check_for_duplicate, and if it is none, record_wait_start
+    2. it sends the event that opens the call   register_while_opening
+    3. it is elected to start the tool          register_before_tool_starts
+       or it joins another request's call
+         having put off line 2                  register_joined_call
+         to finish it                           check_for_abandoned_duplicate
+    4. it retries the tool, or takes it over    try_register
+    5. it waits for the run's undo              record_wait_start
+    6. it moves on to another run               reset_for_next_run, and back to line 1
 
 A ledger operation returns the ledger's head, with its length, or None if the log is too old to support ledgers.
 """
@@ -31,7 +42,11 @@ from epochfence.protocol.conventions.no_effect import DUPLICATE_OF_FIELD
 
 
 class Registration:
-    """Registers one request's current run. The methods share one `_write_task`, until `reset`."""
+    """Registers one request's current run.
+
+    The request updates `runs` between lines 5 and 6, and also after line 2 if a different call has taken its id.
+    `runs.number` counts from 0, and `runs.identity.first_id` is the call_id of run 0.
+    """
 
     def __init__(self, services: Services, request: Request, runs: RunSequence) -> None:
         self._services = services
@@ -42,8 +57,9 @@ class Registration:
         self._keep_entries_ms = request.tool.quiet_ms  # until the call can no longer take effect
         self._runs = runs
         self.duplicate_of_id: str | None = None
-        self._write_task: asyncio.Task[bool] | None = None
-        self._is_early_write_used = False
+        self._registration_task: asyncio.Task[bool] | None = None
+        """The current run's registration, if begun in the background. Later methods await it, and do not repeat it."""
+        self._has_registered_while_opening = False  # never reset
         self._entry_sent_s = 0.0
         self._wait_entry_number: int | None = None
 
@@ -53,14 +69,14 @@ class Registration:
         This works once per request. A request that needs a second call_id is probably skipping the ids of earlier runs,
         so it leaves the writes to `register_before_tool_starts`.
         """
-        self._write_task = None
-        if not self._is_early_write_used:
-            self._write_task = self._services.spawn(self._register_and_check(call_id))
-        self._is_early_write_used = True
+        self._registration_task = None
+        if not self._has_registered_while_opening:
+            self._registration_task = self._services.spawn(self._register_and_check(call_id))
+        self._has_registered_while_opening = True
 
     async def register_before_tool_starts(self, call_id: str) -> bool:
         """Return whether the tool may start. Raises OuterCallEndedError or SupersededError."""
-        may_start = await (self._write_task or self._register_and_check(call_id))
+        may_start = await (self._registration_task or self._register_and_check(call_id))
         if may_start and asyncio.get_running_loop().time() - self._entry_sent_s > CALL_OPEN_TIMEOUT_S / 2:
             # A newer turn that sees the entry waits only CALL_OPEN_TIMEOUT_S for the call to open. It may have gone on
             # without this call, so check again.
@@ -72,21 +88,24 @@ class Registration:
 
         OuterCallEndedError and SupersededError count as False.
         """
-        if self._write_task is None:
-            self._write_task = self._services.spawn(self._register_and_check(call_id))
+        if self._registration_task is None:
+            self._registration_task = self._services.spawn(self._register_and_check(call_id))
         try:
-            return await self._write_task
+            return await self._registration_task
         except (OuterCallEndedError, SupersededError):
             return False
 
     async def register_joined_call(self, call_id: str) -> None:
-        """Register an existing call that the request joins, unless `register_while_opening` has been called."""
-        if not self._is_early_write_used:
+        """Register an existing call that the request joins, unless `register_while_opening` has been called.
+
+        A request puts that off if its key may belong to another user's call, until it has compared the arguments.
+        """
+        if not self._has_registered_while_opening:
             self.register_while_opening(call_id)
             await self.try_register(call_id)
 
     async def record_wait_start(self) -> None:
-        """Mark in the conversation's ledger where this request started to wait, once.
+        """Mark in the conversation's ledger where this request first waited for another call or its undo to end.
 
         A rollback cannot find a call that has not opened yet. So after the wait, `_register_in_conversation` checks
         whether a rollback has started since this mark.
@@ -99,9 +118,8 @@ class Registration:
         self._wait_entry_number = None if head is None else head.count
         await self._raise_if_superseded(head)
 
-    def reset(self) -> None:
-        """Prepare to register the request's next run."""
-        self._write_task = None
+    def reset_for_next_run(self) -> None:
+        self._registration_task = None
         self.duplicate_of_id = None
 
     async def _register_and_check(self, call_id: str) -> bool:
@@ -205,11 +223,11 @@ class Registration:
         if conversation is None or head is None:
             return
         duplicate_of_id = await self._services.duplicate_calls.find_original(
-            conversation, head, entry, self._request.tool, self._runs.undone_run_id
+            conversation, head, entry, self._request.tool, self._runs.undone_previous_run_id
         )
         # This may be a background task, during which the request can find its id taken and choose another.
-        has_id_changed_meanwhile = entry.base_id != self._runs.identity.first_id  # run 0's id, then and now
-        if not has_id_changed_meanwhile:
+        first_id_before_search = entry.base_id
+        if first_id_before_search == self._runs.identity.first_id:
             self.duplicate_of_id = duplicate_of_id
 
     def build_duplicate_error(self) -> NoEffect:

@@ -22,10 +22,10 @@ from epochfence.clients.outcomes import (
 from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
 
 TAKEN_BACK = "taken back"
-"""The reason in the outcome of a call whose success was undone."""
+"""The reason in the outcome of a call whose success was rolled back."""
 
 RunOutcome = Committed | Failed | Compensating | Compensated | Escalated | Cancelled
-"""Succeeded, failed without effect, being undone, undone, left to an operator, or cancelled before it opened."""
+"""Succeeded, failed without effect, being undone, undone, left to an operator, or cancelled before it was logged."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,23 +37,24 @@ class EarlierRun:
     """For a success: the state of the call that rolls it back."""
     is_expired: bool = False
     may_rerun: bool = False
-    """Whether an undone run may be followed by another, as when an order with the same key is placed again."""
+    """Whether an undone run may be followed by another. True if an order with the same key is placed again. False for
+    a plain replay of a step, which must get the outcome that it got before."""
     has_waited_for_undo: bool = False
     has_later_effect: bool | None = None
-    """Whether the step has had a later effect. None until checked."""
+    """Whether a later call of the same step had an effect. None until checked."""
 
     @property
-    def undo_or_outcome(self) -> CallState:
+    def effective_state(self) -> CallState:
         return self.outcome if self.undo is None else self.undo
 
     @property
     def needs_operator(self) -> bool:
-        return isinstance(self.undo_or_outcome, Escalated)
+        return isinstance(self.effective_state, Escalated)
 
     @property
     def may_still_succeed(self) -> bool:
         """Whether the run was aborted, but a late result would be kept rather than undone."""
-        return isinstance(self.undo_or_outcome, UnderWay)  # a subclass of Compensating
+        return isinstance(self.effective_state, UnderWay)  # a subclass of Compensating
 
 
 class RunAction(Enum):
@@ -62,14 +63,17 @@ class RunAction(Enum):
     REOPEN_RUN = auto()
     """The run has expired from the log, so its call_id can be opened again."""
     FOLLOW_DUPLICATE = auto()
+    """Switch to the earlier, equal call that this run's failure names."""
     WAIT_FOR_UNDO = auto()
     CHECK_STEP = auto()
+    """Look at the step's later calls, to fill in `has_later_effect`."""
 
 
-def is_own_outcome(outcome: RunOutcome, *, has_started: bool) -> bool:
-    """Return whether a request that was entitled to start the tool returns this outcome without `choose_action`.
+def can_starter_return_outcome(outcome: RunOutcome, *, has_started: bool) -> bool:
+    """Return whether the request that was elected to start the tool returns this outcome without `choose_action`.
 
-    If it never started the tool, a failure may come from another request, so it is judged like an earlier run's.
+    It may never have started it, say because another call took a lock first. That failure is not the tool's, so it is
+    judged like an earlier run's.
     """
     return has_started or not isinstance(outcome, Failed)
 
@@ -86,7 +90,7 @@ def choose_action(earlier: EarlierRun) -> RunAction:
 
 
 def _choose_after_no_effect(earlier: EarlierRun, kind: NoEffectKind) -> RunAction:
-    if kind is NoEffectKind.DUPLICATE:  # the run was redirected to an earlier, equal call
+    if kind is NoEffectKind.DUPLICATE:
         return RunAction.FOLLOW_DUPLICATE
     if kind is NoEffectKind.REFUSED:  # the backend rejected it
         return _rerun_unless_later_effect(earlier)
@@ -99,7 +103,7 @@ def _choose_after_abort_or_rollback(earlier: EarlierRun) -> RunAction:
         return RunAction.RETURN_OUTCOME
     if earlier.needs_operator or earlier.may_still_succeed:  # no undo is coming
         return RunAction.RETURN_OUTCOME
-    if has_no_effect(earlier.undo_or_outcome):
+    if has_no_effect(earlier.effective_state):
         return _rerun_unless_later_effect(earlier)
     return RunAction.RETURN_OUTCOME if earlier.has_waited_for_undo else RunAction.WAIT_FOR_UNDO
 
@@ -113,7 +117,7 @@ def _rerun_unless_later_effect(earlier: EarlierRun) -> RunAction:
 
 def to_caller_outcome(earlier: EarlierRun, *, is_undo_refused: bool) -> RunOutcome:
     """Return the caller's outcome. A rolled-back success shows its undo's state under the original call_id."""
-    state = earlier.undo_or_outcome
+    state = earlier.effective_state
     if isinstance(state, Compensated) and is_undo_refused:  # undone, but a late effect could not be removed
         state = Escalated(state.call_id, state.incarnation, state.epoch, state.reason)
     if isinstance(state, Running):  # the undo call is still open
@@ -125,7 +129,7 @@ def to_caller_outcome(earlier: EarlierRun, *, is_undo_refused: bool) -> RunOutco
 
 def is_permanent_failure(earlier: EarlierRun) -> bool:
     """Return whether the caller gets a failure that no repeated request can fix without an operator."""
-    if isinstance(earlier.undo_or_outcome, Committed) or earlier.may_still_succeed:
+    if isinstance(earlier.effective_state, Committed) or earlier.may_still_succeed:
         return False
     if earlier.has_later_effect or earlier.needs_operator:
         return True

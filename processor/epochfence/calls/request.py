@@ -79,7 +79,7 @@ class Ended(NamedTuple):
     """How a request ended."""
 
     outcome: RunOutcome  # the call's state in the log, such as Committed or Failed
-    run: ToolExecution | None  # None if another request ran the tool
+    run: ToolExecution | None  # None unless this request started the call, or took over its single attempt
 
 
 CallResult = Ended  # `Ended` is the released name and must stay. Internal code uses `CallResult`.
@@ -116,6 +116,7 @@ class Services:
         return self.running_tools.spawn(coroutine)
 
     def create_driver(self, subscription: CallSubscription) -> CallDriver:
+        """Create the client that opens a call in the log, and then reports its result or its timeout."""
         log = self.call_log
         return CallDriver(log.connection, subscription, log.source, log.answer_timeout_ms, self.running_tools)
 

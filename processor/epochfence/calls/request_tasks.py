@@ -43,10 +43,14 @@ _WEEK_MS = 7 * 24 * 3600 * 1000
 
 
 class RequestTasks:
+    """The runtime calls `start` and awaits the task, shielded. If its caller is cancelled, it calls `detach_caller`.
+
+    Each request has its own `Call` object, even if several share a call in the log. `overridable_abort` leads to
+    `abort`, by way of a public method of the runtime that a subclass may override.
+    """
+
     def __init__(self, services: Services, overridable_abort: Callable[[str], None]) -> None:
-        self._overridable_abort = (
-            overridable_abort  # `Calls.give_up`, which calls `abort` unless a subclass overrides it
-        )
+        self._overridable_abort = overridable_abort
         self._services = services
         self._tool_name_prefix = services.agent
         self._call_log = services.call_log
@@ -124,8 +128,8 @@ class RequestTasks:
         if not task.done():
             call.mark_cancelled()
             # Several requests may share one call. Only cancelling the last of them aborts it.
-            waiting_calls = (other for other in self.task_by_call if not other.is_cancelled)
-            call.should_abort = call.request.undo_if_cancelled and not any(map(call.is_same_call, waiting_calls))
+            uncancelled = (other for other in self.task_by_call if not other.is_cancelled)
+            call.should_abort = call.request.undo_if_cancelled and not any(map(call.is_same_call, uncancelled))
             if call.is_waiting:
                 task.cancel()
             self._apply_cancellation(call)
@@ -139,7 +143,7 @@ class RequestTasks:
         if call.should_abort and call.call_id is not None:
             self._overridable_abort(call.call_id)
         elif call.is_cancelled:
-            call.detach_forward_recovery()
+            call.detach_forward_recovery()  # stops this request's retries, and leaves the call to the background
 
     def abort(self, call_id: str) -> None:
         """Abort an open call in the background.
@@ -199,6 +203,7 @@ class _KeyExpiryWarning:
         self._has_warned = False
 
     async def fetch_and_check(self, connection: Connection) -> None:
+        """Check ahead of the first call with a key, if the connection can tell the retention."""
         if isinstance(connection, KnowsRetention):
             with suppress(EpochfenceError, TimeoutError):
                 async with timeout(_RETENTION_QUERY_TIMEOUT_S):

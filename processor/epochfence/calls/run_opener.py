@@ -1,14 +1,19 @@
 """Open a request's call in the log, or find that another request already has.
 
-Two replicas request `book(seat=12)`. Each does the following:
+Two replicas request `book(seat=12)`. In each, `RunOpener.open` does the following:
 
-1. Choose a call_id. Ids such as "first call of this model message" can turn out to be taken by a different call, so
-   the choice counts only once the log's call is known to be ours.
+1. Have the request's `identity` choose a call_id, such as "first call of this model message".
 2. Wait for admission: no call that conflicts, such as an earlier booking of seat 12 that is being undone, is left.
-3. Send a ToolCall event. The first one opens the call.
-4. Compete to start the tool. One sender of that same event wins: normally the first, but another if that has died.
+3. Send a ToolCall event, and meanwhile register the call in its conversation, where a rollback looks for it.
+4. Compete to start the tool. The first event opens the call, and its sender wins. But if the log handled that event so
+   late that its sender may be gone, the first request to ask afterwards wins. The loser *joins*: it awaits the outcome.
+5. If the id already held a call with other bytes, ask whether that `is_ours`. The same arguments in another encoding
+   are. `book(seat=14)` is not: the identity then raises, or rules out that id, and step 1 chooses another.
 
-A call that left no effect can be made again. Each such *run* has its own call_id, derived from that of run 0.
+A *deduplication key*, such as an order number, fixes the call_id. Any call under it is ours, whatever its arguments.
+
+A call that left no effect can be made again. Each such *run* has its own call_id, derived from that of run 0, so only
+run 0 needs steps 1 and 5.
 """
 
 import asyncio
@@ -58,7 +63,7 @@ class RunOpener:
         runs: RunSequence,
         admission: Admission,
         registration: Registration,
-        wait: "RequestWait",
+        wait: "CancellableWait",
     ) -> None:
         self._services = services
         self._call_log = services.call_log
@@ -91,15 +96,15 @@ class RunOpener:
                 may_open = is_admitted and not has_parent_ended
                 response = await self._send_tool_call(call_id) if may_open else await self._find_run(call_id)
                 if response is not None:
-                    if must_choose_id and not await self._mark_opened_if_ours(response):
-                        continue  # a different call has this id, and the identity will now choose another
+                    if must_choose_id and not await self._confirm_id_if_ours(response):
+                        continue  # step 5: a different call has this id
                     return response
             # The run does not exist, and this request may not open it now.
             if has_parent_ended:
                 raise OuterCallEndedError
             is_admitted = await self._wait_for_admission(call_id)
 
-    async def _mark_opened_if_ours(self, response: OpenResponse) -> bool:
+    async def _confirm_id_if_ours(self, response: OpenResponse) -> bool:
         if not response.is_identical_request and not await self._is_our_call(response.state):
             return False
         self._runs.identity.opened(self._request.tool.name, is_new=response.may_start_tool)
@@ -118,14 +123,15 @@ class RunOpener:
         return None if state is None else OpenResponse(state)
 
     async def _send_tool_call(self, call_id: str) -> OpenResponse:
-        """Send the event, which includes the idempotency key that the tool will pass to its backend."""
+        """Do steps 3 and 4. The event includes the idempotency key, by which the tool's backend detects repeats."""
         if self._request.last_arguments is not None:  # computed last: they may depend on the calls that were waited for
             self._request.arguments = await self._request.last_arguments()
-        # A failed run may have forwarded its key to this one. With None, the event gets its own.
-        idempotency_key = await self._runs.fetch_forwarded_idempotency_key(call_id) if self._runs.number > 0 else None
+        # A run inherits the previous run's key if the backend may still have an effect under it. None means a new key.
+        idempotency_key = await self._runs.fetch_inherited_idempotency_key(call_id) if self._runs.number > 0 else None
         driver = self._services.create_driver(self.subscribe(call_id))
-        # A request that may yet refuse the stored call, for its other arguments, must not list it in its conversation.
-        if not self._runs.identity.refuses_conflicts:
+        # The deduplication key may be taken by another user's call, which this conversation must not roll back.
+        must_compare_arguments_first = self._runs.identity.refuses_conflicts
+        if not must_compare_arguments_first:
             self._conversation_registration.register_while_opening(call_id)
         event = self._build_event(idempotency_key)
         response = await self._compete_to_start(driver, event)
@@ -139,10 +145,7 @@ class RunOpener:
         return response
 
     def _build_event(self, idempotency_key: str | None) -> ToolCall:
-        runs = self._runs
-        return build_opening_event(
-            self._call_log, self._request, runs.identity, runs.number, runs.resumed_from, idempotency_key
-        )
+        return build_opening_event(self._call_log, self._request, self._runs, idempotency_key)
 
     async def _compete_to_start(self, driver: CallDriver, event: ToolCall) -> OpenResponse:
         loop = asyncio.get_running_loop()
@@ -164,7 +167,9 @@ class RunOpener:
     async def _wait_for_admission(self, call_id: str) -> bool:
         """Wait for conflicting calls. Return False if admission must be tried again."""
         if await self._conversation_registration.check_for_duplicate(call_id):
-            self.admission.bypass()  # it gets an earlier call's result and starts no tool, so it cannot conflict
+            # The model has asked again, under a new call_id, for a booking that is being finished after a timeout.
+            # This run will only point to that call and start no tool, so it cannot conflict.
+            self.admission.bypass()
             return True
         await self._conversation_registration.record_wait_start()
         self._wait.raise_if_cancelled()
@@ -191,22 +196,27 @@ class RunOpener:
         self._timeout_enforced_for_id = None
 
     def release_before_joining(self) -> None:
+        """Give up what `open` reserved for starting the tool. To await the outcome, the request subscribes anew."""
         self.unsubscribe()
         self.admission.release()
 
     def release(self) -> None:
+        """Give up whatever is still held, when the request is done with the run or fails. Safe to repeat."""
         self.admission.release()
         self.unsubscribe()
 
 
-class RequestWait:
-    """The time limit and cancellation state of a request that waits for other calls to end."""
+class CancellableWait:
+    """One request's waits for other calls to end. They share a single deadline.
+
+    The `Call` that owns the request sets `is_cancelled` when its caller leaves. It calls `restart_timeout` after
+    retrying its own tool, since that time was not spent waiting.
+    """
 
     def __init__(self, services: Services, registration: Registration) -> None:
         self._services = services
         self._conversation_registration = registration
         self.is_cancelled = False
-        """Whether the caller has left."""
         self.is_blocked = False
         """Whether a wait is in progress. The request has no open call then, so its task is safe to cancel."""
         self.restart_timeout()

@@ -1,8 +1,19 @@
 """Track which run of a call a request has reached.
 
-The log accepts each call_id once. If the booking `order-42` times out and is undone, booking it again needs a new id.
-So a call is a series of *runs*, numbered from 0, each with its own call_id. A request starts at run 0, and advances
-past the runs that left no effect.
+The log accepts each call_id once. If the booking with the deduplication key `order-42` times out and is undone, booking
+it again needs a new id. So a call is a series of *runs*, numbered from 0, each with its own call_id.
+
+Old runs expire from the log, and their ids then look unused. For a call with a deduplication key, two facts are
+therefore stored for longer: the newest run's number, and which runs may have had an effect. The second matters because
+a reused call_id sends the tool's backend the same *idempotency key* as the expired run did.
+
+A request starts at run 0, and loops:
+
+    1. open the run in the log       load_newest_number (run 0), or fetch_inherited_idempotency_key (later runs)
+    2. if it starts the tool         mark_opened, then record_key_use
+       if another request did        warn_if_expired_key_is_reused, then mark_opened if it has to await the outcome
+    3. if it sees the run fail       withdraw_key_use
+    4. return the outcome, or else   advance, and go back to 1
 """
 
 from epochfence.calls import used_keys
@@ -25,8 +36,7 @@ class RunSequence:
         self.has_deduplication_key = identity.is_key
         self.number = 0
         self.newest_stored_number = 0
-        self.undone_run_id: str | None = None
-        """The call_id of the previous run, if that was undone."""
+        self.undone_previous_run_id: str | None = None
         self.resumed_from: Lineage | None = None
         """An earlier run whose tool stopped to ask for user input. This run reuses the calls that the tool had made."""
 
@@ -38,12 +48,14 @@ class RunSequence:
     @property
     def id_known_before_opening(self) -> str | None:
         """The call_id of run 0, or None if it depends on the call's position in a model message."""
-        return None if self.identity.step and not self.has_deduplication_key else self.identity.first_id
+        is_positional = bool(self.identity.step) and not self.has_deduplication_key
+        return None if is_positional else self.identity.first_id
 
-    def link_to_earlier_runs(self, execution: ToolExecution, incarnation: int) -> None:
+    def mark_opened(self, execution: ToolExecution, opened_at_offset: int) -> None:
         """Mark the execution as opened. Resuming run 0 after user input does not count as a rerun."""
-        execution.mark_opened(incarnation, self.resumed_from)
-        execution.is_rerun = execution.lineage.call_id != self.identity.first_id
+        execution.mark_opened(opened_at_offset, self.resumed_from)
+        original_id = execution.call_id if self.resumed_from is None else self.resumed_from.call_id
+        execution.is_rerun = original_id != self.identity.first_id
 
     async def record_key_use(self, execution: ToolExecution) -> None:
         """Record the use of the key, if any, and learn whether an expired call has used it before.
@@ -53,7 +65,7 @@ class RunSequence:
         if self._is_key_sent_to_backend and execution.key_has_earlier_effect is None:  # None: not recorded yet
             execution.key_has_earlier_effect = await used_keys.record_start(self._call_log, execution.ref)
 
-    async def record_no_effect_under_key(self, failure: Failed) -> None:
+    async def withdraw_key_use(self, failure: Failed) -> None:
         if self._is_key_sent_to_backend:
             await used_keys.record_no_effect(self._call_log, to_call_ref(failure))
 
@@ -62,33 +74,36 @@ class RunSequence:
             await used_keys.warn_if_reused(self._call_log, to_call_ref(state))
 
     async def load_newest_number(self) -> None:
-        """Load the run number that is stored for a key. Without it, runs that have expired would look unused."""
         self.newest_stored_number = await fetch_newest_run(self._call_log, self.identity.first_id)
 
     async def advance(self, action: RunAction, earlier: EarlierRun) -> None:
         """Leave the `earlier` run, according to `action`.
 
         - NEXT_RUN: it left no effect, so go to the next number.
-        - FOLLOW_DUPLICATE: it only refers to an earlier, identical call, so go to run 0 of that call.
+        - FOLLOW_DUPLICATE: it was closed as a duplicate, so go to run 0 of the original call. Such a run is always
+          `Failed`, with the original's call_id as its text. Only calls without a deduplication key end this way.
         - REOPEN_RUN: it has expired from the log, so use its number again.
+
+        With a deduplication key, skip ahead if other requests have already reached a higher number.
         """
         outcome = earlier.outcome
         failure = parse_no_effect_reason(outcome.payload) if isinstance(outcome, Failed) else None
         number = self.number
         if action is RunAction.FOLLOW_DUPLICATE and failure is not None:
+            # The two calls have been matched already, so accept the original even if its arguments differ.
             self.identity = Identity(call_id=failure.text, is_same=lambda _: True)
             self.has_deduplication_key = False
             number = 0
         elif action is RunAction.NEXT_RUN:
-            await self._forward_idempotency_key(outcome)
+            await self._let_next_run_inherit_key(outcome)
             number += 1
-        number = max(number, self.newest_stored_number)
+        number = max(number, self.newest_stored_number)  # the latter stays 0 without a deduplication key
         if self.has_deduplication_key and number > 0:
             number = await advance_newest_run(self._call_log, self.identity.first_id, number)
         self.number = number
         self._update_resumed_from(action, outcome, None if failure is None else failure.kind)
-        is_undone = failure is None and has_no_effect(earlier.undo_or_outcome)
-        self.undone_run_id = outcome.call_id if is_undone else None
+        is_undone = failure is None and has_no_effect(earlier.effective_state)
+        self.undone_previous_run_id = outcome.call_id if is_undone else None
 
     def _update_resumed_from(self, action: RunAction, outcome: RunOutcome, failure_kind: NoEffectKind | None) -> None:
         """Set `resumed_from` when a tool asks for input, and keep it until a later run has started the tool."""
@@ -97,7 +112,7 @@ class RunSequence:
         elif action is not RunAction.REOPEN_RUN and failure_kind is not NoEffectKind.NOT_STARTED:
             self.resumed_from = None
 
-    async def _forward_idempotency_key(self, outcome: RunOutcome) -> None:
+    async def _let_next_run_inherit_key(self, outcome: RunOutcome) -> None:
         """Let the next run reuse a failed run's idempotency key, where a new key could duplicate an effect.
 
         Say a payment succeeded, expired from the log and was requested again, and that run failed. The payment still
@@ -110,5 +125,5 @@ class RunSequence:
             next_id = self.identity.run_id(self.number + 1)
             await used_keys.forward_idempotency_key(self._call_log, to_call_ref(outcome), next_id)
 
-    async def fetch_forwarded_idempotency_key(self, call_id: str) -> str | None:
+    async def fetch_inherited_idempotency_key(self, call_id: str) -> str | None:
         return await used_keys.fetch_inherited_key(self._call_log, call_id) if self._is_key_sent_to_backend else None

@@ -183,6 +183,7 @@ class ToolExecution:
 
     @property
     def is_running(self) -> bool:
+        """Whether the tool's task has yet to end, which includes the time before it starts."""
         return self.task is None or not self.task.done()
 
     @property
@@ -232,7 +233,8 @@ class ToolExecution:
 
     def pause(self) -> None:
         """Stop the clock for one heartbeat interval. Called repeatedly while the tool waits for a nested undo."""
-        if self.is_aborted or (self.is_late and not self.tool.finishes):
+        retries_past_deadline = self.tool.finishes
+        if self.is_aborted or (self.is_late and not retries_past_deadline):
             return
         self.deadline.pause(HEARTBEAT_INTERVAL_MS / 1000)
         self._record_heartbeat(self)
@@ -270,7 +272,8 @@ class RunningCall(ToolRun):
     def heartbeat(self) -> None:
         """Signal that the tool is still working. This restarts its timeout, up to `max_timeout`."""
         tool = self.run.tool
-        if tool.max_timeout_ms is None and not tool.finishes:
+        has_default_max_timeout = tool.finishes
+        if tool.max_timeout_ms is None and not has_default_max_timeout:
             warn_of_argument(
                 f"heartbeat() has no effect, because {tool.name} has no max_timeout: add max_timeout=SECONDS to "
                 "@fenced, or max_timeout_ms to its Tool"

@@ -17,7 +17,7 @@ from contextlib import AbstractAsyncContextManager
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState
-from epochfence.calls.identity import DoubtCheck, Identity, IsSame, find_doubt
+from epochfence.calls.identity import AmbiguityCheck, Identity, IsSame, find_ambiguity_error
 from epochfence.clients.outcomes import Cancelled
 from epochfence.logger import Logger
 from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
@@ -61,10 +61,11 @@ class StepIdentity(Identity):
 
     The runtime tries to open a call with the id that `choose` has put in `first_id`. If the id is taken, and `is_ours`
     says that it is by another call, the runtime calls `choose` again. Otherwise it confirms the slot with `opened`.
+    It holds the lock from `choosing` throughout each such try.
     """
 
     def __init__(
-        self, slots: StepSlots, fingerprint: Hashable, is_same: IsSame, doubt_about: DoubtCheck = lambda _: None
+        self, slots: StepSlots, fingerprint: Hashable, is_same: IsSame, doubt_about: AmbiguityCheck = lambda _: None
     ) -> None:
         super().__init__(slots.slot_id(0), is_same=is_same, doubt_about=doubt_about)
         self._slots = slots
@@ -79,12 +80,12 @@ class StepIdentity(Identity):
     async def choose(self, calls: CallLog) -> None:
         """Choose a slot known to hold this call, or else `first_free`, which `is_ours` checks if it proves taken."""
         await self._legacy_scan_past_gap(calls)
-        slot = await self._find_match_or_rule_out_doubt(calls)
+        slot = await self._find_match_or_raise_if_ambiguous(calls)
         self._is_known_match = slot is not None
         self._slot = self._slots.first_free if slot is None else slot
         self.first_id = self._slots.slot_id(self._slot)
 
-    async def _find_match_or_rule_out_doubt(self, call_log: CallLog) -> int | None:
+    async def _find_match_or_raise_if_ambiguous(self, call_log: CallLog) -> int | None:
         """Return the slot that holds this call, or None if it is safe to try a free slot.
 
         That is unsafe if an unmatched call might be this one, say because the tool's parameters have changed since the
@@ -92,7 +93,7 @@ class StepIdentity(Identity):
         """
         while (slot := self._find_matching_slot()) is None:
             unmatched = list(self._slots.unmatched_calls.values())
-            error = await find_doubt(call_log, self._doubt_about, unmatched)
+            error = await find_ambiguity_error(call_log, self._check_ambiguity, unmatched)
             if error is None:
                 return None
             if await self._load_slot(call_log, self._slots.first_free) is None:
@@ -125,7 +126,10 @@ class StepIdentity(Identity):
         slots.slot_by_fingerprint[self._fingerprint] = self._slot
 
     async def is_ours(self, calls: CallLog, state: CallState) -> bool:
-        """Return whether the slot holds this call. If it holds another, cache that for later requests in the step."""
+        """Return whether the slot holds this call. If it holds another, cache that for later requests in the step.
+
+        A slot that was cancelled before it opened has no ToolCall to compare, so its cancellation applies to this call.
+        """
         if not self._is_known_match and not isinstance(state, Cancelled):
             call = await calls.fetch_tool_call(self.first_id, state.incarnation)
             if not self._is_same(call):

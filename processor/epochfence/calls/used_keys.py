@@ -1,12 +1,26 @@
-"""Track which business keys may have had an effect, for longer than the log retains their calls.
+"""Track which deduplication keys may have had an effect, for longer than the log retains their calls.
 
-Suppose the payment with the key `order-42` succeeds, expires from the log, and is requested again. The new call sends
-the same idempotency key (UUID), so undoing it could refund the original payment. It is escalated instead.
+A payment has the deduplication key `order-42`. That key yields a fixed series of call_ids, say A, B, C, and a request
+moves on to the next when a call has failed or been undone. The call_id is also the idempotency key, which the backend
+receives in the form of a UUID.
 
-- Each use is written to a ledger (an append-only list in the log) before the tool starts, so a crash cannot hide it.
-- An undo needs no entry: the key advances to its next *run*, which has a new call_id and UUID.
-- If the backend refuses the repeated call, the key also advances, but the original effect still exists. The next run
-  therefore inherits the UUID, so that the backend can still deduplicate it.
+Suppose A succeeds, expires from the log, and is requested again. The new call is A too, and differs only in its
+`incarnation`, the log offset at which it opened. Undoing it could refund the original payment, so an operator must
+decide. To detect this, each call_id has a ledger (an append-only list in the log), whose newest entry counts:
+
+    entry                                          meaning                            is_used_by_other_call
+    KeyUse(incarnation=7)                          that call may have had an effect   unless incarnation 7 is asking
+    KeyUse(incarnation=None)                       it turned out to have none         False
+    KeyUse(incarnation=None, inherited_key="A")    this call_id sends A's key         True
+
+The functions are called in this order:
+
+1. `fetch_inherited_key`, before B or a later call opens.
+2. `record_start`, before the tool starts, so that a crash cannot hide the use.
+3. If the call is to be undone: `has_earlier_effect`, which forbids the undo if true. A completed undo needs no entry,
+   since later requests use B, which has its own ledger.
+4. If the call fails instead: `record_no_effect`, and `forward_idempotency_key` before moving on to B. The original
+   payment still exists if only its repeat failed, so B inherits A's key, and the backend can still deduplicate it.
 """
 
 from contextlib import suppress
@@ -26,11 +40,11 @@ UNDO_REFUSAL_REASON = "an expired call had the same key and UUID, and the undo c
 async def record_start(call_log: CallLog, call_ref: CallRef) -> bool:
     """Record that the tool is about to start. Return whether an expired call with this id may have an effect."""
     ledger = call_log.ledger(ledgers.key_use(call_ref.call_id))
-    key_use = KeyUse(call_ref.incarnation)  # the incarnation tells apart calls that share an id
-    head = await ledger.append(key_use, expect=0, keep_ms=RETENTION_MS)
-    if head is None or head.accepted:  # the log has no ledgers, or this is the first entry
+    key_use = KeyUse(call_ref.incarnation)
+    append_result = await ledger.append(key_use, expect=0, keep_ms=RETENTION_MS)
+    if append_result is None or append_result.accepted:  # the log has no ledgers, or this is the first entry
         return False
-    newest = await ledger.read_newest_record(head)
+    newest = await ledger.read_newest_record(append_result)
     if newest is not None and newest.entry.is_used_by_other_call(call_ref):
         # Keep pointing at the expired call; the append only renews the retention.
         key_use = newest.entry
@@ -40,7 +54,7 @@ async def record_start(call_log: CallLog, call_ref: CallRef) -> bool:
 
 
 async def warn_if_reused(call_log: CallLog, call_ref: CallRef) -> None:
-    """Warn a request that joins this call if the backend or lookup may return an expired call's result."""
+    """Give the warning of `record_start` to a request that shares this call, but did not start its tool."""
     if await has_earlier_effect(call_log, call_ref):
         _warn_of_reuse(call_ref)
 
@@ -68,11 +82,11 @@ async def has_earlier_effect(call_log: CallLog, call_ref: CallRef) -> bool:
     return key_use is not None and key_use.is_used_by_other_call(call_ref)
 
 
-async def forward_idempotency_key(call_log: CallLog, refused_ref: CallRef, next_id: str) -> None:
-    """Pass a refused run's idempotency key to the next run, if an expired call may have an effect under it."""
-    key_use = await call_log.ledger(ledgers.key_use(refused_ref.call_id)).fetch_newest_entry()
-    if key_use is not None and key_use.is_used_by_other_call(refused_ref):
-        inherited = KeyUse(incarnation=None, inherited_key=key_use.inherited_key or refused_ref.call_id)
+async def forward_idempotency_key(call_log: CallLog, failed_ref: CallRef, next_id: str) -> None:
+    """Pass a failed call's idempotency key to the next call_id, if an expired call may have an effect under it."""
+    key_use = await call_log.ledger(ledgers.key_use(failed_ref.call_id)).fetch_newest_entry()
+    if key_use is not None and key_use.is_used_by_other_call(failed_ref):
+        inherited = KeyUse(incarnation=None, inherited_key=key_use.inherited_key or failed_ref.call_id)
         await call_log.ledger(ledgers.key_use(next_id)).append(inherited, expect=0, keep_ms=RETENTION_MS)
 
 

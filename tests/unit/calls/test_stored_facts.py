@@ -186,7 +186,7 @@ async def test_a_call_that_follows_an_undo_is_entered_for_later_undos(fleet, key
 
 
 @pytest.mark.parametrize(
-    ("earlier", "is_rolled_back", "words"),
+    ("earlier", "is_rollback_pending", "words"),
     [
         (Kept(*FIRST, 2), False, "its effect stands"),
         (Escalated(*FIRST, 2), False, "took effect"),
@@ -194,8 +194,8 @@ async def test_a_call_that_follows_an_undo_is_entered_for_later_undos(fleet, key
         (Compensating(*FIRST, 2), False, "is not over"),
     ],
 )
-def test_a_conflict_names_the_state_of_the_earlier_call(earlier, is_rolled_back, words):
-    assert words in str(KeyConflictError(KeyConflict("a", ["seat"]), earlier, is_rolled_back=is_rolled_back))
+def test_a_conflict_names_the_state_of_the_earlier_call(earlier, is_rollback_pending, words):
+    assert words in str(KeyConflictError(KeyConflict("a", ["seat"]), earlier, is_rollback_pending=is_rollback_pending))
 
 
 def test_a_value_that_either_call_lacks_differs_unless_it_is_null():
