@@ -98,7 +98,7 @@ class CallWaiter:
             request.exclusive_run.raise_if_superseded()  # a newer agent run may have taken over the conversation
         self._handle_or_result = started = runtime.start(request)
         if self._transaction_member is not None:
-            self._transaction_member.join(tool_name, runtime, started)
+            self._transaction_member.add_to_transaction(tool_name, runtime, started)
         self._waiter_count.increment()
         try:
             # Like `runtime.wait`, but also records whether the caller got the result.

@@ -201,7 +201,7 @@ class FencedCall:
         request.needs_thread = needs_thread(attempt) or (tool.before is not None and needs_thread(tool.before))
         # The runtime first waits for aborted calls on the same target, whose undo could remove the new effect.
         request.target = arguments.fingerprint.encode()
-        request.resources = {format_key(name, "resource", arguments.unlogged_texts) for name in resource_names}
+        request.resources = {format_key(name, "resource", arguments.secret_texts) for name in resource_names}
         request.labels = {str(name): str(value) for name, value in labels.items()}
         if scope is not None:
             link_to_enclosing_calls(

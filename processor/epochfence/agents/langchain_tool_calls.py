@@ -47,7 +47,7 @@ def to_model_tool_call(fence: Fence, request: ToolCallRequest, method: str) -> M
         asks=(GraphBubbleUp,),  # an interrupt requests user input before the tool has any effect
         rebuild=tuple if has_artifact(request.tool) else None,  # a stored (content, artifact) is a JSON list
         turn=partial(langchain_turns.find_turn, request.state, request.runtime.config),
-        exclusive_run=langgraph_runs.find_exclusive_run(request.runtime.config),
+        exclusive_run=langgraph_runs.get_or_create_run_if_exclusive(request.runtime.config),
     )
 
 

@@ -55,7 +55,7 @@ from epochfence.agents.history.pydantic_ai_history import (
     find_unanswered_calls,
     is_restored,
 )
-from epochfence.agents.history.pydantic_ai_restoring import HistoryRestorer, find_tool_function, rebuild_result
+from epochfence.agents.history.pydantic_ai_restoring import HistoryRestorer, find_tool_function_or_name, rebuild_result
 from epochfence.agents.history.rules import ModelToolCall
 from epochfence.agents.history.turns import TurnIds, is_exclusive
 from epochfence.agents.identity.pydantic_ai_identity import build_identity, legacy_list_identities
@@ -161,7 +161,7 @@ class FenceCapability(AbstractCapability[Any]):
             raise ToolFailed(str(error)) from error.__cause__
 
     def _describe_tool_call(self, ctx: RunContext[Any], call: ToolCallPart, args: dict[str, Any]) -> ModelCall:
-        tool = self._fence.tool_of(find_tool_function(ctx, call.tool_name) or call.tool_name)
+        tool = self._fence.tool_of(find_tool_function_or_name(ctx, call.tool_name) or call.tool_name)
         # Version 0.2.0 derived other ids for a tool that the model knows by another name. Its logs must still match.
         is_renamed = tool is not None and tool.function.__name__ != call.tool_name
         return ModelCall(

@@ -44,6 +44,7 @@ def build_history(
     since_bookmark = events[bookmark_index:]
     # Calls of agents running in parallel are not lost, even if they have no answer yet.
     answered_or_parallel: list[Any] = [*list_results(since_bookmark), *_list_parallel_calls(events, context)]
+    # When a call is restored, the adapter adds an event to tell the other agents. It is kept from the calling agent.
     visible_events = [event for event in events if FOR_OTHER_AGENTS_KEY not in (event.custom_metadata or {})]
     visible_parts = [part for event in visible_events if event.content for part in event.content.parts or ()]
     restored_successes = [
@@ -81,7 +82,8 @@ def build_rewind_history(conversation: str, events: list[Event]) -> History:
     for event in message_events:
         calls = [ModelToolCall(call.id or "", call.name or "", arguments={}) for call in event.get_function_calls()]
         messages.append(Message(classify_event(event), event, calls))
-    # A rewind cuts just before a user message. Add a dummy one, so that trailing unanswered calls are retained.
+    # Calls at the very end count as pending, and would be rolled back. But a rewind cuts just before a user message,
+    # so their turn was over. A dummy user message shows that.
     if messages and messages[-1].calls:
         messages.append(Message(MessageKind.USER, item=None))
     # The history is known to be complete only if ADK's Runner wrote it. Its invocation ids start with "e-".

@@ -1,4 +1,4 @@
-"""Summarize a LangGraph state as a `History`, the framework-independent input to the search for lost tool calls.
+"""Build the `History` of a LangGraph state, the framework-independent input to the search for lost tool calls.
 
 Suppose that `book` succeeds, but the process dies before the graph saves the result. The model would book again,
 unless the call is *restored*: copied from epochfence's log into the messages.
@@ -9,6 +9,9 @@ Each model reply carries a *bookmark*, the log position up to which the messages
     reply   search(), book(), pay()    `book` is unanswered: the log may have its result
     tool    search: "12 is free"       answered
     tool    pay: "denied"              written by the application, so it bypassed the tool and may be wrong
+
+If its schema allows, the state keeps a copy of the latest bookmark. That copy survives when replies are removed, as by
+summarization, so it is normally preferred.
 """
 
 from collections.abc import Collection, Sequence
@@ -20,14 +23,14 @@ from epochfence.agents.history import ordering, rules
 from epochfence.agents.history.langchain_bookmarks import find_recent_start, get_state_bookmark, locate_bookmark
 from epochfence.agents.history.langchain_messages import (
     WrappedMessage,
-    find_restored_success_ids,
+    find_replayed_success_ids,
     get_messages,
     may_have_bypassed_tool,
     to_messages,
     wrap_messages,
 )
 from epochfence.agents.history.langchain_turns import find_turn_in_messages, get_text, has_turn_ids
-from epochfence.agents.history.langgraph_runs import get_namespace, get_step_calls, get_thread_id
+from epochfence.agents.history.langgraph_runs import get_namespace, get_parallel_agent_calls, get_thread_id
 from epochfence.agents.history.rules import MessageKind
 from epochfence.agents.restoring import BOOKMARK, History
 from epochfence.errors import extra
@@ -54,7 +57,7 @@ class MessageSnapshot:
         self.messages = to_messages(get_messages(state))
         self.recent_start = find_recent_start(self.messages)
         self._invocation_key = _get_invocation_key()
-        self.history = self._describe_for_model_request(state, tools)
+        self.history = self._build_history_for_model_request(state, tools)
 
     @property
     def recent(self) -> list[BaseMessage]:
@@ -70,17 +73,17 @@ class MessageSnapshot:
         return [message.item for message in ordering.get_tail(wrap_messages(self.recent)) if message.kind in kinds]
 
     def record_model_reply(self) -> None:
+        """The model node calls this after each reply, for the later snapshots of the same invocation."""
         if self._invocation_key is not None:
             _INVOCATIONS_WITH_REPLY.add(self._invocation_key)
 
-    def _describe_for_model_request(self, state: Any, tools: Collection[str] | None) -> History:
+    def _build_history_for_model_request(self, state: Any, tools: Collection[str] | None) -> History:
         has_model_replied = self._invocation_key in _INVOCATIONS_WITH_REPLY
-        # The bookmark is the log position that the messages reflect. An application that passes its own ids for chat
-        # turns may remove messages, as when a user edits one. The state's bookmark is then too far ahead, and None
-        # selects the one saved on the last remaining reply.
+        # An application that passes its own ids for chat turns may remove the newest messages, as when a user edits
+        # one. The state's bookmark is then too far ahead, and None selects that of the last remaining reply.
         may_be_truncated = not has_model_replied and has_turn_ids(self.config)
         bookmark = None if may_be_truncated else get_state_bookmark(state)
-        return _describe_messages(
+        return _build_history(
             self.messages,
             bookmark,
             self.config,
@@ -102,11 +105,11 @@ def _get_invocation_key() -> object:
 
 
 def build_history(state: Any, config: RunnableConfig) -> History:
-    """Describe a state outside a model request, to end a turn or to roll back to a checkpoint."""
-    return _describe_messages(to_messages(get_messages(state)), get_state_bookmark(state), config)
+    """Build the history outside a model request, to end a turn or to roll back to a checkpoint."""
+    return _build_history(to_messages(get_messages(state)), get_state_bookmark(state), config)
 
 
-def _describe_messages(
+def _build_history(
     messages: list[BaseMessage],
     bookmark: str | None,
     config: RunnableConfig,
@@ -116,7 +119,7 @@ def _describe_messages(
     is_first_request: bool = False,
     may_have_denials: bool = True,
 ) -> History:
-    """Summarize what the model has seen.
+    """Build the history of what the model has seen.
 
     - `bookmark`: if None, use that of the last bookmarked reply.
     - `tools`: the names of the model's tools, or None to allow any.
@@ -131,7 +134,7 @@ def _describe_messages(
     deduplicated = [message.item for message in wrapped]
     location = locate_bookmark(deduplicated, bookmark)
     since_bookmark = deduplicated[location.message_index :]
-    answered = _list_answered_calls(since_bookmark, config)
+    answered = _list_answered_or_parallel_calls(since_bookmark, config)
     return History(
         conversation=get_thread_id(config),
         bookmark=location.bookmark,
@@ -140,7 +143,7 @@ def _describe_messages(
         # What the model already knows, and must not be told twice.
         answered=answered,
         said=LazyList(partial(_list_user_and_tool_texts, messages, recent_start, deduplicated)),
-        successes=find_restored_success_ids(messages[recent_start:], answered),  # wrapping drops some restored calls
+        successes=find_replayed_success_ids(messages[recent_start:], answered),  # wrapping drops some restored calls
         tool_call_ids=LazyList(partial(_list_tool_call_ids, messages, recent_start, deduplicated)),
         list_calls=partial(_list_calls, messages),
         # What to verify against the log.
@@ -155,13 +158,13 @@ def _describe_messages(
     )
 
 
-def _list_answered_calls(messages: Sequence[BaseMessage], config: RunnableConfig) -> list[tuple[str, str]]:
+def _list_answered_or_parallel_calls(messages: Sequence[BaseMessage], config: RunnableConfig) -> list[tuple[str, str]]:
     """Return (tool_call_id, tool) for each result, except the placeholders that interrupted calls were given."""
     tool_by_id = {call["id"]: call["name"] for message in messages for call in getattr(message, "tool_calls", ())}
     namespace = get_namespace(config)
     # Parallel agents, each in its own LangGraph namespace, log their calls in the same conversation. Count those calls
     # as seen, or they would look lost and be restored into this agent's messages.
-    seen = [(call.tool_call_id, call.tool) for call in get_step_calls(config) if call.namespace != namespace]
+    seen = [(call.tool_call_id, call.tool) for call in get_parallel_agent_calls(config) if call.namespace != namespace]
     for message in messages:
         if isinstance(message, ToolMessage) and not rules.is_placeholder_result(message.text):
             seen.append((message.tool_call_id, message.name or tool_by_id.get(message.tool_call_id, "")))

@@ -4,8 +4,8 @@ Wrapping also removes duplicate tool calls. If a crash loses the result of `book
 an AIMessage that requests the call again, so that the tool node returns its logged result. The model must see each call
 only once, so `wrap_messages` keeps:
 
-- the replayed call and its result, if the history had lost both;
-- only the result, if the history still has the original call;
+- the replayed call and its result, if the history had lost both, or has the call with a wrong result;
+- only the result, if the history still has the original call, without a result;
 - neither, if the replay was interrupted or denied.
 
 The `response_metadata` keys below are saved in checkpoints, so their values must not change.
@@ -143,7 +143,7 @@ def _wrap_replay_message(replay_message: AIMessage, following: Sequence[BaseMess
 def _wrap_replay_result(message: ToolMessage, metadata: Mapping[str, Any]) -> list[WrappedMessage]:
     if _is_middleware_error(message):
         return []
-    result = _mark_fenced(message)
+    result = _mark_passed_middleware(message)
     if metadata[HAS_ORIGINAL_CALL]:
         return [_wrap_message(result)]  # an ordinary result of the original call
     return [_wrap_replayed(result, message.tool_call_id)]
@@ -159,19 +159,20 @@ def _is_middleware_error(message: ToolMessage) -> bool:
     return message.status == "error" and PASSED_MIDDLEWARE_KEY not in message.response_metadata
 
 
-def _mark_fenced(result: ToolMessage) -> ToolMessage:
-    """Tag the result as genuine, so that it is not checked against the log later."""
+def _mark_passed_middleware(result: ToolMessage) -> ToolMessage:
+    """A replayed result comes from the log, so it need not be checked against the log later."""
     if PASSED_MIDDLEWARE_KEY in result.response_metadata:
         return result
     return result.model_copy(update={"response_metadata": result.response_metadata | {PASSED_MIDDLEWARE_KEY: True}})
 
 
 def may_have_bypassed_tool(result: ToolMessage) -> bool:
+    """Whether to check a result against the log. The application may write "Stopped" for a call that succeeded."""
     return PASSED_MIDDLEWARE_KEY not in result.response_metadata or NO_FENCED_CALL_KEY in result.response_metadata
 
 
-def find_restored_success_ids(messages: Sequence[BaseMessage], seen_results: list[tuple[str, str]]) -> set[str]:
-    """Return the log's call_ids of the successful calls that are already restored, so that none is restored twice.
+def find_replayed_success_ids(messages: Sequence[BaseMessage], seen_results: list[tuple[str, str]]) -> set[str]:
+    """Return the log's call_ids of the successful calls that are already replayed, so that none is replayed twice.
 
     A replayed call counts only if it is in `seen_results`, which has (tool_call_id, tool) for each saved result.
     """

@@ -23,7 +23,7 @@ from epochfence.agents.history.langchain_messages import (
     SUCCESSFUL_CALL_ID,
     get_messages,
 )
-from epochfence.agents.history.langgraph_runs import find_exclusive_run, get_agent_key
+from epochfence.agents.history.langgraph_runs import get_agent_key, get_or_create_run_if_exclusive
 from epochfence.agents.history.missed_calls import MissedCall
 from epochfence.agents.restoring import Restored
 from epochfence.calls.exclusive_runs import ExclusiveRun
@@ -40,7 +40,7 @@ _MAX_AGENTS = 1024
 # By fence, agent and tool_call_id. The results must stay out of the graph state until other middleware has seen them.
 _STARTED_REPLAYS: "WeakKeyDictionary[Fence, BoundedDict[object, dict[str, MissedCall]]]" = WeakKeyDictionary()
 
-_IDS_BY_EXCLUSIVE_RUN: "WeakKeyDictionary[ExclusiveRun, set[str]]" = WeakKeyDictionary()
+_STARTED_TOOL_CALL_IDS_BY_RUN: "WeakKeyDictionary[ExclusiveRun, set[str]]" = WeakKeyDictionary()
 
 
 class ReplayTracker:
@@ -54,20 +54,25 @@ class ReplayTracker:
     def start(
         self, additions: Restored, messages: Sequence[BaseMessage], excluded_tools: Collection[str]
     ) -> AIMessage | None:
-        """Step 1: return the replay message for what `messages` lack, or None if there is nothing to replay."""
+        """Step 1: return the replay message for what `messages` lack, or None if there is nothing to replay.
+
+        `additions` has the logged calls that are missing entirely (`calls`), and those that are still `in_place` but
+        lack a result. `excluded_tools` are the `return_direct` ones, whose replay would end the graph before step 3.
+        """
         started = self._calls_by_agent.get(self._agent_key, {})
         replayed_ids = set(started)
-        exclusive_run = find_exclusive_run(self._config)
+        exclusive_run = get_or_create_run_if_exclusive(self._config)
         if exclusive_run is not None:
-            # With the `exclusive` option, a graph invocation stops the chat's older ones, possibly before their step 2.
-            # So a replay counts only if this invocation started it, or if its result has arrived.
-            replayed_ids &= _find_trailing_result_ids(messages).union(_IDS_BY_EXCLUSIVE_RUN.get(exclusive_run, ()))
+            # With the `exclusive` option, a graph run stops the chat's older ones, possibly before their step 2.
+            completed_ids = _find_trailing_result_ids(messages)
+            started_by_this_run = _STARTED_TOOL_CALL_IDS_BY_RUN.get(exclusive_run, ())
+            replayed_ids &= completed_ids.union(started_by_this_run)
         calls = _select_calls(additions, replayed_ids, excluded_tools)
         if not calls:
             return None
         self._calls_by_agent[self._agent_key] = started | {call.tool_call_id: call for call in calls}
         if exclusive_run is not None:
-            _IDS_BY_EXCLUSIVE_RUN.setdefault(exclusive_run, set()).update(call.tool_call_id for call in calls)
+            _STARTED_TOOL_CALL_IDS_BY_RUN.setdefault(exclusive_run, set()).update(call.tool_call_id for call in calls)
         return build_replay_message(calls, original_call_ids={call.tool_call_id for call in additions.in_place})
 
     def clear(self) -> None:
@@ -91,9 +96,10 @@ def find_replayed_call(fence: Fence, config: RunnableConfig, tool_call_id: str |
 def build_replay_message(calls: Sequence[MissedCall], original_call_ids: Collection[str] = ()) -> AIMessage:
     """`original_call_ids` names the calls that are still in the history, and lack only their result."""
     tool_calls = [{"name": call.name, "args": call.arguments, "id": call.tool_call_id} for call in calls]
+    # Later model requests read this to drop duplicate calls, and to explain a replay to the model.
     metadata = {
         call.tool_call_id: {
-            NOTE_TEXT: call.note,
+            NOTE_TEXT: call.note,  # such as "book(seat=12) was done."
             HAS_ORIGINAL_CALL: call.tool_call_id in original_call_ids,
             SUCCESSFUL_CALL_ID: call.call_id if call.error is None else None,
             HAS_OTHER_RESULT: call.is_closed,  # such as "Stopped", written by the application

@@ -1,7 +1,13 @@
 """Identify the current *turn* of a LangGraph conversation: the latest user message and the model's work on it.
 
-Each tool call is logged with its turn. That lets a rollback select the calls of later turns, and lets a user message
-that is sent again after a crash be recognized as a retry.
+Each tool call is logged with its turn, so that a rollback can select the calls of later turns, and a user message that
+is resent after a crash is recognized as a retry. The first of these cases that applies identifies the turn:
+
+1. The application passes ids: `{"configurable": {"turn": "m8", "after": "m7"}}` says that this is turn "m8", and that
+   "m7" is the last one it has stored. Both keys are required. A retry passes the same ids.
+2. There is a user message. A rollback refers to the turn by that message's id. But a resent message gets a new id, so
+   a retry is recognized by digests of the dialogue's text.
+3. Otherwise the turn is None.
 """
 
 from collections.abc import Iterator, Sequence
@@ -12,7 +18,7 @@ from typing import Any
 
 from epochfence.agents.history import rules
 from epochfence.agents.history.langchain_messages import REPLAY_KEY, WrappedMessage, get_messages, to_messages
-from epochfence.agents.history.langgraph_runs import find_exclusive_run
+from epochfence.agents.history.langgraph_runs import get_or_create_run_if_exclusive
 from epochfence.agents.history.rules import ContentReader, Message, MessageKind
 from epochfence.agents.history.turn_digests import hash_history
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
@@ -33,8 +39,8 @@ _KIND_BY_TYPE = {
 
 
 def has_turn_ids(config: RunnableConfig) -> bool:
-    """Whether the application identifies its turns itself, with the options `turn` and `after`."""
-    return bool(TurnIds.of_run(config.get("configurable"), own_id=None))
+    """Whether the application passes both `turn` and `after` (case 1)."""
+    return TurnIds.of_run(config.get("configurable"), own_id=None) is not None
 
 
 def warn_if_turn_ids_in_metadata(config: RunnableConfig) -> None:
@@ -45,7 +51,6 @@ def warn_if_turn_ids_in_metadata(config: RunnableConfig) -> None:
 
 
 def find_turn(state: Any, config: RunnableConfig) -> Turn | None:
-    """Identify the current turn: the latest user message and everything up to the model's final reply."""
     try:
         messages = to_messages(get_messages(state))
     except (AttributeError, ValueError):  # a ToolNode also takes bare tool calls
@@ -54,20 +59,21 @@ def find_turn(state: Any, config: RunnableConfig) -> Turn | None:
 
 
 def find_turn_in_messages(messages: list[BaseMessage], config: RunnableConfig) -> Turn | None:
+    """Return the current turn, or None if the config has no turn ids and there is no user message."""
     # The latest user message is the first item, or the second if the model has replied to it.
-    newest = list(islice(_iter_dialogue_reversed(messages), 2))
-    user_message = next((message.item for message in newest if message.kind is MessageKind.USER), None)
+    newest_two = list(islice(_iter_dialogue_reversed(messages), 2))
+    user_message = next((message.item for message in newest_two if message.kind is MessageKind.USER), None)
     # "lc_source" marks a middleware's summary. It has the user role, but its id does not identify a turn.
     message_id = None if user_message is None or "lc_source" in user_message.additional_kwargs else user_message.id
-    exclusive_run = find_exclusive_run(config)  # set if the application lets a newer run supersede this one
-    ids = TurnIds.of_run(config.get("configurable"), message_id, exclusive_run)
-    turn = find_current_turn(newest[::-1], _CONTENT_READER, ids)
+    # This identifies nothing. The turn only carries it, so that a newer graph run can stop this one.
+    exclusive_run = get_or_create_run_if_exclusive(config)
+    configured_ids_or_message_id = TurnIds.of_run(config.get("configurable"), message_id, exclusive_run)
+    turn = find_current_turn(newest_two[::-1], _CONTENT_READER, configured_ids_or_message_id)
     if turn is None:
         return None
-    # A resent user message gets a new id, so retries are recognized by digests of the dialogue's text. These must cover
-    # the whole dialogue, whereas `turn` was built from two messages at most.
-    get_digests = cache(lambda: hash_history([*_iter_dialogue_reversed(messages)][::-1], _CONTENT_READER))
-    return replace(turn, texts=get_digests)
+    # For speed, `turn` was built from two messages. Case 2 needs digests of all the texts, so compute them on demand.
+    hash_all_texts = cache(lambda: hash_history([*_iter_dialogue_reversed(messages)][::-1], _CONTENT_READER))
+    return replace(turn, texts=hash_all_texts)
 
 
 def _iter_dialogue_reversed(messages: Sequence[BaseMessage]) -> Iterator[WrappedMessage]:
@@ -82,8 +88,10 @@ def _iter_dialogue_reversed(messages: Sequence[BaseMessage]) -> Iterator[Wrapped
 
 
 def _is_added_by_epochfence(message: BaseMessage, kind: MessageKind) -> bool:
+    """Detect the messages that have the role of the user or the model, but were written by neither."""
     if kind is MessageKind.MODEL and REPLAY_KEY in message.response_metadata:
-        return True
+        return True  # it repeats tool calls whose results a crash had lost
+    # `classify_text` returns another kind only for generated text, such as "(This turn ended without a reply.)".
     return isinstance(message.content, str) and rules.classify_text(kind, message.content) is not kind
 
 

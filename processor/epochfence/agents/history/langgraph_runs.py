@@ -1,7 +1,8 @@
 """Track what the nodes of one LangGraph run share: its `ExclusiveRun`, and the calls of its parallel subgraphs.
 
-An exclusive run supersedes older runs of its conversation, so all nodes of a run must share one such object. LangGraph
-runs have no id, but a run shares one RunControl with its subgraphs, which serves as the key.
+With `{"configurable": {"thread_id": "trip-7", "turn": "m8", "after": "m7", "exclusive": True}}`, the run that answers
+user message "m8" stops the older runs of conversation "trip-7". All its nodes must share one `ExclusiveRun`, or they
+would stop each other. LangGraph runs have no id, but a run shares one RunControl with its subgraphs, which is the key.
 """
 
 from collections import deque
@@ -29,7 +30,7 @@ _RUNS_BY_WRITER: WeakKeyDictionary[object, set[ExclusiveRun]] = WeakKeyDictionar
 _RECENT_RUNS: deque[ExclusiveRun] = deque(maxlen=4096)
 
 
-def get_or_create_run(thread: str | None, turn: str) -> ExclusiveRun | None:
+def _get_or_create_run(thread_id: str | None, turn_id: str) -> ExclusiveRun | None:
     """Return the running graph's ExclusiveRun, or None outside a graph."""
     try:
         runtime = get_runtime()
@@ -38,7 +39,7 @@ def get_or_create_run(thread: str | None, turn: str) -> ExclusiveRun | None:
     control = getattr(runtime, "control", None)  # a plain Runnable has no runtime
     if control is None:
         return None
-    key = (control, thread, turn)
+    key = (control, thread_id, turn_id)
     with _LOCK:
         run = _RUNS.get(key)
         if run is None:
@@ -48,14 +49,14 @@ def get_or_create_run(thread: str | None, turn: str) -> ExclusiveRun | None:
     return run
 
 
-def find_exclusive_run(config: RunnableConfig) -> ExclusiveRun | None:
+def get_or_create_run_if_exclusive(config: RunnableConfig) -> ExclusiveRun | None:
     options = config.get("configurable", {})
-    return get_or_create_run(get_thread_id(config), str(options["turn"])) if is_exclusive(options) else None
+    return _get_or_create_run(get_thread_id(config), str(options["turn"])) if is_exclusive(options) else None
 
 
 def get_thread_id(config: RunnableConfig) -> str | None:
-    thread = config.get("configurable", {}).get("thread_id")
-    return None if thread is None else str(thread)
+    thread_id = config.get("configurable", {}).get("thread_id")
+    return None if thread_id is None else str(thread_id)
 
 
 def get_namespace(config: RunnableConfig) -> str:
@@ -76,19 +77,24 @@ class SubgraphCall(NamedTuple):
 
 
 def record_call(config: RunnableConfig, tool_call_id: str, name: str) -> None:
-    """Register a call so that parallel agents on the same thread do not treat it as lost."""
-    get_step_calls(config).append(SubgraphCall(get_namespace(config), tool_call_id, name))
+    """Tell parallel agents about a call. It has no effect in the root graph, or for a sub-agent inside a tool call.
+
+    They would otherwise find it in the log but not in their messages, and conclude that a crash had lost it.
+    """
+    get_parallel_agent_calls(config).append(SubgraphCall(get_namespace(config), tool_call_id, name))
 
 
-def get_step_calls(config: RunnableConfig) -> list[SubgraphCall]:
-    """Return the shared list of the calls that subgraphs have made so far in the root graph's current step."""
-    step = config.get("configurable", {}).get("checkpoint_map", {}).get("")  # the root graph's checkpoint id
-    if get_namespace(config) and step and current_model_call() is None:  # in a subgraph, and not inside a tool call
-        return _get_shared_call_list(get_thread_id(config), step)
+def get_parallel_agent_calls(config: RunnableConfig) -> list[SubgraphCall]:
+    """Return the shared list of the calls that subgraphs have made so far in the root graph's current superstep."""
+    root_checkpoint_id = config.get("configurable", {}).get("checkpoint_map", {}).get("")
+    is_in_subgraph = get_namespace(config) and root_checkpoint_id
+    is_subgraph_outside_any_tool = is_in_subgraph and current_model_call() is None
+    if is_subgraph_outside_any_tool:
+        return _get_shared_call_list(get_thread_id(config), root_checkpoint_id)
     return []
 
 
 @lru_cache(maxsize=4096)
-def _get_shared_call_list(thread: str | None, checkpoint_id: str) -> list[SubgraphCall]:
-    """Return one mutable list per step. The cache serves as a bounded defaultdict."""
+def _get_shared_call_list(thread_id: str | None, checkpoint_id: str) -> list[SubgraphCall]:
+    """Return one mutable list per superstep. The cache serves as a bounded defaultdict."""
     return []

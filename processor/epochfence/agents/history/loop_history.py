@@ -1,4 +1,6 @@
-"""Describe the messages of a `ToolLoop` as a `History`, which is compared with the log to find lost tool calls.
+"""Describe the messages of a `ToolLoop` as a `History`, for comparison with the log of tool calls.
+
+A call is lost if the log has it, but its answer (the tool's result) never reached the messages, as after a crash.
 
     user        "Book seat 12 and pay"
     assistant   search(), book(), pay()    `book` is unanswered: the log may have its answer
@@ -91,12 +93,11 @@ class HistoryTracker:
             has_answer=partial(writer.has_result, messages),
             tool_call_ids=tool_by_id.keys(),
             list_calls=lambda: [(call.tool_call_id, call.name) for message in messages for call in message.calls],
-            # An unanswered call needs only its answer. Any other lost call is inserted, and does not keep its id. If
-            # it is earlier than the user's latest message, it goes before that message.
-            tools=tools,
-            unanswered=ordering.find_unanswered_calls(messages),
-            keeps_ids=False,
-            inserts_earlier_calls=True,
+            # How to restore a lost call.
+            tools=tools,  # a call to any other tool is only described in words
+            unanswered=ordering.find_unanswered_calls(messages),  # these need only their answers
+            keeps_ids=False,  # give an inserted call a new tool_call_id
+            inserts_earlier_calls=True,  # if it predates the user's latest message, put it before that message
         )
 
     def find_completed_turn(self) -> Turn | None:

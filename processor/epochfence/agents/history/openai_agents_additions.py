@@ -3,9 +3,9 @@
 An *addition* is a group of such items, for example a tool call that a crash had lost and its result. Edits to the input
 last for one request only, so an agent without a session keeps its additions in a *ledger*, a list in epochfence's log.
 
-Items have no stable ids. An addition is therefore anchored by `history_digest`, the hash of all input items before it:
+Items have no stable ids, so an addition is placed by its `history_digest`, the hash of all input items before it:
 
-    input [a, b, c] + addition([x], anchored at hash([a, b])) -> [a, b, x, c]
+    input [a, b, c] + addition([x], history_digest=hash([a, b])) -> [a, b, x, c]
 """
 
 import hashlib
@@ -36,28 +36,30 @@ class AdditionStore:
         """Return the additions, oldest first."""
         return await self._loop_bridge.run(self._read, _ERROR_SUBJECT)
 
-    async def discard(self, anchor: str) -> None:
-        await self._append(HistoryAddition(anchor, [], replaces=True))
+    async def discard(self, history_digest: str) -> None:
+        """Write a tombstone for the additions at this digest, when a new turn starts with an old turn's input."""
+        await self._append(HistoryAddition(history_digest, [], replaces=True))
 
-    async def store(self, anchor: str, items: list[Item], missing: Restored) -> list[Item]:
-        """Store the items built from `missing`, and return them as stored: an oversized result becomes a summary."""
+    async def store(self, history_digest: str, items: list[Item], restored: Restored) -> list[Item]:
+        """Store the items built from `restored`, and return them as stored: an oversized result becomes a summary."""
         try:
-            await self._append(HistoryAddition(anchor, items))
+            await self._append(HistoryAddition(history_digest, items))
         except EntryTooLargeError:
             # Each result fit in the log on its own, so store them separately.
-            return [await self._store_item(anchor, item, missing) for item in items]
+            return [await self._store_item(history_digest, item, restored) for item in items]
         return items
 
-    async def _store_item(self, anchor: str, item: Item, missing: Restored) -> Item:
+    async def _store_item(self, history_digest: str, item: Item, restored: Restored) -> Item:
         try:
-            await self._append(HistoryAddition(anchor, [item]))
+            await self._append(HistoryAddition(history_digest, [item]))
         except EntryTooLargeError:
-            calls = (*missing.in_place, *missing.calls)
+            calls = (*restored.in_place, *restored.calls)
             call = next((call for call in calls if call.tool_call_id == item.get("call_id")), None)
             if "output" not in item or call is None:
                 raise
-            item = {**item, "output": missing.left_out(call)}
-            await self._append(HistoryAddition(anchor, [item]))
+            summary_without_result = restored.left_out(call)
+            item = {**item, "output": summary_without_result}
+            await self._append(HistoryAddition(history_digest, [item]))
         return item
 
     async def _append(self, addition: HistoryAddition) -> None:
@@ -74,10 +76,13 @@ class AdditionStore:
 
 
 def insert_additions(
-    items: Sequence[Item], additions: Sequence[HistoryAddition], digests: Sequence[str] = ()
+    items: Sequence[Item], additions: Sequence[HistoryAddition], prefix_digests: Sequence[str] = ()
 ) -> list[Item]:
-    """Insert each addition at its anchor, skipping items that the run already loaded from its session."""
-    index_by_digest = {digest: index for index, digest in enumerate(digests or hash_prefixes(items, salt=""))}
+    """Insert each addition after its prefix, skipping items that the run already loaded from its session.
+
+    Pass `prefix_digests` if `items` is only the end of the input, or belongs to a sub-agent.
+    """
+    index_by_digest = {digest: index for index, digest in enumerate(prefix_digests or hash_prefixes(items, salt=""))}
     items_by_index: dict[int, list[Item]] = {}
     for addition in additions:
         if (index := index_by_digest.get(addition.history_digest)) is not None:
@@ -90,7 +95,10 @@ def insert_additions(
 
 
 def hash_prefixes(items: Sequence[Item], salt: str) -> list[str]:
-    """Return the digest of `items[:n]` for each n from 0. Fields that a session store may drop are ignored."""
+    """Return the digest of `items[:n]` for each n from 0. Fields that a session store may drop are ignored.
+
+    `salt` is a sub-agent's id, or "" for the main agent, so that neither gets the other's additions.
+    """
     hasher = hashlib.sha256(salt.encode())
     digests = [hasher.hexdigest()[:32]]
     for item in items:

@@ -2,7 +2,15 @@
 
 The SDK tells its input filter neither which items are new, nor whether another agent has taken over. So each request
 leaves a `RequestSummary` with a digest of its items. If the next input starts with the same items, only the rest are
-new. A turn is a user message and everything up to the model's final reply.
+new, and only they need to be compared with the log to find tool calls that a crash has lost.
+
+With `previous_response_id`, OpenAI's server stores the chat, and an input should have only new items. But once
+epochfence has added an item, the SDK resends old ones. These *server-stored* items are dropped:
+
+    request 1    user: "Book seat 12"
+    request 2    user: "Book seat 12" (dropped), the result of `book` (whose call only the server has)
+
+A turn is a user message and everything up to the model's final reply.
 """
 
 from collections.abc import Collection, Sequence
@@ -43,11 +51,11 @@ class RequestSummary:
     item_count: int = 0
     items_digest: str = ""
     bookmark: str | None = None  # the position in the log up to which the input has been checked
-    additions: tuple[HistoryAddition, ...] = ()  # the items that epochfence added to the input
+    additions: tuple[HistoryAddition, ...] = ()  # the lost calls and notices that epochfence added to the input
     handoff_targets: Collection[str] = ()
     last_user_text: str | None = None
     turn: Turn | None = None  # identifies the user message being answered
-    sent_items: Sequence[Item] = ()  # the turn's input items so far, if the provider may be storing them
+    sent_items: Sequence[Item] = ()  # the turn's input items so far, if the server may be storing them
 
 
 _MAX_CACHED_REQUESTS = 1024
@@ -55,7 +63,7 @@ _LAST_REQUESTS: "WeakKeyDictionary[Fence, BoundedDict[object, RequestSummary]]" 
 
 
 class RequestInput:
-    """The input items of one request. `turn_ids` is set if the application gives its turns ids of its own."""
+    """The input items of one request. `turn_ids` has the application's ids for this turn and the last, if any."""
 
     def __init__(
         self, data: CallModelData[Any], fence: Fence, conversation: str, sub_agent_id: str, turn_ids: TurnIds | None
@@ -66,43 +74,44 @@ class RequestInput:
         previous = self._last_requests.get(self._cache_key, RequestSummary())
         self._agent = data.agent
         self.items: list[Item] = data.model_data.input
-        self._items_at_provider = _find_items_at_provider(self.items, previous.sent_items)
-        if self._items_at_provider:
-            # After epochfence adds a note, the SDK resends items that the provider already has. Without those,
-            # every item is new, as if the previous input had been empty.
-            self.items = [item for item in self.items if item not in self._items_at_provider]
+        self._server_stored_items = _find_server_stored_items(self.items, previous.sent_items)
+        if self._server_stored_items:
+            # Every remaining item is new, as if the previous input had been empty.
+            self.items = [item for item in self.items if item not in self._server_stored_items]
             previous = replace(previous, item_count=0, items_digest=hash_prefixes([], sub_agent_id)[0], additions=())
         self.previous = previous
         self.prefix_digests = hash_prefixes(self.items, salt=sub_agent_id)  # entry n is the digest of `items[:n]`
         self.digest = self.prefix_digests[-1]
-        self.new_items = self.items[previous.item_count :]
-        self.change = self._classify_change()
+        self._appended_items = self.items[previous.item_count :]  # meaningful only for ITEMS_APPENDED
+        self.change_since_previous = self._classify_change()
 
     def _classify_change(self) -> InputChange:
-        if self.new_items and self.prefix_digests[self.previous.item_count] == self.previous.items_digest:
+        if self._appended_items and self.prefix_digests[self.previous.item_count] == self.previous.items_digest:
             return InputChange.ITEMS_APPENDED
         is_handoff_target = self._agent.name in self.previous.handoff_targets
         if is_handoff_target and get_last_user_text(self.items) in (None, self.previous.last_user_text):
             return InputChange.FILTERED_BY_HANDOFF
         return InputChange.UNRELATED
 
-    def is_for_same_user_message(self) -> bool:
-        if self.change is InputChange.ITEMS_APPENDED:
-            return find_turn(self.new_items) is None
-        return self.change is InputChange.FILTERED_BY_HANDOFF
+    def is_same_turn(self) -> bool:
+        if self.change_since_previous is InputChange.ITEMS_APPENDED:
+            has_new_user_message = find_turn(self._appended_items) is not None
+            return not has_new_user_message
+        return self.change_since_previous is InputChange.FILTERED_BY_HANDOFF
 
     def list_items_since_previous(self, additions: Sequence[HistoryAddition]) -> list[Item]:
-        """Return the appended items, with those additions that the previous request did not have."""
+        """For ITEMS_APPENDED: return the new items, with those additions that the previous request did not have."""
         new_additions = [addition for addition in additions if addition not in self.previous.additions]
-        return insert_additions(self.new_items, new_additions, self.prefix_digests[self.previous.item_count :])
+        return insert_additions(self._appended_items, new_additions, self.prefix_digests[self.previous.item_count :])
 
     def remember_for_next_request(
         self, bookmark: str | None, additions: Sequence[HistoryAddition], turn: Turn | None
     ) -> None:
+        """Call this once the input has been compared with the log, before the request is sent."""
         handoffs = self._agent.handoffs  # each is a Handoff or an Agent
-        # If the provider stores the chat, the input has no tool calls. It also lacks the text that would identify the
+        # If the server stores the chat, the input has no tool calls. It also lacks the text that would identify the
         # turn, so such an application must supply turn ids.
-        may_be_at_provider = self._has_turn_ids and not has_calls(self.items)
+        may_be_server_stored = self._has_turn_ids and not has_calls(self.items)
         self._last_requests[self._cache_key] = RequestSummary(
             item_count=len(self.items),
             items_digest=self.digest,
@@ -111,10 +120,11 @@ class RequestInput:
             handoff_targets={getattr(target, "agent_name", None) or getattr(target, "name", "") for target in handoffs},
             last_user_text=get_last_user_text(self.items),
             turn=turn,
-            sent_items=[*self._items_at_provider, *self.items] if may_be_at_provider else (),
+            sent_items=[*self._server_stored_items, *self.items] if may_be_server_stored else (),
         )
 
     def mark_turn_ended(self) -> None:
+        """Call this on a turn's last request, after the model's final reply."""
         summary = self._last_requests.pop(self._cache_key, None)
         if summary is not None and not self._has_turn_ids:
             # The next turn has the same cache key, and may reuse the bookmark. But if it starts with one of the
@@ -122,8 +132,8 @@ class RequestInput:
             self._last_requests[self._cache_key] = replace(summary, handoff_targets=())
 
 
-def _find_items_at_provider(items: Sequence[Item], sent_items: Sequence[Item]) -> Sequence[Item]:
-    """With `previous_response_id`, the provider stores what was sent. A new result then comes without its call."""
+def _find_server_stored_items(items: Sequence[Item], sent_items: Sequence[Item]) -> Sequence[Item]:
+    """Return `sent_items` if a new result comes without its call, which shows that the server stores the chat."""
     if not sent_items or not items or items[-1] in sent_items:
         return ()
     is_result_without_call = items[-1].get("type") == "function_call_output" and not has_calls(items)

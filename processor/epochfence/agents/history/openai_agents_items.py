@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any
 
 from epochfence.agents.history import ordering, rules
-from epochfence.agents.history.openai_agents_missing import FILLER, Item
+from epochfence.agents.history.openai_agents_missing import FILLER_REPLY_ITEM, Item
 from epochfence.agents.history.provider_messages import CONTENT_READER, ResponsesFormat, build_text_item, get_text
 from epochfence.agents.history.rules import MessageKind
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn, with_last_tool_call
@@ -33,19 +33,21 @@ def build_history(
 
     `bookmark` is the log position that an earlier comparison reached, and `unchecked_items` are the items added since.
     Without a bookmark, they are the entire conversation. `tools` names the model's tools, or is None to allow any.
+    `is_first_request` is true for the first model request after a user message. `inserts_earlier_calls` promises that
+    the caller will put lost calls that predate that message before it.
     """
     calls = [item for item in full_input if item.get("type") == "function_call"]
     tool_by_id = {item["call_id"]: item["name"] for item in calls}
-    seen_results = []
+    answered = []  # a placeholder result, "This call was interrupted…", does not count
     for item in unchecked_items:
         if item.get("type") == "function_call":
             tool_by_id[item["call_id"]] = item["name"]
         elif item.get("type") == "function_call_output" and not rules.is_placeholder_result(get_text(item)):
-            seen_results.append((item["call_id"], tool_by_id.get(item["call_id"], "")))
+            answered.append((item["call_id"], tool_by_id.get(item["call_id"], "")))
     return History(
         conversation,
         bookmark,
-        answered=seen_results,
+        answered=answered,
         # The model is not told again what these texts already say.
         said=[get_text(item) for item in (*unchecked_items, *full_input) if item.get("role") != "assistant"],
         tool_call_ids={item["call_id"] for item in calls},
@@ -60,13 +62,17 @@ def build_history(
 
 
 def flag_denials_for_verification(
-    history: History, maybe_denied_ids: Collection[str], model_input: Sequence[Item], unchecked_items: Sequence[Item]
+    history: History, maybe_denied_ids: Collection[str], sdk_input: Sequence[Item], unchecked_items: Sequence[Item]
 ) -> History:
-    """Return a copy whose results will be checked against the log: a user may deny a call that another attempt ran."""
+    """Return a copy whose results will be checked against the log.
+
+    If a user denies an approval prompt, the tool is bypassed, and the SDK writes the denial as its result. Yet another
+    attempt may have run the call. `sdk_input` is the model's input before epochfence adds anything.
+    """
 
     def get_results(tool_call_id: str) -> list[Any]:
         # The session may then have the real result too, but what counts is that the model sees only the denial.
-        items = model_input if tool_call_id in maybe_denied_ids else unchecked_items
+        items = sdk_input if tool_call_id in maybe_denied_ids else unchecked_items
         return [item["output"] for item in items if item.get("call_id") == tool_call_id and "output" in item]
 
     return replace(history, bypassed=maybe_denied_ids, answers_to=get_results)
@@ -114,5 +120,5 @@ def is_note(item: Item) -> bool:
 
 def order_for_provider(items: Sequence[Item]) -> list[Item]:
     """Put the items in an order that providers accept, with each result directly after its call."""
-    arranged = ordering.arrange_messages(map(_FORMAT.wrap, items), _FORMAT.wrap(FILLER), build_text_item)
+    arranged = ordering.arrange_messages(map(_FORMAT.wrap, items), _FORMAT.wrap(FILLER_REPLY_ITEM), build_text_item)
     return _FORMAT.unwrap_all(arranged)

@@ -29,7 +29,7 @@ Item: TypeAlias = Any
 _FORMAT = ResponsesFormat()
 
 # Some providers reject a user message right after a tool result.
-FILLER = {"role": "assistant", "content": rules.FILLER_REPLY}
+FILLER_REPLY_ITEM = {"role": "assistant", "content": rules.FILLER_REPLY}
 
 
 async def build_missing_items(data: CallModelData[Any], additions: Restored, full_input: list[Item]) -> list[Item]:
@@ -43,7 +43,7 @@ async def build_missing_items(data: CallModelData[Any], additions: Restored, ful
         result = recovered_results.pop(tool_call.tool_call_id, rules.get_placeholder_result())
         added.append(_build_output(tool_call, result))
     if ordering.needs_filler([*messages, *map(_FORMAT.wrap, added)]):
-        added.append(dict(FILLER))
+        added.append(dict(FILLER_REPLY_ITEM))
     if additions.note:
         added.append({"role": "user", "content": additions.note})
     for call in additions.calls:

@@ -9,7 +9,19 @@ An addition can also be a text note, such as "book(seat=12) was undone". The SDK
 request, so additions are saved: in the SDK's `Session` if the application uses one, and otherwise in the log. Each
 has a digest of the items before it, which tells later requests where to insert it.
 
-A turn is a user message and everything up to the model's final reply. It usually takes several requests.
+A turn is a user message and everything up to the model's final reply. It usually takes several model requests. For
+each, the adapter's input filter creates a `RequestRestorer` and calls `build_input`. After the final reply, the agent's
+`on_end` hook calls `end_turn` on the last of them.
+
+`RequestInput` compares the input with the conversation's previous request, which it keeps in an in-process cache:
+
+    InputChange           when                                     same turn?                checked against the log
+    ITEMS_APPENDED        the previous input, plus new items       unless one is the user's  the new items
+    FILTERED_BY_HANDOFF   another agent took over, with other      yes                       the whole conversation
+                          items but no new user message
+    UNRELATED             anything else, say a trimmed history     no                        the whole conversation
+
+If nothing is cached, as after a restart, `previous` is an empty request with no turn or bookmark: the case UNRELATED.
 """
 
 from collections.abc import Collection
@@ -74,9 +86,9 @@ class RequestRestorer:
         `invoked_ids` has the tool_call_ids whose tools the SDK has invoked since the last request.
         """
         previous_turn = self._input.previous.turn
-        if previous_turn is not None and self._input.is_for_same_user_message():
+        if previous_turn is not None and self._input.is_same_turn():
             self.turn = replace(previous_turn, is_unanswered=False)  # the model replied to the previous request
-        if self._input.change is InputChange.FILTERED_BY_HANDOFF:
+        if self._input.change_since_previous is InputChange.FILTERED_BY_HANDOFF:
             mode = "notes"  # the handoff to this agent may have removed the calls on purpose
 
         # 1. Put the earlier additions back.
@@ -84,7 +96,7 @@ class RequestRestorer:
         items = insert_additions(self._input.items, additions, self._input.prefix_digests)
 
         # 2. Ask the log what is still missing.
-        history = await self._describe_history(items, additions, invoked_ids)
+        history = await self._build_history(items, additions, invoked_ids)
         missing = await restoring.restored(self._fence, history, mode)
 
         # 3. Save that as a new addition, before the model can act on it.
@@ -122,8 +134,9 @@ class RequestRestorer:
             additions = await self._load_additions_from_log()
         else:
             # The SDK reads its session only when an agent run starts, so the input lacks what was stored there since.
-            additions = list(previous_additions) if self._input.change is InputChange.ITEMS_APPENDED else []
-        if self._input.change is InputChange.FILTERED_BY_HANDOFF:
+            extends_previous = self._input.change_since_previous is InputChange.ITEMS_APPENDED
+            additions = list(previous_additions) if extends_previous else []
+        if self._input.change_since_previous is InputChange.FILTERED_BY_HANDOFF:
             # The saved digests match no place in the filtered input, so move the notes to its end.
             added_items = [item for addition in previous_additions for item in addition.items]
             notes = [item for item in added_items if is_note(item) and item not in self._input.items]
@@ -143,31 +156,31 @@ class RequestRestorer:
             return older
         return additions
 
-    async def _describe_history(
-        self, items: list[Item], additions: list[HistoryAddition], invoked_ids: Collection[str]
+    async def _build_history(
+        self, input_with_additions: list[Item], additions: list[HistoryAddition], invoked_ids: Collection[str]
     ) -> History:
-        """Summarize `items`, the input with its earlier additions, for the comparison with the log."""
-        if self._input.change is InputChange.ITEMS_APPENDED:  # continue where the previous comparison stopped
-            bookmark = self._input.previous.bookmark
+        """Summarize the input for the comparison with the log."""
+        if self._input.change_since_previous is InputChange.ITEMS_APPENDED:
+            bookmark = self._input.previous.bookmark  # continue where the previous comparison stopped
             unchecked_items = self._input.list_items_since_previous(additions)
-            recent_items = unchecked_items
-        else:
+            denial_candidates = unchecked_items
+        else:  # FILTERED_BY_HANDOFF or UNRELATED: start over
             bookmark = None
-            unchecked_items = await self._load_entire_conversation(items)
-            recent_items = self._input.items
+            unchecked_items = await self._load_entire_conversation(input_with_additions)
+            denial_candidates = self._input.items  # not the whole session: a denial matters only if the model sees it
         history = build_history(
             self._conversation,
             bookmark,
             unchecked_items=unchecked_items,
-            full_input=items,
+            full_input=input_with_additions,
             tools=self._get_tool_names(),
             turn=self.turn,
             inserts_earlier_calls=True,  # a lost call that predates the latest user message is inserted before it
-            is_first_request=not self._input.is_for_same_user_message(),
+            is_first_request=not self._input.is_same_turn(),
         )
         # If a user refuses to approve `book`, the SDK writes a denial as its result, without invoking the tool. Yet
         # the user may have approved it in another tab. If the log has that booking, it counts as missing too.
-        maybe_denied_ids = find_result_ids_since_last_reply(recent_items).difference(invoked_ids)
+        maybe_denied_ids = find_result_ids_since_last_reply(denial_candidates).difference(invoked_ids)
         return flag_denials_for_verification(history, maybe_denied_ids, self._input.items, unchecked_items)
 
     def _get_tool_names(self) -> set[str]:

@@ -50,7 +50,10 @@ _CONTENT_ADAPTER: TypeAdapter[Any] = TypeAdapter(ToolReturnContent)
 
 @dataclass(frozen=True)
 class HistoryRestorer:
-    """Applies `additions`, which is what the history lacks, to both `ctx.messages` and the `outgoing` request."""
+    """Applies `additions`, which is what the history lacks, to both `ctx.messages` and the `outgoing` request.
+
+    Call `fill_in_results` first. It edits the last response, and `add_calls_and_note` may append further responses.
+    """
 
     fence: Fence
     additions: Restored
@@ -58,24 +61,24 @@ class HistoryRestorer:
     outgoing: ModelRequestContext
 
     async def fill_in_results(self, unanswered: Sequence[ModelToolCall]) -> str | None:
-        """If a lost result was recovered, complete the last response's unanswered calls.
+        """If the log has a lost result, complete the last response's unanswered calls.
 
         Return the results as JSON to store, since an application that saves only new messages loses this edit.
         """
-        recovered_calls = self.additions.in_place
-        if not recovered_calls:
+        calls_lacking_results = self.additions.in_place
+        if not calls_lacking_results:
             return None
         results = []
-        for model_call, recovered in self.additions.for_each(unanswered):
-            if recovered is None:
+        for model_call, logged_call in self.additions.for_each(unanswered):
+            if logged_call is None:
                 text = history_rules.get_placeholder_result()
                 results.append(ToolReturnPart(model_call.name, text, model_call.tool_call_id, outcome="interrupted"))
             else:
-                results.append(await self._restore_result(recovered))
+                results.append(await self._restore_result(logged_call))
         index = find_last_response_index(self.ctx.messages)
         insert_results(index, results, self.ctx.messages, self.outgoing)
         response = replace(self.ctx.messages[index])  # a copy
-        mark_successes_restored(recovered_calls, response)  # or a later request would restore them again
+        mark_successes_restored(calls_lacking_results, response)  # or a later request would restore them again
         replace_message(index, response, self.ctx.messages, self.outgoing)
         # The JSON may reach a browser, and a result's metadata is meant only for the application.
         without_metadata = [replace(result, metadata=None) for result in results]
@@ -101,7 +104,7 @@ class HistoryRestorer:
         make_part = partial(ToolReturnPart, call.name, tool_call_id=call.tool_call_id)
         if call.error is not None:
             return make_part(str(call.error), outcome="failed")
-        tool = self.fence.tool_of(find_tool_function(self.ctx, call.name))
+        tool = self.fence.tool_of(find_tool_function_or_name(self.ctx, call.name))
         # `call.name` is the model's name for the tool, and `call.tool` the log's. If they now refer to different
         # functions, replaying would actually execute one.
         if tool is None or tool.name != call.tool:
@@ -143,7 +146,7 @@ async def _replay_through_hooks(call: MissedCall, ctx: RunContext[Any]) -> Any:
         return await manager.execute_tool_call(validated, wrap_validation_errors=False)
 
 
-def find_tool_function(ctx: RunContext[Any], name: str) -> object:
+def find_tool_function_or_name(ctx: RunContext[Any], name: str) -> object:
     """Return a tool's underlying function, its name if a FencedToolset tagged it, or None."""
     tool: Any = (getattr(ctx.tool_manager, "tools", None) or {}).get(name)
     if tool is not None and FENCED_NAME_KEY in (tool.tool_def.metadata or {}):

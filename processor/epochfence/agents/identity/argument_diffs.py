@@ -7,9 +7,12 @@ the tool run again, only if no deploy could explain the difference. For a tool w
     12             14                        VALUE_CHANGED           a new call
     12             12.0                      NUMBER_TYPE             a retry
     Seat(row=1)    Seat(row=1, meal=None)    ADDED_NONE or _DEFAULT  a retry
-    12             "12"                      _MAYBE_REENCODED        ambiguous, so the call is rejected
+    12             "12"                      TYPE_CHANGED            ambiguous, so the call is rejected
     {"row": 1}     {"row": 1, "meal": "x"}   ADDED                   ambiguous
     12             omitted, defaults to 14   DEFAULT_CHANGED         ambiguous
+
+TYPE_CHANGED also stands for any other edit to a declaration that may explain the difference: a rename or a validator.
+If the signature is unchanged, `_refine_for_unchanged_tool` is stricter than this table.
 
 `iter_differences(logged_json, current_json, python_value)` makes a first guess from the JSON. It is cautious: two dates
 might be one date, re-encoded in another format. This module refines that guess with what else is logged: a digest of
@@ -31,7 +34,6 @@ from epochfence.agents.values.stored_arguments import SECRETS_DIGEST_KEY, Stored
 from epochfence.agents.values.type_tags import has_enum
 
 _TYPES_LOGGED_AS_TEXT = (Decimal, date, time, timedelta, UUID)
-_MAYBE_REENCODED = Difference.TYPE_CHANGED
 _ADDITIONS = {Difference.ADDED, Difference.ADDED_NONE, Difference.ADDED_DEFAULT}
 
 
@@ -39,15 +41,15 @@ class _Argument(NamedTuple):
     """One serialized argument."""
 
     json: Any  # "2030-01-02" for a date
-    type_digest: str | None  # equal for any two dates. None if the types were not recorded
+    type_tag: str | None  # a digest of its types and enum member names, so equal for any two dates. None if not logged
     is_base64: bool
     snapshot: Snapshot | None
     """An object's raw fields and class names. Logged only if the annotation cannot restore it, as for a subclass."""
 
     @classmethod
     def read(cls, stored: StoredArguments, name: str) -> "_Argument":
-        encoding = stored.shapes.get(name)
-        return cls(stored.json_values[name], stored.type_tags.get(name), encoding == BYTES, get_snapshot(encoding))
+        shape = stored.shapes.get(name)  # the type information that JSON loses
+        return cls(stored.json_values[name], stored.type_tags.get(name), shape == BYTES, get_snapshot(shape))
 
 
 def has_same_signature(call: CallArguments, logged: StoredArguments) -> bool:
@@ -63,7 +65,7 @@ def diff_arguments(call: CallArguments, logged: StoredArguments) -> Iterator[Dif
     for name in call.serialized.explicit.keys() | logged.explicit.keys():
         yield from diff_parameter(call, logged, name)
     if secrets_differ(call.serialized, logged):  # their digest also changes if a parameter is renamed
-        yield Difference.VALUE_CHANGED if has_same_signature(call, logged) else _MAYBE_REENCODED
+        yield Difference.VALUE_CHANGED if has_same_signature(call, logged) else Difference.TYPE_CHANGED
 
 
 def diff_parameter(call: CallArguments, logged: StoredArguments, name: str) -> set[Difference]:
@@ -90,7 +92,7 @@ def diff_parameter(call: CallArguments, logged: StoredArguments, name: str) -> s
         codecs = call.tool.parameters.codecs
         may_have_validators = isinstance(old.json, dict | list)
         if may_have_validators and _is_explained_by_validation(codecs[name], old, new, new_object):
-            return {_MAYBE_REENCODED}
+            return {Difference.TYPE_CHANGED}
         if is_omitted and not same_signature:  # a framework may have passed the old default explicitly
             return {Difference.DEFAULT_CHANGED}
     return diffs
@@ -99,14 +101,15 @@ def diff_parameter(call: CallArguments, logged: StoredArguments, name: str) -> s
 def _diff_values(
     old: _Argument, new: _Argument, new_object: Any, same_signature: bool, *, is_from_llm: bool
 ) -> set[Difference]:
+    """Compare the snapshots if both exist. Otherwise compare the JSON, and refine that by signature or by types."""
     if old.snapshot and new.snapshot:
-        # A deploy may turn `Meal.VEGAN = 1` into 2. The JSON then differs, but not the digest, which has the name.
-        may_be_renumbered = has_enum(new_object) and old.type_digest == new.type_digest
+        # A deploy may turn `Meal.VEGAN = 1` into 2. The JSON then differs, but not the type tag, which has the name.
+        may_be_renumbered = has_enum(new_object) and old.type_tag == new.type_tag
         return _diff_snapshots(old.snapshot, new.snapshot, new_object, same_signature, may_be_renumbered)
     diffs = set(iter_differences(old.json, new.json, new_object))
     if old.snapshot or new.snapshot:  # only one has it: say a dict, and now an object
-        diffs.add(_MAYBE_REENCODED)
-    if same_signature and diffs - {Difference.NUMBER_TYPE}:
+        diffs.add(Difference.TYPE_CHANGED)
+    if same_signature and diffs - {Difference.NUMBER_TYPE}:  # 12 and 12.0 are equal, with or without a deploy
         return _refine_for_unchanged_tool(diffs, is_from_llm=is_from_llm)
     return _refine_by_types(diffs, old, new, new_object)
 
@@ -119,8 +122,8 @@ def _refine_for_unchanged_tool(diffs: set[Difference], *, is_from_llm: bool) -> 
 
 def _refine_by_types(diffs: set[Difference], old: _Argument, new: _Argument, new_object: Any) -> set[Difference]:
     if diffs and old.is_base64 != new.is_base64:
-        return {_MAYBE_REENCODED}  # text has become bytes, or the reverse
-    has_same_types = old.type_digest == (new.type_digest or "")  # two missing digests prove nothing
+        return {Difference.TYPE_CHANGED}  # text has become bytes, or the reverse
+    has_same_types = old.type_tag == (new.type_tag or "")  # two missing tags prove nothing
     return _rule_out_reencoding(diffs) if isinstance(new_object, _TYPES_LOGGED_AS_TEXT) and has_same_types else diffs
 
 
@@ -136,7 +139,7 @@ def _diff_snapshots(
 
 def _rule_out_reencoding(diffs: set[Difference]) -> set[Difference]:
     """JSON cannot tell another date from the same date in a new format. With equal types, it is another date."""
-    return {Difference.VALUE_CHANGED} if diffs == {_MAYBE_REENCODED} else diffs
+    return {Difference.VALUE_CHANGED} if diffs == {Difference.TYPE_CHANGED} else diffs
 
 
 def _is_explained_by_validation(codec: ValueCodec, old: _Argument, new: _Argument, new_object: Any) -> bool:
@@ -150,4 +153,4 @@ def _diff_classes(logged: dict[str, str], current: dict[str, str]) -> Iterator[D
         if get_short_name(logged[path]) != get_short_name(current[path]):
             logged_class = find_class(logged[path], namespace={})
             is_renamed = logged_class is None or logged_class is find_class(current[path], namespace={})
-            yield _MAYBE_REENCODED if is_renamed else Difference.VALUE_CHANGED
+            yield Difference.TYPE_CHANGED if is_renamed else Difference.VALUE_CHANGED

@@ -7,8 +7,8 @@ same call_id. Before each one, `fenced_call` asks `resolve_identity`, which uses
 2. `_identify_by_model_call`: the id of the model's tool call.
 3. `_identify_by_step`: the call's position in the enclosing *step*, a block such as `fence.step` that is retried whole.
 
-A deploy between the crash and the retry may rename the tool, change its parameters or upgrade epochfence.
-So an identity also lists the ids that the call may have had before, and a `CallMatcher` recognizes its old arguments.
+A deploy between the crash and the retry may rename the tool (`@fenced(was="pay")`), change its parameters or upgrade
+epochfence. So an identity also lists the call's earlier ids, and a `CallMatcher` recognizes its old arguments.
 """
 
 import sys
@@ -20,7 +20,7 @@ from epochfence.agents.adapter_hints import suggest_adapter
 from epochfence.agents.fence_hints import describe_call_in_undo
 from epochfence.agents.history.model_messages import KeyConflictWarning, RepeatedCallWarning
 from epochfence.agents.identity.changed_tools import CallMatcher
-from epochfence.agents.identity.instance_tags import get_identifying_attributes, is_digest_tag
+from epochfence.agents.identity.instance_tags import get_identifying_attributes, is_attribute_digest
 from epochfence.agents.identity.key_text import format_key, list_former_key_texts
 from epochfence.agents.legacy.identities import is_older_than_0_4_0, list_legacy_key_texts
 from epochfence.agents.scope.call_numbering import CallNumbering
@@ -94,16 +94,16 @@ def _identify_by_model_call(
 def _identify_by_step(
     fence: FenceInterface, arguments: CallArguments, numbering: CallNumbering, matcher: CallMatcher
 ) -> Identity:
-    slots = numbering.get_slots(fence)  # the step's sequence of call_ids
+    call_id_sequence = numbering.get_slots(fence)
     fingerprint = get_call_fingerprint(arguments)
     _check_repeat_in_step(arguments, fingerprint, numbering)
-    return StepIdentity(slots, fingerprint, matcher.is_same, matcher.get_ambiguity_error)
+    return StepIdentity(call_id_sequence, fingerprint, matcher.is_same, matcher.get_ambiguity_error)
 
 
 class _KeyIds(NamedTuple):
     current: str
     earlier: list[str]
-    """Ids under the tool's former names or the key's former spellings."""
+    """Ids from before a deploy that renamed the tool, or changed the key's text (say by adding a defaulted field)."""
     legacy: list[str]
     """Ids in the formats used before 0.4.0. Today another key may have such an id, so only old calls may match."""
 
@@ -120,9 +120,9 @@ def _identify_by_key(
     step_name = ""  # logged with the call, but not part of its id
     if scope is not None and model_call is None:
         with suppress(UsageError):  # a keyed call does not need its step to have an identity
-            slots = scope.numbering.get_slots(fence)
-            slots.keyed_call_count += 1  # version 0.2.0 skipped one of the step's ids per keyed call
-            step_name = slots.name
+            call_id_sequence = scope.numbering.get_slots(fence)
+            call_id_sequence.keyed_call_count += 1  # version 0.2.0 skipped one of the step's ids per keyed call
+            step_name = call_id_sequence.name
     return Key(
         ids.current,
         earlier=ids.earlier,
@@ -147,7 +147,7 @@ def _derive_key_ids(
 ) -> _KeyIds:
     """Combine every name of the tool with every past spelling of the key, since a deploy can change either."""
     keys = _compute_keys(arguments, key_function, model_call)
-    secrets = arguments.unlogged_texts  # must not appear in an id
+    secrets = arguments.secret_texts  # must not appear in an id
     key = keys[0]
     ids = []
     legacy_ids = []
@@ -155,7 +155,7 @@ def _derive_key_ids(
         text = format_key(key, name, secrets)
         # A field that has its default value may be new, so also try the key without it.
         texts = [text, *list_former_key_texts(key, name, secrets, _list_defaulted_parameters(arguments, key))]
-        texts += _list_raw_argument_key_texts(arguments, key_function, model_call, name)
+        texts += _list_unconverted_key_texts(arguments, key_function, model_call, name)
         ids += [call_ids.for_business_key(name, variant) for variant in texts]
         legacy_texts = list_legacy_key_texts(arguments, keys, name, text)
         legacy_ids += [call_ids.for_business_key(name, variant) for variant in legacy_texts if variant not in texts]
@@ -170,7 +170,7 @@ def _compute_keys(arguments: CallArguments, key_function: ArgumentsCallback, mod
     """
     keys = []
     cause = None
-    for values in (arguments.values, *_list_legacy_arguments(arguments, model_call)):
+    for values in (arguments.values, *_list_fallback_key_inputs(arguments, model_call)):
         try:
             key = key_function(values)
         except Exception as error:  # noqa: BLE001 - a model's arguments may break the user's function
@@ -187,7 +187,7 @@ def _compute_keys(arguments: CallArguments, key_function: ArgumentsCallback, mod
     return keys
 
 
-def _list_legacy_arguments(arguments: CallArguments, model_call: ModelCall | None) -> list[dict[str, Any]]:
+def _list_fallback_key_inputs(arguments: CallArguments, model_call: ModelCall | None) -> list[dict[str, Any]]:
     """Return the arguments as older releases passed them to `key=`."""
     layouts: list[dict[str, Any]] = []
     if arguments.tool.parameters.kwargs_name is not None:
@@ -205,14 +205,16 @@ def _list_defaulted_parameters(arguments: CallArguments, key: Any) -> list[str]:
     return [name for name, default in arguments.tool.defaults.items() if (arguments.values[name] == default) is True]
 
 
-def _list_raw_argument_key_texts(
+def _list_unconverted_key_texts(
     arguments: CallArguments, key_function: ArgumentsCallback, model_call: ModelCall | None, name: str
 ) -> list[str]:
     """Return the key's text for the model's raw JSON arguments, if the adapter formerly passed them unconverted."""
     if model_call is not None and model_call.was_unconverted:
         with suppress(Exception):  # the key function may need the converted values
-            raw_values = CallbackArguments({**arguments.values, **(model_call.arguments or {})}, arguments.instance)
-            return [format_key(key_function(raw_values), name, arguments.unlogged_texts)]
+            unconverted_values = CallbackArguments(
+                {**arguments.values, **(model_call.arguments or {})}, arguments.instance
+            )
+            return [format_key(key_function(unconverted_values), name, arguments.secret_texts)]
     return []
 
 
@@ -245,7 +247,7 @@ def _require_same_instance(arguments: CallArguments, first: object) -> None:
     if first is arguments.instance:
         return
     # The log identifies `self` by its id. An object without one is logged as a digest, which two objects may share.
-    has_no_id = is_digest_tag(arguments.serialized.digests.get(INSTANCE_KEY))
+    has_no_id = is_attribute_digest(arguments.serialized.digests.get(INSTANCE_KEY))
     may_differ = has_no_id or get_identifying_attributes(first) != get_identifying_attributes(arguments.instance)
     if may_differ and (first == arguments.instance) is not True:
         raise UsageError("another object made an identical call in this step. Give each object a unique attribute `id`")

@@ -22,7 +22,7 @@ from enum import Enum
 from typing import Any
 
 from epochfence.agents.identity.argument_diffs import diff_arguments, diff_parameter, has_same_signature, secrets_differ
-from epochfence.agents.identity.instance_tags import is_digest_tag, parse_instance_id
+from epochfence.agents.identity.instance_tags import is_attribute_digest, parse_instance_id
 from epochfence.agents.legacy.identities import is_equal_in_0_2_0
 from epochfence.agents.values.arguments import CallArguments, fingerprint_arguments
 from epochfence.agents.values.differences import Difference
@@ -73,34 +73,36 @@ class CallMatcher:
         self._former_names = former_names
         self._is_unknown_tool = is_unknown_tool
 
-    def is_same(self, call: ToolCall) -> bool:
-        return self._match(call) is CallMatch.SAME
+    def is_same(self, logged_call: ToolCall) -> bool:
+        return self._match(logged_call) is CallMatch.SAME
 
-    def get_ambiguity_error(self, call: ToolCall) -> Exception | None:
-        verdict = self._match(call)
+    def get_ambiguity_error(self, logged_call: ToolCall) -> Exception | None:
+        verdict = self._match(logged_call)
         if verdict in (CallMatch.SAME, CallMatch.DIFFERENT):
             return None
         message = f"{self._arguments.tool.name} was not called, and must not be tried again. "
-        message += f"An earlier try of this step made a call that may be this one ({call.call_id}): {verdict.value}"
+        message += f"An earlier try of this step made a call that may be this one ({logged_call.call_id}): "
+        message += verdict.value
         if verdict is CallMatch.INSTANCE_UNKNOWN:
             return UsageError(message)
-        return ToolChangedError(message, call.call_id)
+        return ToolChangedError(message, logged_call.call_id)
 
-    def find_differing_parameters(self, call: ToolCall) -> list[str]:
+    def find_differing_parameters(self, logged_call: ToolCall) -> list[str]:
         """Return the parameters that definitely differ from a logged call with the same deduplication key."""
-        arguments = self._get_arguments_for(call.tool)
-        logged = StoredArguments.parse(call.arguments)
-        verdict = match_call(arguments, call)
+        arguments = self._get_arguments_for(logged_call.tool)
+        logged = StoredArguments.parse(logged_call.arguments)
+        verdict = match_call(arguments, logged_call)
         # An ambiguous difference counts too, unless a new signature explains it.
         is_unexplained = verdict is CallMatch.TOOL_CHANGED and has_same_signature(arguments, logged)
         if verdict is CallMatch.DIFFERENT or is_unexplained:
             return sorted(_iter_differing_names(arguments, logged))
         return []
 
-    def _match(self, call: ToolCall) -> CallMatch:
-        if call.tool == self._arguments.name_in_log or call.tool in self._former_names:
-            return match_call(self._get_arguments_for(call.tool), call)
-        if self._is_unknown_tool(call.tool) and _may_be_renamed_tool(self._get_arguments_for(call.tool), call):
+    def _match(self, logged_call: ToolCall) -> CallMatch:
+        name = logged_call.tool
+        if name == self._arguments.name_in_log or name in self._former_names:
+            return match_call(self._get_arguments_for(name), logged_call)
+        if self._is_unknown_tool(name) and _may_be_renamed_tool(self._get_arguments_for(name), logged_call):
             return CallMatch.TOOL_RENAMED
         return CallMatch.DIFFERENT
 
@@ -121,39 +123,40 @@ def _iter_differing_names(arguments: CallArguments, logged: StoredArguments) -> 
         current_json, logged_json = current.json_values.get(name), logged.json_values.get(name)
         if name == arguments.tool.parameters.kwargs_name:
             yield from find_differing_keys(current_json or {}, logged_json or {})
-        elif not _differ_only_by_validation(arguments, name, current_json, logged_json):
+        elif not _are_equal_after_coercion(arguments, name, current_json, logged_json):
             yield name
-    if same_signature and arguments.unlogged_names and secrets_differ(current, logged):
-        yield " or ".join(arguments.unlogged_names)  # they share one digest
+    if same_signature and arguments.secret_parameter_names and secrets_differ(current, logged):
+        yield " or ".join(arguments.secret_parameter_names)  # they share one digest
 
 
-def _differ_only_by_validation(arguments: CallArguments, name: str, current: Any, logged: Any) -> bool:
+def _are_equal_after_coercion(arguments: CallArguments, name: str, current: Any, logged: Any) -> bool:
     """Return whether two JSON values differ only because one was not validated, like "7" and 7."""
     if {type(current), type(logged)} == {int, str} and str(current) == str(logged):
         return True
     codec = arguments.tool.parameters.codecs.get(name)
-    # If the JSON is equal, the difference that the caller found is in the classes.
+    # Equal JSON means that the objects differ in class, like Cat(name="x") and Dog(name="x"). That is no coercion.
     if codec is None or current == logged:
         return False
+    # Decode by the annotation alone. `==` may return a non-bool, as for a NumPy array.
     return (codec.deserialize(current, shape=None) == codec.deserialize(logged, shape=None)) is True
 
 
-def _may_be_renamed_tool(arguments: CallArguments, call: ToolCall) -> bool:
+def _may_be_renamed_tool(arguments: CallArguments, logged_call: ToolCall) -> bool:
     """Return whether a call of an unknown tool has the same values, possibly under other parameter names."""
-    logged = StoredArguments.parse(call.arguments)
-    return _has_equal_values(arguments.serialized, logged) or match_call(arguments, call) is CallMatch.SAME
+    logged = StoredArguments.parse(logged_call.arguments)
+    return _has_equal_values(arguments.serialized, logged) or match_call(arguments, logged_call) is CallMatch.SAME
 
 
 def _has_equal_values(current: StoredArguments, logged: StoredArguments) -> bool:
     return sorted(map(repr, logged.explicit.values())) == sorted(map(repr, current.explicit.values()))
 
 
-def match_call(arguments: CallArguments, call: ToolCall) -> CallMatch:
-    logged = StoredArguments.parse(call.arguments)
+def match_call(arguments: CallArguments, logged_call: ToolCall) -> CallMatch:
+    logged = StoredArguments.parse(logged_call.arguments)
     if logged.has_newer_format:
         return CallMatch.NEWER_VERSION
     is_equal = fingerprint_arguments(arguments.tool, logged) == arguments.fingerprint
-    if is_equal or _has_equal_model_input(arguments, logged) or is_equal_in_0_2_0(arguments, logged, call):
+    if is_equal or _has_equal_model_input(arguments, logged) or is_equal_in_0_2_0(arguments, logged, logged_call):
         return CallMatch.SAME
     return _match_unequal_arguments(arguments, logged)
 
@@ -175,7 +178,7 @@ def _match_instance(logged: str | None, current: str | None, same_signature: boo
     """Compare two objects, each named by its class and id, or else by a digest of its attributes."""
     if logged == current:
         return CallMatch.SAME
-    if logged is not None and (is_digest_tag(logged) or is_digest_tag(current)):
+    if logged is not None and (is_attribute_digest(logged) or is_attribute_digest(current)):
         return CallMatch.INSTANCE_UNKNOWN  # attributes can change while the object stays the same
     if not same_signature and parse_instance_id(logged) == parse_instance_id(current):
         return CallMatch.TOOL_CHANGED  # its class may have been renamed
@@ -183,7 +186,12 @@ def _match_instance(logged: str | None, current: str | None, same_signature: boo
 
 
 def _has_equal_model_input(arguments: CallArguments, logged: StoredArguments) -> bool:
-    """Compare what the model sent. The log has digests of that if the framework changed it, and else the values."""
+    """Compare what the model sent, before the framework converted it. What the log has of that depends on the change:
+
+    - a value was converted, say "12" to 12: a normalized digest, which ignores arguments that equal their defaults;
+    - anything changed, if only by filling in a default: a verbatim digest;
+    - nothing changed: no digest, because the explicitly passed arguments are the model's input.
+    """
     current = arguments.serialized
     if arguments.model_input is None or secrets_differ(current, logged):
         return False

@@ -28,13 +28,13 @@ def make_instance_tag(instance: Any) -> str:
     return f"{class_name} {sha256(attributes.encode()).hexdigest()[:16]}"
 
 
-def is_digest_tag(tag: str | None) -> bool:
+def is_attribute_digest(tag: str | None) -> bool:
     """Return whether the tag is a digest. Attributes can change, so different digests may be the same instance."""
     return tag is not None and not tag.startswith(_ID_PREFIX)
 
 
 def parse_instance_id(tag: str | None) -> str | None:
-    if tag is None or is_digest_tag(tag):
+    if tag is None or is_attribute_digest(tag):
         return None
     return tag.removeprefix(_ID_PREFIX).partition(" ")[2]
 

@@ -40,11 +40,13 @@ def use_digests(digests: Digests) -> Iterator[None]:
 
 
 async def precompute_digests(tool: FencedTool, name_in_log: str, arguments: dict[str, Any]) -> Digests:
+    """Return the digests to pass to `use_digests` while the call's request is built."""
     has_secrets = _has_secrets(tool, arguments)
     scope = get_current_scope()  # the enclosing step, transaction, tool or model's tool call
     if (not has_secrets and tool.resource is None) or _must_start_immediately(scope):
         return {}
     needed = _dry_run(tool, name_in_log, arguments, scope) if has_secrets else {}
+    # Even a call with nothing to hash takes the lock, to keep its place among the calls that lock a resource.
     async with nullcontext() if tool.resource is None else _get_order_lock():
         return {(text, salt): await digest_threads.start(partial(slow_digest, text, salt)) for text, salt in needed}
 
@@ -69,16 +71,20 @@ def _get_order_lock() -> asyncio.Lock:
 
 
 def _dry_run(tool: FencedTool, name_in_log: str, arguments: dict[str, Any], scope: CallScope | None) -> Digests:
-    """Collect the (text, salt) pairs to hash as the keys of a defaultdict. The real call reports invalid arguments."""
-    call = scope.model_tool_calls[-1].call if scope is not None and scope.is_model_tool_call else None
-    if call is not None and (call.tool is None or call.tool.name != tool.name):
-        call = None
+    """Return a dict whose keys are the (text, salt) pairs to hash. The real call reports invalid arguments.
+
+    `CallArguments` and `list_key_call_ids` run only because they call `slow_digest`. That looks each pair up in a
+    defaultdict, which records it.
+    """
+    model_call = scope.model_tool_calls[-1].call if scope is not None and scope.is_model_tool_call else None
+    if model_call is not None and (model_call.tool is None or model_call.tool.name != tool.name):
+        model_call = None  # the model's arguments are for another tool, which calls this one
     values = dict(arguments)
     instance = values.pop("self", UNSET)
     needed: Digests = defaultdict(str)
     with use_digests(needed), suppress(NoBodyError, UsageError):
-        model_arguments = None if call is None else call.arguments
+        model_arguments = None if model_call is None else model_call.arguments
         call_arguments = CallArguments(tool, values, name_in_log, instance=instance, model_arguments=model_arguments)
         if tool.key is not None:
-            list_key_call_ids(call_arguments, tool.key, former_names=[], model_call=call)
+            list_key_call_ids(call_arguments, tool.key, former_names=[], model_call=model_call)
     return needed

@@ -19,7 +19,7 @@ def is_older_than_0_4_0(call: ToolCall) -> bool:
 
 def list_legacy_key_texts(arguments: CallArguments, keys: list[Any], tool_name: str, current_text: str) -> list[str]:
     """Return the key's legacy texts. `keys[0]` is the current key; the rest come from legacy argument layouts."""
-    secrets = arguments.unlogged_texts
+    secrets = arguments.secret_texts
     texts = []
     if arguments.tool.parameters.kwargs_name is not None:
         texts += [format_key(key, tool_name, secrets) for key in keys[1:]]

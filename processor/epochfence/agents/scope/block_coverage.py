@@ -146,7 +146,7 @@ class WithStatement:
             return False
         return not self._is_awaited_by_opener()  # the opener has left the block, and so has whatever it awaits
 
-    def is_opener_done(self) -> bool:
+    def has_opening_task_ended(self) -> bool:
         return isinstance(self._opener, asyncio.Task) and self._opener.done()
 
     def _is_awaited_by_opener(self) -> bool:

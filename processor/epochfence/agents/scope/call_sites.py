@@ -275,7 +275,7 @@ def _find_generator_scope(scope: CallScope | None) -> CallScope | None:
 
 
 def get_parent_scope() -> CallScope | None:
-    """Return the parent scope for a new block, skipping a committed transaction that this task has outlived."""
+    """Return the current scope as parent for a new one, but skip a committed transaction that this task outlived."""
     scope = get_current_scope()
     if scope is None:
         return None

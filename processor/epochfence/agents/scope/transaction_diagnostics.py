@@ -27,13 +27,17 @@ _TIMEOUT_HINT = "The transaction timed out. If its block needs longer, write fen
 
 
 class OutsideCallChecks:
-    """Detects blocks that undo less than their author expects. It only adds warnings and exception notes."""
+    """Detects blocks that undo less than their author expects. It only adds warnings and exception notes.
+
+    The block calls `on_enter`, `on_exit` and, if it raised, `report_outside_calls`. `covers_reader=False` leaves the
+    reader's calls out on purpose. None, the default, leaves them out too, but reports them.
+    """
 
     def __init__(self, name: str, covers_reader: bool | None) -> None:
         self._name = name
         self._covers_reader = covers_reader
         self._initial_exception_id = id(sys.exception())
-        # While the block is open, `host_warnings` counts the calls that it does not cover:
+        # Both counters are registered while the block is open, and calls that it misses increment them:
         self._reader_counter: ReaderCallCounter | None = None  # those of the generator's reader
         self.outside_call_counts: Counter[str] = Counter()  # those of threads that inherit no context
 
@@ -50,7 +54,7 @@ class OutsideCallChecks:
 
     def _warn_if_context_was_dropped(self, block: WithStatement, transaction: Transaction) -> None:
         """Detect a block opened in a short-lived setup task, whose context the request handler never saw."""
-        if self._covers_reader is False or not block.is_opener_done() or transaction.calls_with_effect:
+        if self._covers_reader is False or not block.has_opening_task_ended() or transaction.calls_with_effect:
             return
         log.warning(
             "a transaction has covered no call, and the task that opened it ended first. Other tasks were outside",
@@ -84,11 +88,11 @@ class OutsideCallChecks:
             )
 
 
-def raise_unless_committed(label: str, transaction: Transaction, call_result: CallResult) -> None:
+def raise_unless_committed(display_name: str, transaction: Transaction, call_result: CallResult) -> None:
     if isinstance(call_result.outcome, Failed):
-        raise build_no_effect_error(label, call_result.outcome, "it did not begin")
+        raise build_no_effect_error(display_name, call_result.outcome, "it did not begin")
     if not isinstance(call_result.outcome, Committed):
-        error = build_aborted_error(label, call_result.outcome, AdviceInputs(can_undo=transaction.has_all_undos))
+        error = build_aborted_error(display_name, call_result.outcome, AdviceInputs(can_undo=transaction.has_all_undos))
         if has_timed_out(error):
             error.add_note(_TIMEOUT_HINT)
         raise error
@@ -104,28 +108,28 @@ def add_usage_hint(error: BaseException, context_manager: object, call_result: C
         error.add_note(_TIMEOUT_HINT)
 
 
-def add_already_committed_note(error: BaseException, label: str) -> None:
-    error.add_note(f"An earlier run of {label} was committed. Its calls remain in effect, and were not undone.")
+def add_already_committed_note(error: BaseException, display_name: str) -> None:
+    error.add_note(f"An earlier run of {display_name} was committed. Its calls remain in effect, and were not undone.")
     if isinstance(error.__cause__, OuterCallEndedError):  # the block made a call that the earlier run did not
         error.add_note('Give each unit of work its own name, as in fence.transaction(f"order {order_id}").')
 
 
 def describe_rollback(
-    label: str, transaction: Transaction, call_result: CallResult, undo_failure: NotUndone | None
+    display_name: str, transaction: Transaction, call_result: CallResult, undo_failure: NotUndone | None
 ) -> str:
     if isinstance(call_result.outcome, Escalated):
         reason = "" if undo_failure is None else undo_failure.reason
-        return f"An operator must resolve {label}: {reason}"
+        return f"An operator must resolve {display_name}: {reason}"
     if undo_failure is not None:  # the transaction is closed, although this call could not be undone
-        return f"The calls of {label} have been released. {undo_failure}"
+        return f"The calls of {display_name} have been released. {undo_failure}"
     calls = [f"{tool} ({call_id})" for call_id, tool in transaction.calls_with_effect.items()]
     if not calls and isinstance(call_result.outcome, Compensated):
-        return f"No call of {label} had an effect to undo."
+        return f"No call of {display_name} had an effect to undo."
     verb = "have been" if isinstance(call_result.outcome, Compensated) else "are being"
     if len(calls) > _MAX_LISTED_CALLS:
         calls[_MAX_LISTED_CALLS:] = [f"and {len(calls) - _MAX_LISTED_CALLS} more"]
     call_list = f" They are: {', '.join(calls)}." if calls else ""
-    return f"The calls of {label} {verb} undone.{call_list}"
+    return f"The calls of {display_name} {verb} undone.{call_list}"
 
 
 def _format_counts(calls: Counter[str]) -> str:

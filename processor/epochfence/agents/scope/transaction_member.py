@@ -19,7 +19,10 @@ from epochfence.clients.outcomes import Compensating
 
 
 class TransactionMember:
-    """One call in a transaction. Create it in the caller's task or thread, and call its methods on the fence's loop.
+    """One call in a transaction. Create it in the caller's task or thread, and call its methods on the runtime's loop.
+
+    `add_to_transaction` comes first, once the call has started. `on_wait_ended` always follows, with `was_interrupted`
+    if the call is still running. If the caller is cancelled, `on_caller_cancelled` may come at any point.
 
     - `has_other_callers`: whether a duplicate request still awaits this call, which prevents the rollback.
     - `should_defer_rollback`: roll back only when the block ends, because the model may request the call again.
@@ -37,14 +40,15 @@ class TransactionMember:
         self.transaction = transaction
         self._has_other_callers = has_other_callers
         self._should_defer_rollback = should_defer_rollback
-        self._call: NestedCall | None = None  # set by `join`, and cleared when the caller leaves
+        self._call: NestedCall | None = None  # set by `add_to_transaction`, and cleared when the caller leaves
         self._thread_future = get_thread_future()  # None unless the caller is in a thread pool
         self.tracker = _create_tracker(transaction) if should_track_caller else None
 
-    def join(self, tool_name: str, runtime: CallRuntime, started: Started) -> None:
-        self._call = NestedCall(tool_name, started.task, partial(_roll_back, runtime, started))
+    def add_to_transaction(self, tool_name: str, runtime: CallRuntime, call_handle: Started) -> None:
+        self._call = NestedCall(tool_name, call_handle.task, partial(_roll_back, runtime, call_handle))
         self.transaction.add(self._call)
         if self._thread_future is not None:
+            # The transaction runs these checks before each new call, and before it commits.
             self.transaction.checks_of_callers.add(self._poll_calling_thread)
 
     def on_wait_ended(self, *, was_interrupted: bool) -> None:
@@ -77,13 +81,13 @@ def _create_tracker(transaction: Transaction) -> WaiterTracker | None:
     if caller_future is None or caller_future is transaction.future_of_block:
         return None
     tracker = WaiterTracker(caller_future, transaction.future_of_block)
-    tracker.snapshot()
+    tracker.snapshot()  # counts the waiters now, so that `has_lost_waiter` can see one leave
     return tracker
 
 
-async def _roll_back(runtime: CallRuntime, started: Started) -> CallResult | None:
-    """Abort the call. Request its undo explicitly, or a tool that prefers forward recovery could still complete it."""
-    call_result = await runtime.take_back(started)
+async def _roll_back(runtime: CallRuntime, call_handle: Started) -> CallResult | None:
+    """Abort the call. Request its undo explicitly, or a tool with `in_doubt="finish"` could still complete it."""
+    call_result = await runtime.take_back(call_handle)
     if call_result is not None and isinstance(call_result.outcome, Compensating):
         await runtime.undo(call_result.outcome.call_id, wait=False)
     return call_result

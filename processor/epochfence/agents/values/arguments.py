@@ -143,13 +143,13 @@ class CallArguments:
         return originals
 
     @property
-    def unlogged_names(self) -> list[str]:
+    def secret_parameter_names(self) -> list[str]:
         """The unlogged parameters that have a non-default value."""
         names = self._get_comparable_unlogged()
         return sorted(name for name in names if self.values.get(name) != self.tool.defaults.get(name, UNSET))
 
     @property
-    def unlogged_texts(self) -> tuple[str, ...]:
+    def secret_texts(self) -> tuple[str, ...]:
         """The unlogged strings and integers as text, which must not appear in a call id or a resource name either."""
         unlogged = self._serializer.unlogged
         texts = (str(value) for values in unlogged.values() for value in values if isinstance(value, str | int))
