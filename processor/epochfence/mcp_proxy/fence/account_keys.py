@@ -51,7 +51,7 @@ class AccountKey(Key):
         session: Session,
         arguments: CallValues,
         read_body: Callable[[bytes | None], CallValues],
-        is_token_in_use: Callable[[str], Awaitable[bool]],
+        are_credentials_in_use: Callable[[str], Awaitable[bool]],
         schema: Schema,
     ) -> None:
         self._tool = tool
@@ -59,11 +59,16 @@ class AccountKey(Key):
         self._session = session
         self._arguments = arguments
         self._read_body = read_body
-        self._is_token_in_use = is_token_in_use
+        self._are_credentials_in_use = are_credentials_in_use
         self._credentials_digest = session.account.credentials_digest
-        self._own_entry = AccountEntry(self._credentials_digest, session.account.identity_digest, server.account)
+        self._own_entry = AccountEntry(
+            account=self._credentials_digest,
+            identity_digest=session.account.identity_digest,
+            account_setting=server.account,
+        )
         self._has_checked = False
         self._schema = schema
+        # Reusing the key with different arguments raises KeyConflictError.
         super().__init__(self.run_id(0), differences=self._find_differing_parameters, refuses_conflicts=True)
 
     def _find_differing_parameters(self, call: ToolCall) -> list[str]:
@@ -79,7 +84,7 @@ class AccountKey(Key):
         return self._build_call_id(self._credentials_digest, number)
 
     async def choose(self, calls: CallLog) -> None:
-        """The runtime's hook before it logs the call. May change the id, and raises PerhapsRepeatedError."""
+        """Run steps 1 to 3, once. The runtime calls this before logging the call, so the id may still change."""
         if self._has_checked:
             return
         self._has_checked = True
@@ -126,7 +131,7 @@ class AccountKey(Key):
         may_be_same_account = has_same_identity or not are_digests_comparable
         other_body = self._read_body(await fetch_body(call_log, state))
         has_same_arguments = other_body.get("arguments") == self._arguments
-        if may_be_same_account and has_same_arguments and not await self._is_token_in_use(other_credentials):
+        if may_be_same_account and has_same_arguments and not await self._are_credentials_in_use(other_credentials):
             raise PerhapsRepeatedError("a client with another token has made the same call")
         if may_be_same_account or has_same_arguments:
             self._session.warn(

@@ -7,6 +7,9 @@ first:
 2. `_submit` hands it to the runtime, which waits for conflicting calls and logs it. If the config names a tool that
    reads the old state (here, the file's content), that is logged too.
 3. The runtime calls `_execute`, which forwards the call to the server.
+
+A tool's `in_doubt` setting says whether to "undo" or "finish" a call whose outcome is unknown. A log that has not been
+upgraded rejects step 2 if it needs newer features. `_submit_to_old_log` then resubmits the call, always in "undo" mode.
 """
 
 import asyncio
@@ -26,7 +29,7 @@ from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.fence import runtime_mapping
 from epochfence.mcp_proxy.fence.bodies import BodyStore
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall, ToolError
-from epochfence.mcp_proxy.fence.finishing_call import is_undone_at_deadline
+from epochfence.mcp_proxy.fence.finishing_call import has_fallen_back_to_undo
 from epochfence.mcp_proxy.fence.keyed_calls import KeyedCalls, extract_key
 from epochfence.mcp_proxy.fence.resources import compute_resource_names
 from epochfence.mcp_proxy.fence.undo_plan import CallValues, build_request_values
@@ -59,7 +62,11 @@ class CallSubmitter:
         self._tracking_ids = (f"{process_name}-{number}" for number in itertools.count())
 
     async def run(self, call: ProxiedCall, runtime_tool: Tool, server: ServerConfig) -> CallResult:
-        """Run a call and return its result. `runtime_tool` is the runtime's definition of its tool."""
+        """Run a call and return its result. `runtime_tool` is the runtime's definition of its tool.
+
+        The call id is random, unless the config names a deduplication key, such as the `order_id` argument. Then
+        `submit_deduplicated` passes `submit` an id source based on the key, so a duplicate gets the first result.
+        """
         tracking_id = next(self._tracking_ids)
         body = build_request_values(call.tool_config, call.masker.masked_arguments, call.meta)
         body |= build_sender_fields(self._daemon_name, tracking_id, call.session.account)
@@ -99,9 +106,10 @@ class CallSubmitter:
         legacy_digest = runtime_mapping.compute_undo_digest(call.tool_config, legacy_body)
         request = Request(runtime_tool, await self._encode_body(call, body), partial(self._execute, call), id_source)
         request.resources = call.resources
-        # Calls with the same undo must not overlap: undoing one would remove the other's effect.
+        # Calls with the same undo must not overlap: undoing one would remove the other's effect. There is no digest
+        # if the tool has no undo, or the undo's arguments depend on the result.
         request.alone_on = [digest for digest in (undo_digest, legacy_digest) if digest is not None]
-        call.undo_digests = [] if undo_digest is None else [undo_digest]
+        call.undo_digests = [] if undo_digest is None else [undo_digest]  # for `call.conflicts_with`
         if call.tool_config.before is not None:
             # The old state is logged on its own, so it is added to an empty body.
             request.before = partial(
@@ -113,7 +121,7 @@ class CallSubmitter:
         """Retry for as long as earlier calls block the request. The caller cancels this on a timeout."""
         while True:
             started = self._runtime.start(request)
-            call.runtime_call = started.call
+            call.runtime_call = started.call  # through which the proxy can stop waiting for it
             try:
                 return await self._runtime.wait(started)
             except BusyError:
@@ -124,27 +132,27 @@ class CallSubmitter:
 
     async def _encode_body(self, call: ProxiedCall, body: CallValues, expansion_factor: int = 1) -> bytes:
         encoded = await self._body_store.encode(body, expansion_factor)
-        call.bodies.append(encoded)
+        call.logged_bodies.append(encoded)
         return encoded
 
     async def _execute(self, call: ProxiedCall, context: ExecutionContext) -> bytes:
         """Run the tool, and return its result encoded for the log.
 
-        `in_doubt` says whether to "undo" or "finish" a call whose outcome is unknown. With "finish", the proxy may stop
-        waiting some time after the client cancels. A response that still arrives is logged in the background.
+        In "finish" mode, a server may never respond to a request that the client has cancelled. So a timer, started by
+        `call.cancel`, can resolve `server_wait_ended` while the tool is still running.
         """
         if call.tool_config.in_doubt == "undo":
             return await self._run_tool(call, context)
         tool_task = asyncio.create_task(self._run_tool(call, context))
-        await wait_for_first(tool_task, call.response_received_or_lost)
-        if tool_task.done() or call.has_tool_finished:
+        await wait_for_first(tool_task, call.server_wait_ended)
+        if tool_task.done() or call.has_tool_finished:  # in the second case, the task is still storing the result
             return await tool_task
-        # The wait ended although the tool has not, which happens only after a cancellation.
-        return await self._handle_cancellation(context, tool_task)
+        return await self._abandon_cancelled_call(context, tool_task)
 
-    async def _handle_cancellation(self, context: ExecutionContext, tool_task: asyncio.Task[bytes]) -> bytes:
+    async def _abandon_cancelled_call(self, context: ExecutionContext, tool_task: asyncio.Task[bytes]) -> bytes:
+        """Report an unknown outcome now, and log any late response in the background. On an old log, undo instead."""
         execution = context.run
-        if is_undone_at_deadline(execution):
+        if has_fallen_back_to_undo(execution):  # `_submit_to_old_log` overrode the configured "finish"
             self._runtime.give_up(context.call_id)  # triggers the undo
             return await tool_task  # the server may still act, and the undo must learn of its late result
         self._late_outcome_tasks.spawn(report_late_outcome(self._runtime.log, execution, tool_task))
@@ -153,7 +161,7 @@ class CallSubmitter:
     async def _run_tool(self, call: ProxiedCall, context: ExecutionContext) -> bytes:
         """Call the server, and link the files of oversized arguments or results to the call, to expire with it."""
         try:
-            await self._body_store.add_references(context.call_id, *call.bodies)
+            await self._body_store.add_references(context.call_id, *call.logged_bodies)
             result = await call.execute(self._body_store, context)
             await self._body_store.add_references(context.call_id, result)
             return result

@@ -1,12 +1,17 @@
 """Sees an MCP tool call through to its outcome, even if its client stops waiting (`in_doubt = "finish"`).
 
-A client calls `send_email`, which is slow. The call runtime logs and sends the request, while `supervise`:
+A client calls `send_email`, which is slow. The call runtime logs the call and runs `call.execute`, while `supervise`:
 
-1. Waits for the server's response. If `max_timeout_s` is set and passes, it replies "still running", and waits on.
-2. Waits for the log's decision, which says whether the call counts as a success.
-3. Combines the two into `call.outcome`: SUCCEEDED, FAILED or UNKNOWN.
-4. Replies. If the client has timed out by then, the outcome is marked undelivered. The proxy later sends it in reply to
-   a duplicate of the call, or as a notice appended to another tool's result.
+1. Waits for the request to be sent. Just before that, `call.execute` calls back `_reply_if_duplicate_elsewhere`. If
+   that replies with the result of the same email from another proxy daemon, nothing is sent, and the steps end here.
+2. Waits for the server's response. If `max_timeout_s` is set and passes, it replies "still running", and waits on.
+3. Waits for the log's decision, which says whether the call counts as a success.
+4. Combines the two into `call.outcome.status`: SUCCEEDED, FAILED or UNKNOWN.
+5. Replies, if `call.needs_reply`. That turns false when the client cancels, and with the first `send_reply`, even one
+   that says "still running". The outcome is then marked undelivered. The proxy later sends it in reply to a duplicate
+   of the call, or as a notice appended to another tool's result.
+
+If the status stays UNKNOWN, the runtime's last resort is the tool's undo, if one is configured.
 """
 
 import asyncio
@@ -45,9 +50,9 @@ class CallSupervisor:
     def has_running_or_undelivered_calls(self) -> bool:
         return bool(self._running or self._deliveries.undelivered)
 
-    def record_write(self, session: Session, digest: str = _MATCHES_NO_CALL) -> None:
-        """In create, delete, create, the write in between shows that the second create is deliberate."""
-        self._writes.record_write(session, digest, self._running)
+    def record_write(self, session: Session, request_digest: str = _MATCHES_NO_CALL) -> None:
+        """Remember that the session wrote. In create, delete, create, this shows that the last call is no duplicate."""
+        self._writes.record_write(session, request_digest, self._running)
 
     async def supervise(self, call: RunToCompletionCall, runtime_task: asyncio.Future[CallResult]) -> None:
         """Wait for `runtime_task`, which runs the call, and reply. Its errors propagate only if nothing was sent."""
@@ -55,17 +60,17 @@ class CallSupervisor:
         self._running[call.outcome] = call
         if call.tool_config.key is None:  # a deduplication key already prevents duplicates across daemons
             announcement = asyncio.create_task(self._deliveries.record_request(call.outcome))
-            call.reply_if_duplicate_of_remote_call = partial(self._check_other_daemons, call, announcement)
+            call.reply_if_duplicate_of_remote_call = partial(self._reply_if_duplicate_elsewhere, call, announcement)
         try:
             await wait_for_first(runtime_task, call.sending_started)
             if not call.sending_started.done():
-                # Decided without running, for example because its deduplication key already has a result.
+                # For example, its deduplication key already has a result. After a reply in step 1, this sends nothing.
                 call.send_reply(build_reply(call, runtime_task.result(), self._read_body))
                 return
-            await wait_for_first(call.response_received_or_lost, timeout_s=call.tool_config.max_timeout_s)
-            if not call.response_received_or_lost.done():
+            await wait_for_first(call.server_wait_ended, timeout_s=call.tool_config.max_timeout_s)
+            if not call.server_wait_ended.done():
                 self._reply_still_running(call)
-                await wait_for_first(call.response_received_or_lost)
+                await wait_for_first(call.server_wait_ended)
             call_result = await _wait_for_decision(call, runtime_task)
             reply = self._resolve_outcome(call, call_result)
             self._deliver_outcome(call, reply, is_decided=call_result is not None)
@@ -74,7 +79,7 @@ class CallSupervisor:
             if not call.sending_started.done():
                 call.outcome.set_outcome(EffectStatus.FAILED)
 
-    async def _check_other_daemons(
+    async def _reply_if_duplicate_elsewhere(
         self, call: RunToCompletionCall, announcement: asyncio.Task[None], call_id: str
     ) -> None:
         """Once the request is in the log for other daemons to find, look for a duplicate among theirs."""
@@ -91,7 +96,7 @@ class CallSupervisor:
             self.record_abandoned(call)
 
     def record_abandoned(self, call: RunToCompletionCall) -> None:
-        """Make the outcome undelivered, because the client no longer waits for the reply."""
+        """Mark the outcome undelivered, unless the client got an MCP task handle and will poll the server for it."""
         if call.sending_started.done() and call.outcome in self._running and not call.client_polls_for_result:
             self._deliveries.mark_undelivered(call.outcome)
 
@@ -108,8 +113,8 @@ class CallSupervisor:
             reply = build_reply(call, call_result, self._read_body)
         if isinstance(decision, Committed):  # the log accepted a success
             outcome.set_outcome(EffectStatus.SUCCEEDED, decision.payload)
-        elif call.status_proven_by_response is not None:
-            outcome.set_outcome(call.status_proven_by_response, call.payload)
+        elif call.status_proven_by_response is not None:  # no effect, or a success that no undo can reverse
+            outcome.set_outcome(call.status_proven_by_response, call.encoded_result)
             reply = call.encode_server_response()
         elif call.runtime_call is not None and call.runtime_call.advice_inputs.lookup_found_nothing:
             outcome.set_outcome(EffectStatus.FAILED)
@@ -121,9 +126,10 @@ class CallSupervisor:
 
     def _deliver_outcome(self, call: RunToCompletionCall, reply: bytes | str, *, is_decided: bool) -> None:
         outcome = call.outcome
+        # Beyond `has_undo`, `can_be_undone` requires that the undo is safe for these arguments and has its inputs.
         is_being_undone = outcome.status is EffectStatus.UNKNOWN and is_decided and call.can_be_undone
         if not is_being_undone:
-            self._deliveries.watcher.watch(outcome)  # in the background, until its outcome is known
+            self._deliveries.watcher.watch(outcome)  # follows the log if RUNNING or UNKNOWN, else does nothing
         if call.needs_reply:
             self._send_final_reply(call, reply)
         else:
@@ -153,8 +159,8 @@ class CallSupervisor:
 
 async def _wait_for_decision(call: RunToCompletionCall, runtime_task: asyncio.Future[CallResult]) -> CallResult | None:
     """Return the log's decision once the tool has finished, or None if none arrives. Waits briefly for a lookup."""
-    needs_lookup = call.tool_config.lookup is not None and not _has_conclusive_response(call)
-    if needs_lookup and call.runtime_call is not None:
+    needs_lookup = call.tool_config.lookup is not None and not _server_reported_success_or_no_effect(call)
+    if needs_lookup and call.runtime_call is not None:  # always set once the request is sent
         # A lost request may take effect late, and the lookup has to wait for that.
         await wait_for_first(runtime_task, timeout_s=max(call.max_effect_delay_s, DECISION_TIMEOUT_S))
         call.runtime_call.stop_waiting()  # makes `runtime_task` return, with UnderWay if the lookup is still running
@@ -171,8 +177,8 @@ def _has_ambiguous_error(call: RunToCompletionCall) -> bool:
     """Whether the server returned an error that leaves the effect in doubt, and the tool has no undo."""
     if call.response is None or call.response.is_lost or call.tool_config.has_undo:
         return False
-    return not _has_conclusive_response(call)
+    return not _server_reported_success_or_no_effect(call)
 
 
-def _has_conclusive_response(call: RunToCompletionCall) -> bool:
+def _server_reported_success_or_no_effect(call: RunToCompletionCall) -> bool:
     return call.has_succeeded or call.had_no_effect

@@ -3,9 +3,10 @@
 If the server reports success after the deadline, the effect may already be getting undone. So the server's `response`
 and the proxy's `reply` to the client are separate. A call goes through these stages:
 
-1. Submitted: `runtime_call` is set. The call runtime waits for conflicting calls, then logs this one.
+1. Submitted: `runtime_call` is set. The call runtime waits for conflicting calls, invokes `read_old_state` if the
+   config names a tool for that, and logs this call.
 2. Sent: the runtime invokes `execute`, which sets `execution` and forwards the request.
-3. No longer awaited: `response_received_or_lost` resolves, because the tool finished or a subclass stopped waiting.
+3. No longer awaited: `server_wait_ended` resolves, because the tool finished or a subclass stopped waiting.
 4. Replied: the proxy passes the logged outcome to `send_reply`. A cancellation or timeout can resolve `reply` earlier.
 
 The subclasses differ in what happens when the client stops waiting: an `UndoableCall` is aborted and undone, while a
@@ -44,36 +45,36 @@ class ToolError(Exception):
 
 
 class ProxiedCall(ABC):
-    """A request to a fenced tool. A *line* is an encoded JSON-RPC message, here that of `request`."""
+    """A request to a fenced tool."""
 
     def __init__(
-        self, session: Session, request: RpcMessage, line: bytes, tool: ToolConfig, server: ServerConfig
+        self, session: Session, request: RpcMessage, raw_request: bytes, tool: ToolConfig, server: ServerConfig
     ) -> None:
         self.session = session
         self.request = request
-        self.line = line
+        self.raw_request = raw_request
         self.tool_config = tool
         self.server_config = server
         self.name: str = request["params"]["name"]
         self.arguments = get_object(request["params"], "arguments")
         self.meta = get_object(request["params"], "_meta")
-        self.random_id_source = Identity()  # a tool with a deduplication key derives the call id from that instead
+        self.random_id_source = Identity()  # unused if the config derives call ids from a key, like an order id
         self.request_state = LocalRequestState(session)  # tells the undo how far the request got
         loop = asyncio.get_running_loop()
         self.reply: asyncio.Future[bytes | None] = loop.create_future()
-        """Resolves to the line for the client, or to None if the proxy has nothing to send."""
-        self.response_received_or_lost: asyncio.Future[None] = loop.create_future()
+        """Resolves to the encoded message for the client, or to None if the proxy has nothing to send."""
+        self.server_wait_ended: asyncio.Future[None] = loop.create_future()
         """Resolves when the proxy stops waiting for the response, after which the server may be shut down."""
-        self.is_cancelled = False
+        self.is_cancelled = False  # set by `cancel`
 
-        # Set when the call is submitted.
+        # Set by `CallSubmitter`.
         self.runtime_call: Call | None = None
         """The runtime's handle on this request, which exists even while the request is queued."""
         self.resources: list[str] = []
         """Lock names for the data that the call changes."""
         self.undo_digests: list[bytes] = []
         """Hashes of the undo request. Calls that share one must not overlap: undoing one would undo both."""
-        self.bodies: list[bytes] = []
+        self.logged_bodies: list[bytes] = []
         """The arguments, then the old state (if any), encoded for the log."""
 
         # Set by `read_old_state` and `execute`.
@@ -82,10 +83,10 @@ class ProxiedCall(ABC):
         self.execution: ToolExecution | None = None
         """The logged call's id and deadline. None until the request is sent."""
         self.response: ServerResponse | None = None
-        self.payload: bytes | None = None
+        self.encoded_result: bytes | None = None
         """The result, or the error of a tool that did nothing, encoded for the log."""
         self.has_tool_finished = False
-        """Whether the server has responded or exited."""
+        """Whether the server has responded or exited. Still false if the proxy merely stopped waiting."""
 
     @property
     def is_sent(self) -> bool:
@@ -98,7 +99,7 @@ class ProxiedCall(ABC):
 
     @property
     def logged_arguments(self) -> bytes:
-        return self.bodies[0]
+        return self.logged_bodies[0]
 
     @property
     def is_idempotent(self) -> bool:
@@ -146,13 +147,13 @@ class ProxiedCall(ABC):
         error = server_errors.get_error_text(masked_response)
         if self.had_no_effect:
             # The message may contain a lone surrogate.
-            self.payload = None if error is None else error.encode(errors="replace")
-            raise NoEffect(self.payload)
+            self.encoded_result = None if error is None else error.encode(errors="replace")
+            raise NoEffect(self.encoded_result)
         if error is not None:
             self.request_state.has_final_error = not self._may_still_be_running(self.response, error)
             raise ToolError
-        self.payload = await body_store.encode(masked_response.result)
-        return self.payload
+        self.encoded_result = await body_store.encode(masked_response.result)
+        return self.encoded_result
 
     def _may_still_be_running(self, response: ServerResponse, error: str) -> bool:
         """Whether the backend may act even after this error, so that an immediate undo is not enough."""
@@ -164,8 +165,8 @@ class ProxiedCall(ABC):
 
     def stop_waiting_for_server(self) -> None:
         self.request_state.awaits_response = False
-        if not self.response_received_or_lost.done():
-            self.response_received_or_lost.set_result(None)
+        if not self.server_wait_ended.done():
+            self.server_wait_ended.set_result(None)
 
     @property
     def had_no_effect(self) -> bool:
@@ -195,7 +196,7 @@ class ProxiedCall(ABC):
         return not (is_result_lost and self.tool_config.needs_result and self.tool_config.lookup is None)
 
     def send_reply(self, reply: bytes | str) -> None:
-        """Reply with a line (bytes) or a tool error message (str). Only the first reply is sent."""
+        """Reply with an encoded message (bytes) or a tool error message (str). Only the first reply is sent."""
         if self.needs_reply:
             self.reply.set_result(self._encode_reply(reply))
 
@@ -205,12 +206,12 @@ class ProxiedCall(ABC):
         return reply
 
     def encode_response(self, response: RpcMessage) -> bytes:
-        """Encode another response under this request's id."""
+        """Encode the response to an earlier identical call, or to a task poll, under this request's id."""
         if "result" in response:
             return model_messages.encode_result_response(self.request, response["result"], self.session.sender_meta)
         return to_line(build_response(self.request["id"], error=response.get("error")))
 
     def encode_server_response(self) -> bytes:
-        """Return the server's original line. The result of a polled MCP task has no id, so it gets this request's."""
+        """Return the server's original bytes. The result of a polled MCP task has no id, so it gets this request's."""
         assert self.response is not None
         return self.response.line if "id" in self.response.message else self.encode_response(self.response.message)

@@ -2,11 +2,14 @@
 
 A client times out on `create_issue`, cancels it, and sends a duplicate. Forwarding both could create two issues, so:
 
-1. `execute` sends the first call, once the call runtime has logged it. The runtime will log the result too.
+1. The call runtime logs the original and invokes its `execute`, which sends it.
 2. `cancel` holds the cancellation back, since a server sends no result for a cancelled request, even if it ran.
-3. `DuplicateHandler` makes the duplicate wait, inside `waiting_for_original`.
-4. The server responds, and `stop_waiting_for_server` runs. `CallSupervisor` stores the result in `outcome`, from where
-   the duplicate gets it.
+3. The duplicate arrives, as a second instance. Before it is logged, the proxy makes it wait in `waiting_for_original`.
+4. The server responds, so the base class's `execute` calls the original's `stop_waiting_for_server`.
+5. The proxy stores the result in the original's `outcome`, and replies to the duplicate, whose `execute` never runs.
+
+If the original went through another proxy process, the duplicate may be detected only in its own `execute`. It then
+waits there, in `reply_if_duplicate_of_remote_call`.
 
 If no duplicate comes, `HeldCancellation` forwards the cancellation after a while, and later calls
 `stop_waiting_for_server` itself. It waits less if this call blocks another.
@@ -33,20 +36,25 @@ from epochfence.mcp_proxy.fence.call_replies import describe_not_started
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall
 from epochfence.mcp_proxy.fence.held_cancellation import HeldCancellation
 from epochfence.mcp_proxy.fence.recipients import create_tracked_outcome
-from epochfence.mcp_proxy.fence.runtime_mapping import FINISH_TIMEOUT_S, get_settle_s, hash_call
+from epochfence.mcp_proxy.fence.runtime_mapping import FINISH_TIMEOUT_S, get_max_effect_delay_s, hash_call
 from epochfence.mcp_proxy.transport.messages import RpcMessage, ServerResponse, is_valid_id, to_line
 from epochfence.mcp_proxy.transport.session import Session
 from epochfence.mcp_proxy.transport.tasks import ServerTask, is_task_handle
 
 
-def is_undone_at_deadline(execution: ToolExecution) -> bool:
-    """Whether the log is too old to support running to completion, so that the runtime falls back to undoing."""
-    return not execution.tool.finishes
+def has_fallen_back_to_undo(execution: ToolExecution) -> bool:
+    """Whether the call was resubmitted in "undo" mode, because the log is too old for the configured "finish" mode."""
+    return execution.tool.in_doubt != "finish"
+
+
+def _expire_deadline(execution: ToolExecution, remaining_s: float) -> None:
+    execution.deadline.extend(-remaining_s - 1)  # to one second ago
 
 
 class RunToCompletionCall(ProxiedCall):
     """The base class holds the client's `request`, the server's `response`, and a future for the proxy's `reply`.
 
+    `needs_reply` holds until the first reply or a cancellation. `has_succeeded` goes by the server's response alone.
     `runtime_call` controls the runtime's work on the request. Once that is sent, `execution` has its id and deadline.
     """
 
@@ -61,7 +69,7 @@ class RunToCompletionCall(ProxiedCall):
         ticket: SendTicket,
     ) -> None:
         super().__init__(session, request, raw_request, tool, server)
-        self.max_effect_delay_s = get_settle_s(server, tool)
+        self.max_effect_delay_s = get_max_effect_delay_s(server, tool)
         self.ticket = ticket  # keeps a client's calls in order
         self.received_at_s = asyncio.get_running_loop().time()
 
@@ -93,7 +101,7 @@ class RunToCompletionCall(ProxiedCall):
 
     async def execute(self, body_store: BodyStore, context: ExecutionContext) -> bytes:
         """Wait for this call's turn and send it. Raises NoEffect instead if it is answered or cancelled by then."""
-        if is_undone_at_deadline(context.run):
+        if has_fallen_back_to_undo(context.run):
             context.run.deadline.extend(FINISH_TIMEOUT_S)  # by a day, so that the call can complete all the same
         try:
             if self.reply_if_duplicate_of_remote_call is not None:
@@ -108,7 +116,7 @@ class RunToCompletionCall(ProxiedCall):
 
     async def _call_server(self, execution: ToolExecution) -> ServerResponse:
         assert self.runtime_call is not None
-        # Turn off the runtime's retries: only the model may resend a request.
+        # "finish" mode keeps a late result, as wanted, but also retries. Stop that: only the model may resend.
         self.runtime_call.detach_forward_recovery()
         self.outcome.call_id = execution.call_id
         self.outcome.arguments = self.logged_arguments
@@ -117,7 +125,7 @@ class RunToCompletionCall(ProxiedCall):
         if is_valid_id(progress_token):
             self.session.on_progress[progress_token] = self._forward_progress_to_duplicates
         try:
-            response = await self.session.request(self.request, self.line)
+            response = await self.session.request(self.request, self.raw_request)
         finally:
             if (
                 is_valid_id(progress_token)
@@ -152,7 +160,10 @@ class RunToCompletionCall(ProxiedCall):
 
     @contextmanager
     def waiting_for_original(self, original: "RunToCompletionCall | None") -> Iterator[None]:
-        """Mark this call as waiting for an identical one. Pass `original` to hold back its cancellation meanwhile."""
+        """Mark this call as waiting for an identical one, and hold back that one's cancellation meanwhile.
+
+        `original` is None if it is not running in this process, or if this call may be deliberate instead of a retry.
+        """
         self.is_waiting_for_original = True
         self.ticket.release()
         if original is not None:
@@ -169,13 +180,12 @@ class RunToCompletionCall(ProxiedCall):
 
     def stop_waiting_for_server(self) -> None:
         """Set the final deadline, and wake `CallSupervisor`."""
-        if self.execution is not None and not is_undone_at_deadline(self.execution):
+        if self.execution is not None and not has_fallen_back_to_undo(self.execution):
             is_late_success = self.has_succeeded and self._has_client_stopped_waiting()
             timeout_s = self.tool_config.timeout_s
             self.execution.deadline.restart(timeout_s)  # a lost request may still be running, so allow a full timeout
             if is_late_success:  # the result is kept, but must miss the deadline to show as late in reports
-                to_one_second_ago_s = -timeout_s - 1
-                self.execution.deadline.extend(to_one_second_ago_s)
+                _expire_deadline(self.execution, remaining_s=timeout_s)
         super().stop_waiting_for_server()
 
     def _has_client_stopped_waiting(self) -> bool:
@@ -184,7 +194,7 @@ class RunToCompletionCall(ProxiedCall):
 
     @property
     def had_no_effect(self) -> bool:
-        """Excludes cancellation acknowledgements and upstream timeouts, after which the tool may still be running."""
+        """Whether the response proves that the tool did nothing. After a cancellation or timeout, it may still run."""
         if self.response is None:
             return False
         if cancellations.is_cancellation_ack(self.response) or server_errors.is_upstream_timeout(self.response):

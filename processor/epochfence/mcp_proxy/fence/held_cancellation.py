@@ -57,7 +57,7 @@ class HeldCancellation:
     def _poll(self, call: ProxiedCall) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        if self.message is None or not call.is_sent or call.response_received_or_lost.done():
+        if self.message is None or not call.is_sent or call.server_wait_ended.done():
             return
         loop = asyncio.get_running_loop()
         state = CancelledCall(

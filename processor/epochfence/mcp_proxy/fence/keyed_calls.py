@@ -3,8 +3,15 @@
 With `key = "$.arguments.order_id"`, a second `charge_card` for one order does not run. It gets the first one's result,
 or KeyConflictError if its other arguments differ.
 
-Keys are scoped to the client's credentials. But two users look like one if they differ only in, say, their working
-directory. So a duplicate is told about the earlier call only if the rest of its environment matches too.
+Keys are scoped to the client's credentials, such as its `GITHUB_TOKEN`. That can go wrong in two ways, and both raise
+PerhapsRepeatedError instead of running the tool:
+
+1. One user looks like two, after a token rotation. So during `submit`, before the call is logged, `AccountKey` looks
+   for the same call under other credentials. If it finds one that may be this user's, it asks
+   `_are_credentials_in_use`. If they are, it only warns. If not, it assumes a rotation and raises.
+2. Two users look like one, if they differ only in, say, their working directory. So after `submit`, a duplicate is told
+   about the earlier call only if its environment (variables and directory) matches too. This check is skipped if the
+   config's `account` setting lists the variables that identify a user.
 """
 
 from collections.abc import Awaitable, Callable
@@ -68,32 +75,38 @@ class KeyedCalls:
             session=call.session,
             arguments=call.masker.masked_arguments,
             read_body=partial(self._decode_and_mask, call),
-            is_token_in_use=partial(self._is_token_in_use, server),
+            are_credentials_in_use=partial(self._are_credentials_in_use, server),
             schema=call.session.tools.get(call.name, ListedTool(call.name)).input_schema,
         )
         try:
             call_result = await submit(scoped_key)
         except KeyConflictError as error:
-            await self._accept_duplicate_or_raise(call, server, error.earlier)
+            await self._keep_files_as_long_as(error.earlier, call)
+            await self._raise_if_other_environment(call, server, error.earlier)
             raise
         is_duplicate = call_result.run is None  # the tool did not run for this request
         if is_duplicate and isinstance(call_result.outcome, Committed):  # the earlier call succeeded
-            await self._accept_duplicate_or_raise(call, server, call_result.outcome)
+            await self._keep_files_as_long_as(call_result.outcome, call)
+            await self._raise_if_other_environment(call, server, call_result.outcome)
         return call_result
 
-    async def _accept_duplicate_or_raise(self, call: ProxiedCall, server: ServerConfig, earlier: CallState) -> None:
-        """Raise PerhapsRepeatedError if the earlier call may be another user's."""
-        # Large arguments are spilled to files. The duplicate's should expire with the earlier call.
-        await self._body_store.add_references(earlier.call_id, *call.bodies)
+    async def _keep_files_as_long_as(self, earlier: CallState, duplicate: ProxiedCall) -> None:
+        """Large arguments are spilled to files, which expire with a logged call. A duplicate has none of its own."""
+        await self._body_store.add_references(earlier.call_id, *duplicate.logged_bodies)
+
+    async def _raise_if_other_environment(self, call: ProxiedCall, server: ServerConfig, earlier: CallState) -> None:
         account = call.session.account
-        earlier_body = parse_json_object(await fetch_body(self._runtime.log, earlier))
-        earlier_environment = earlier_body.get("environment", account.account_digest)
-        are_credentials_guessed = server.account is None  # the config does not list the variables that identify a user
-        if are_credentials_guessed and not account.matches_digest(earlier_environment):
+        earlier_request = parse_json_object(await fetch_body(self._runtime.log, earlier))
+        earlier_environment_digest = earlier_request.get("environment", account.account_digest)
+        are_credentials_guessed = server.account is None
+        if are_credentials_guessed and not account.matches_digest(earlier_environment_digest):
             raise PerhapsRepeatedError("a client with another environment or directory has used the same key")
 
     def _decode_and_mask(self, call: ProxiedCall, stored: bytes | None) -> CallValues:
-        """Decode an earlier call's body for comparison. An older release or config may have masked fewer secrets."""
+        """Decode an earlier call's logged request, whenever `AccountKey` compares its arguments with this call's.
+
+        An older release or config may have masked fewer secrets, which must not count as a difference.
+        """
         body = self._body_store.decode(stored)
         if "arguments" in body and body["arguments"] != call.masker.masked_arguments:
             listed_tool = call.session.tools.get(call.name)
@@ -102,8 +115,8 @@ class KeyedCalls:
             ).masked_arguments
         return body
 
-    async def _is_token_in_use(self, server: ServerConfig, credentials_digest: str) -> bool:
-        """If not, what looks like another user may be the same one with a new token."""
+    async def _are_credentials_in_use(self, server: ServerConfig, credentials_digest: str) -> bool:
+        """Whether the last client to use these credentials is still connected, and the server still accepts them."""
         session = self._last_session_by_credentials.get(credentials_digest)
         if session is None or not session.has_client:
             return False

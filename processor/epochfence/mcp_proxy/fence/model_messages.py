@@ -16,7 +16,7 @@ from epochfence.text.formatting import ellipsize
 
 _DO_NOT_REPEAT = ADVICE[Advice.DO_NOT_REPEAT]
 _REPEAT_UNCHANGED = ADVICE[Advice.REPEAT_UNCHANGED]
-_CHECK_FIRST = f"{ADVICE[Advice.CHECK_FIRST]} after the request has ended."
+_CHECK_EFFECT_BEFORE_REPEATING = f"{ADVICE[Advice.CHECK_FIRST]} after the request has ended."
 RUNNING_OUTCOME = "has not answered yet."
 
 _MAX_ARGUMENT_CHARS = 300
@@ -32,6 +32,7 @@ def format_not_started_with_key(tool: str, reason: str) -> str:
 
 
 def format_ambiguous_account(tool: str, reason: str) -> str:
+    """Reject a call whose key another client has used, when the two clients may or may not be the same user."""
     return (
         f"{tool} was not started: {reason}. It is not known whether both have one account; `account` in the fence's "
         f"config can say it for later calls. {_DO_NOT_REPEAT}"
@@ -76,8 +77,9 @@ def format_replay_notice(tool: str, *, is_same_client: bool) -> str:
 
 
 def format_ambiguous_duplicate(tool: str, age_s: float, outcome: str | None) -> str:
-    """Reject a repeat that may be meant as a new call. `outcome` is None if the accounts may differ."""
-    if outcome is None:
+    """Reject a repeat that may be meant as a new call. The caller withholds `outcome` from other accounts."""
+    may_be_other_account = outcome is None
+    if may_be_other_account:
         detail = "by a client with another environment, which may be yours. It has left without the answer."
     else:
         detail = f"and another write has followed it. That call {outcome}"
@@ -99,7 +101,7 @@ def format_success_outcome(result: dict[str, Any]) -> str:
 
 
 def format_in_doubt_outcome(*, is_idempotent: bool) -> str:
-    advice = _REPEAT_UNCHANGED if is_idempotent else _CHECK_FIRST
+    advice = _REPEAT_UNCHANGED if is_idempotent else _CHECK_EFFECT_BEFORE_REPEATING
     return f"is in doubt: the server has not said whether it took effect, and it may still do so. {advice}"
 
 

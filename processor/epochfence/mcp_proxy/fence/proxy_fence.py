@@ -215,7 +215,7 @@ class ProxyFence(SessionFence):
     async def drain_session(self, session: Session, timeout_s: float) -> None:
         """Wait up to `timeout_s` for a disconnected client's running tools, or longer while a duplicate awaits one."""
         while calls := [c for c in self._in_flight if c.session is session and c.request_state.awaits_response]:
-            await asyncio.wait([call.response_received_or_lost for call in calls], timeout=timeout_s)
+            await asyncio.wait([call.server_wait_ended for call in calls], timeout=timeout_s)
             if not any(isinstance(call, RunToCompletionCall) and call.waiting_duplicates for call in calls):
                 return
             timeout_s = max(timeout_s, 1)  # avoids a busy loop
@@ -367,7 +367,7 @@ class ProxyFence(SessionFence):
         call.ticket.release()
         if call.needs_reply:
             call.reply.set_result(None)  # the server's response goes straight to the client
-            await call.session.forward_to_server(call.request, call.line)
+            await call.session.forward_to_server(call.request, call.raw_request)
 
     async def _run_unless_duplicate(self, call: RunToCompletionCall) -> None:
         await self._ready.wait()
@@ -394,7 +394,7 @@ class ProxyFence(SessionFence):
         if not isinstance(call, RunToCompletionCall):
             return
         if call.outcome.outcome_ready.done() and call.status_proven_by_response is not None:
-            self._deliveries.watcher.resolve(call.outcome, call.status_proven_by_response, call.payload)
+            self._deliveries.watcher.resolve(call.outcome, call.status_proven_by_response, call.encoded_result)
 
     def _blocks_another_call(self, call: ProxiedCall) -> bool:
         """Whether a local client is waiting for another call that cannot start until this one finishes."""

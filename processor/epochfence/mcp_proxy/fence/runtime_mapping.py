@@ -4,7 +4,7 @@ Timeouts: a `write_file` call may run for 30 s. Suppose its server needs 5 s to 
 
     30 s   the call times out and is aborted
     35 s   the server has settled and gone quiet: the write can no longer land (`quiet_ms`)
-    95 s   the proxy stops lingering for a late result
+    90 s   the proxy stops lingering for a late result
 
 The 30 s are extended while the server waits for user input, or if the tool is configured to finish instead of being
 undone. The log's own timeout is fixed when the call starts, so it must allow for the longest extension (`longest_ms`).
@@ -38,7 +38,7 @@ def build_tool_options(server: ServerConfig, tool: ToolConfig) -> dict[str, Any]
         "timeout_ms": max(int(tool.timeout_s * 1000), 1),
         "max_timeout_ms": max_running_ms + max_extension_ms,
         "max_extension_ms": max_extension_ms,
-        "settle_ms": int(get_settle_s(server, tool) * 1000),
+        "settle_ms": int(get_max_effect_delay_s(server, tool) * 1000),
         "linger_ms": int(server.linger_s * 1000),
         "in_doubt": tool.in_doubt,
     }
@@ -54,7 +54,7 @@ class ExtendableTimeoutTool(Tool):
     def quiet_ms(self) -> int:
         """How long after its start a call may take effect. If aborted without an undo, it keeps its locks this long."""
         if self.in_doubt == "finish" and self.undo is None:
-            return self.settle_ms  # the proxy has already waited for the call before aborting it
+            return self.settle_ms  # no running time: the proxy has already waited for the call before aborting it
         max_running_ms = self.longest_ms - self.max_extension_ms  # extensions are too rare to hold every lock for one
         return max_running_ms + self.settle_ms
 
@@ -79,7 +79,7 @@ def strip_server_name(runtime_tool_name: str) -> str:
     return runtime_tool_name.partition("/")[2]
 
 
-def get_settle_s(server: ServerConfig, tool: ToolConfig) -> float:
+def get_max_effect_delay_s(server: ServerConfig, tool: ToolConfig) -> float:
     """How long after its timeout a request may still take effect."""
     return server.settle_s if tool.settle_s is None else tool.settle_s
 

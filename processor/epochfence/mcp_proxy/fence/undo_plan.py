@@ -1,8 +1,13 @@
 """Build the MCP request that undoes a tool call, from the tool's table in the user's config (`ToolConfig`).
 
-For `write_file`, the table might name `read_file` as its `before` tool. If that tool's response matches the pattern
-`before_absent`, the file is new, and the `undo_new` tool deletes it. Otherwise `undo` writes `$.before.text` back. A
-wrong undo destroys data, so every doubtful case raises `NeedsPersonError`, which escalates to an operator.
+    [tools.write_file]
+    before = "read_file"            # reads the old state
+    before_absent = "not found"     # if its response matches this pattern, the file is new
+    undo_new = "delete_file"        # undoes the call if the file is new
+    undo = "write_file"             # otherwise writes `$.before.text` back
+
+Each of these helper calls also has a template for its arguments. A wrong undo destroys data, so every doubtful case
+raises `NeedsPersonError`, which escalates to an operator.
 
 The proxy calls these in order. `mcp probe` shares them, so that it tests exactly the undo that the proxy would send.
 
@@ -68,6 +73,7 @@ async def fetch_old_state(
 
 
 async def fetch_pre_call_values(session: Session, tool: ToolConfig, arguments: dict[str, Any]) -> CallValues:
+    """Do all of step 1, for `mcp probe`."""
     return build_request_values(tool, arguments, meta={}) | await fetch_old_state(session, tool, arguments, meta={})
 
 
@@ -136,6 +142,7 @@ def _require_real_old_content(tool: ToolConfig, values: CallValues) -> None:
 
 
 def _validate_undo_only_if(tool: ToolConfig, arguments: dict[str, Any]) -> None:
+    """Require arguments such as `{mode = "create", "dry_run?" = false}`. One with `?` may also be omitted."""
     for key, expected in tool.undo_only_if.items():
         name = key.removesuffix("?")
         actual = arguments.get(name)

@@ -36,18 +36,18 @@ _POLL_INTERVAL_S = 1.0
 
 
 class UndoableCall(ProxiedCall):
-    """`line` is the raw `request`. `get_runtime` is lazy, because a request can arrive before the log is connected."""
+    """`get_runtime` is lazy, because a request can arrive before the log is connected."""
 
     def __init__(
         self,
         session: Session,
         request: RpcMessage,
-        line: bytes,
+        raw_request: bytes,
         tool: ToolConfig,
         server: ServerConfig,
         get_runtime: Callable[[], CallRuntime],
     ) -> None:
-        super().__init__(session, request, line, tool, server)
+        super().__init__(session, request, raw_request, tool, server)
         self._get_runtime = get_runtime
         self._server_task: ServerTask | None = None
         """The task that the client polls, once `_follow_task` has given it the handle."""
@@ -63,7 +63,7 @@ class UndoableCall(ProxiedCall):
         self._enforce_decision_timeout(execution)
         progress_token = self._listen_for_progress(execution)
         try:
-            response = await self.session.request(self.request, self.line)
+            response = await self.session.request(self.request, self.raw_request)
             return await self._follow_task(response, execution) if is_task_handle(response) else response
         finally:
             if self._input_timer is not None:
@@ -107,7 +107,7 @@ class UndoableCall(ProxiedCall):
         if not isinstance(progress_token, str | int):
             progress_token = f"{PROXY_ID_PREFIX}{secrets.token_hex(8)}"
             params = self.request["params"] | {"_meta": self.meta | {"progressToken": progress_token}}
-            self.line = to_line(self.request | {"params": params})
+            self.raw_request = to_line(self.request | {"params": params})
         self.session.on_progress[progress_token] = lambda _: execution.heartbeat()
         return progress_token
 
