@@ -81,18 +81,18 @@ class UnreplayableCalls:
         self._changed_ids: list[str] = []
         self.missing_input_count = 0
         self.opened_before_count = 0
-        self.may_have_calls = False
+        self.has_ever_had_calls = False
         """False in the usual case of a complete log, which then needs no disk lookups."""
 
     def __contains__(self, call_id: str) -> bool:
-        return self.may_have_calls and call_id in self._calls
+        return self.has_ever_had_calls and call_id in self._calls
 
     def add_missing_input(self, call_id: str, record: CallRecord | None) -> None:
         """Track a call with a missing input. `record` is its last replayed state."""
         if call_id in self._calls:
             return
         self.missing_input_count += 1
-        self.may_have_calls = True
+        self.has_ever_had_calls = True
         self._changed_ids.append(call_id)
         call = self._calls[call_id] = _UnreplayableCall()
         if record is not None:
@@ -106,7 +106,7 @@ class UnreplayableCalls:
         if call_id in self._calls:
             return
         self.opened_before_count += 1
-        self.may_have_calls = True
+        self.has_ever_had_calls = True
         self._changed_ids.append(call_id)
         self._calls[call_id] = _UnreplayableCall(is_expiry_unknown=True)
 

@@ -20,21 +20,21 @@ from epochfence.wire.codec import OutputDecoder
 class CheckpointChecker:
     """Checks the checkpoints of one partition. `last` is the last decision of a transaction, which carries one."""
 
-    def __init__(self, metadata: TopicLayout, findings: PartitionFindings) -> None:
-        self._metadata = metadata
+    def __init__(self, topic_layout: TopicLayout, findings: PartitionFindings) -> None:
+        self._topic_layout = topic_layout
         self._findings = findings
         self._reported_topics: set[str] = set()
 
     def check_topics(self, last: LoggedDecision, checkpoint: Checkpoint) -> None:
         """Check that the checkpoint belongs to these topics. Run this first: a mismatch explains later findings."""
-        metadata = self._metadata
+        topic_layout = self._topic_layout
         detail = "the topics had another partition count"
-        self._check_equal(last, detail, "partition_count", checkpoint.partition_count, metadata.partition_count)
+        self._check_equal(last, detail, "partition_count", checkpoint.partition_count, topic_layout.partition_count)
         names = tuple(position.topic for position in checkpoint.inputs)
-        self._check_equal(last, "it is of other inputs", "inputs", names, metadata.input_topics)
-        current_ids = dict(zip(metadata.input_topics, metadata.input_topic_ids, strict=True))
-        current_ids[metadata.decisions_topic] = metadata.decisions_topic_id
-        logged_ids = checkpoint.topic_ids(metadata.decisions_topic)
+        self._check_equal(last, "it is of other inputs", "inputs", names, topic_layout.input_topics)
+        current_ids = dict(zip(topic_layout.input_topics, topic_layout.input_topic_ids, strict=True))
+        current_ids[topic_layout.decisions_topic] = topic_layout.decisions_topic_id
+        logged_ids = checkpoint.topic_ids(topic_layout.decisions_topic)
         for topic, topic_id in logged_ids.items():
             if topic_id != current_ids.get(topic, topic_id) and topic not in self._reported_topics:
                 self._reported_topics.add(topic)
@@ -45,7 +45,7 @@ class CheckpointChecker:
         self, last: LoggedDecision, checkpoint: Checkpoint, seq: int, next_offsets: Sequence[int]
     ) -> None:
         self._check_equal(last, "its seq is not that of its decision", "seq", checkpoint.seq, seq)
-        offset_by_topic = dict(zip(self._metadata.input_topics, next_offsets, strict=True))
+        offset_by_topic = dict(zip(self._topic_layout.input_topics, next_offsets, strict=True))
         for position in checkpoint.inputs:
             offset = offset_by_topic.get(position.topic, position.next_offset)
             detail = "its next offset is not that after its decisions"
@@ -53,7 +53,7 @@ class CheckpointChecker:
 
     def get_next_offsets(self, checkpoint: Checkpoint) -> list[int]:
         offset_by_topic = {position.topic: position.next_offset for position in checkpoint.inputs}
-        return [offset_by_topic.get(topic, 0) for topic in self._metadata.input_topics]
+        return [offset_by_topic.get(topic, 0) for topic in self._topic_layout.input_topics]
 
     def _check_equal(self, last: LoggedDecision, detail: str, name: str, logged: object, expected: object) -> None:
         if logged != expected:
@@ -62,12 +62,16 @@ class CheckpointChecker:
 
 
 class ChainChecker:
-    """Recomputes the hash chain. Per transaction, call `detect_erasure`, add its records to `running`, then `check`."""
+    """Recomputes the hash chain.
+
+    Per transaction, call `detect_erasure`, add each input and each decision's `strip_unhashed_fields` to
+    `running_hashes`, then call `check_and_advance`. One that readers ignore gets only `check_unlinked_transaction`.
+    """
 
     def __init__(self, log: LogSource, findings: PartitionFindings) -> None:
         self._decoder = OutputDecoder(log.lookup)
         self._findings = findings
-        self.running = RunningChain()
+        self.running_hashes = RunningChain()
         self.is_erased = False
         """Whether the current transaction's payloads were erased, so that its hashes cannot match."""
         self.erased_count = 0
@@ -93,25 +97,30 @@ class ChainChecker:
             self.is_erased = True
             self.erased_count += len(transaction)
 
-    def check_void_run(self, run: list[LoggedDecision], checkpoint: Checkpoint) -> None:
-        """Check decisions that readers ignore (*void* ones) because their checkpoint does not link to the previous one.
+    def check_unlinked_transaction(self, ignored: list[LoggedDecision], checkpoint: Checkpoint) -> None:
+        """Check a transaction that readers ignore because its checkpoint names the wrong predecessor.
 
-        If they hash correctly all the same, the link itself is corrupt.
+        A leftover of a failed write is no fault. But if its hash does follow from the previous checkpoint's, the
+        transaction belongs here, and the checkpoint's reference to its predecessor is corrupt.
         """
-        parts = [self.strip_unhashed_fields(logged, logged.decision) for logged in run if logged.decision is not None]
+        parts = [
+            self.strip_unhashed_fields(logged, logged.decision) for logged in ignored if logged.decision is not None
+        ]
         if self._compute_digest(parts) == checkpoint.chain.decisions:
             detail = "it names another chain value as its predecessor than the one that it was made from"
-            self._findings.add(FindingKind.CHECKPOINT, run[-1].offset, run[-1].decision, detail)
+            self._findings.add(FindingKind.CHECKPOINT, ignored[-1].offset, ignored[-1].decision, detail)
 
     def _compute_digest(self, parts: list[bytes]) -> bytes:
-        return sha256(self.running.head.decisions + b"".join(parts)).digest()
+        return sha256(self.running_hashes.head.decisions + b"".join(parts)).digest()
 
-    def check(self, transaction: list[LoggedDecision], checkpoint: Checkpoint, has_deleted_inputs: bool) -> None:
+    def check_and_advance(
+        self, transaction: list[LoggedDecision], checkpoint: Checkpoint, has_deleted_inputs: bool
+    ) -> None:
         first = transaction[0]
         last = transaction[-1]
         assert first.decision is not None
         assert last.decision is not None
-        computed = self.running.compute_next_head()
+        computed = self.running_hashes.compute_next_head()
         detail = f"it breaks in the transaction of seq {first.decision.seq} to {last.decision.seq}"
         if not self.is_erased and computed.decisions != checkpoint.chain.decisions:
             diff = describe_difference("chain.decisions", checkpoint.chain.decisions, computed.decisions)
@@ -120,4 +129,4 @@ class ChainChecker:
             diff = describe_difference("chain.inputs", checkpoint.chain.inputs, computed.inputs)
             self._findings.add(FindingKind.INPUTS_CHAIN, last.offset, last.decision, detail, *diff)
         # Adopt the logged value, so that one break does not fail every later checkpoint.
-        self.running.commit(checkpoint.chain)
+        self.running_hashes.commit(checkpoint.chain)

@@ -4,19 +4,19 @@ The processor writes one decision per input event, numbered by `seq`. The last d
 checkpoint, which *seals* it. Decisions without a valid checkpoint are *void*: readers ignore them, so they are only
 listed in the proof. `_check_decision` checks that:
 
-1. The decision's `seq` is the partition's next one.
+1. The decision's `seq` is the partition's next one (`ReplayChecker.begin_decision`).
 2. It refers to the next record of its input topic (`InputChecker`).
 3. Replaying that input gives the same decision (`ReplayChecker`).
 4. It satisfies the per-call invariants (`CallInvariantChecker`).
 
 At each checkpoint, `_check_transaction` checks that:
 
-5. The recomputed hash chain (`ChainChecker`) and input offsets (`CheckpointChecker`) match.
-6. The table that stores each call's state equals the replayed state, if it was written at this checkpoint.
-7. The snapshot (a list of unfinished calls for clients to start from), if any, is correct (`SnapshotChecker`).
+5. The snapshot (a list of unfinished calls for clients to start from), if any, is correct (`SnapshotChecker`).
+6. The recomputed hash chain (`ChainChecker`) and input offsets (`CheckpointChecker`) match.
+7. The table that stores each call's state equals the replayed state, if it was written at this checkpoint.
 
 After a mismatch, a checker adopts the logged value or stops comparing that call, so that each fault is reported once.
-If inputs were deleted, check 1 and parts of 4 and 5 still run. If archiving erased the payloads, 1, 2 and 4 do.
+If inputs were deleted, check 1 and parts of 4 and 6 still run. If archiving erased the payloads, 1, 2 and 4 do.
 """
 
 from collections.abc import Callable
@@ -113,7 +113,7 @@ class PartitionVerifier:
         self._partition = partition
         self._proof = proof
         findings = self._findings = PartitionFindings(proof, topic_layout, partition)
-        self._contradictions_before = proof.contradictions
+        self._initial_contradiction_count = proof.contradictions
 
         self._counter = DecisionCounter(proof)
         self._checkpoints = CheckpointChecker(topic_layout, findings)
@@ -188,7 +188,7 @@ class PartitionVerifier:
         self._checkpoint_offsets = self._checkpoints.get_next_offsets(checkpoint)
         self._replay.start_after(checkpoint, self._checkpoint_offsets)
         self._counter.newest_ms = checkpoint.stream_time_ms
-        self._chain.running = RunningChain(checkpoint.chain)
+        self._chain.running_hashes = RunningChain(checkpoint.chain)
         self._cursors.seek(self._checkpoint_offsets)
 
     def _record_void_run(self, run: list[LoggedDecision]) -> None:
@@ -198,7 +198,7 @@ class PartitionVerifier:
         assert last is not None
         continues_log = first.seq == self._replay.state_machine.seq + 1
         if continues_log and last.checkpoint is not None:  # it looks complete, so its checkpoint may be corrupt
-            self._chain.check_void_run(run, last.checkpoint)
+            self._chain.check_unlinked_transaction(run, last.checkpoint)
         void = VoidDecisions(self._partition, run[0].offset, run[-1].offset, first.seq, last.seq, len(run))
         self._proof.note_void(void)
 
@@ -219,7 +219,7 @@ class PartitionVerifier:
             )
 
     def _replay_transaction(self, transaction: list[LoggedDecision], checkpoint: Checkpoint) -> None:
-        """Check each decision, expire calls as the processor did, then check the hash chain and the stream time."""
+        """Check each decision, expire calls as the processor did, then check the hash chain and the expiry clock."""
         replay = self._replay
         last = transaction[-1]
         assert last.decision is not None
@@ -242,7 +242,9 @@ class PartitionVerifier:
         newest_ms = max(logged.decision.input.timestamp_ms for logged in transaction if logged.decision is not None)
         expired_ids = replay.end_transaction(checkpoint, parameters, newest_ms)
         self._invariants.evict(expired_ids)
-        self._chain.check(transaction, checkpoint, has_deleted_inputs=self._inputs.deleted_count > deleted_before)
+        self._chain.check_and_advance(
+            transaction, checkpoint, has_deleted_inputs=self._inputs.deleted_count > deleted_before
+        )
         replay.check_stream_time(last, checkpoint, newest_ms, clock_ms)
 
     def _check_decision(self, logged: LoggedDecision) -> None:
@@ -255,10 +257,10 @@ class PartitionVerifier:
                 "epochfence to verify it"
             )
         self._counter.count(decision)
-        opened_before_range = self._replay.begin_decision(logged.offset, decision)
+        call_predates_verified_range = self._replay.begin_decision(logged.offset, decision)
         chain = self._chain
         hashed_bytes = chain.strip_unhashed_fields(logged, decision)  # clears `decided_at_ms` and `checkpoint` in place
-        chain.running.add_decision(hashed_bytes)
+        chain.running_hashes.add_decision(hashed_bytes)
         event = None
         if decision.reason is Reason.REPAIRED:  # written by `epochfence repair`, without an input
             self._repairs.add(logged, decision)
@@ -268,7 +270,7 @@ class PartitionVerifier:
             if matched_input is not None and not chain.is_erased:
                 record = matched_input.record
                 topic = self._encoded_topics[matched_input.topic_index]
-                chain.running.add_input(topic, record.offset, record.key, record.value)
+                chain.running_hashes.add_input(topic, record.offset, record.key, record.value)
             event = self._replay.check_input(logged.offset, decision, matched_input, is_input_lost or chain.is_erased)
         self._replay.end_decision(decision)
 
@@ -276,7 +278,7 @@ class PartitionVerifier:
             self._findings.add(kind, logged.offset, decision, violation)
 
         is_late_result = self._invariants.check(
-            decision, event, logged.offset, logged.timestamp_ms, add_finding, opened_before_range
+            decision, event, logged.offset, logged.timestamp_ms, add_finding, call_predates_verified_range
         )
         self._undos.add(decision, event, logged.offset)
         if is_late_result:
@@ -287,7 +289,7 @@ class PartitionVerifier:
         replay = self._replay
         self._counter.finish()
         proof.refolded += replay.replayed_count
-        hashes = self._chain.running.head
+        hashes = self._chain.running_hashes.head
         end = ReplayEnd(
             partition=self._partition,
             seq=replay.state_machine.seq,
@@ -295,7 +297,7 @@ class PartitionVerifier:
             inputs_hash=hashes.inputs,
             start_seq=replay.filter.start_seq,
             is_last_transaction_incomplete=has_void_tail,
-            is_consistent=proof.contradictions == self._contradictions_before,
+            is_consistent=proof.contradictions == self._initial_contradiction_count,
             earliest_offset=self._bounds.earliest,
         )
         if end.seq:

@@ -97,7 +97,7 @@ class ReplayChecker:
             self.inputs_by_unknown_schema[unknown_schema] += 1
             self.filter.add_missing_input(decision)
             return None
-        if self.filter.admit(decision):
+        if self.filter.track_and_should_replay(decision):
             self._replay_and_compare(offset, decision, matched_input)
         return matched_input.event
 

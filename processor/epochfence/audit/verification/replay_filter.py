@@ -6,6 +6,22 @@ range or one of its inputs is missing.
 
 The same goes for a ledger, a named list that clients append to. The id of an expired call or ledger can be reused. Each
 use is an incarnation, identified by the offset of the request that created it.
+
+The log has one decision per input (a request, result or timeout), numbered by `seq` and written in transactions. The
+verifier calls:
+
+    start_after                       only if the beginning of the log is missing
+    for each transaction:
+        skip_existing_ledgers         only if it was archived without its user data
+        for each decision:
+            begin_decision            the next steps follow whatever it returns
+            track_and_should_replay   or add_missing_input, if the input is deleted, erased or unreadable
+            end_decision
+        end_transaction
+
+A skipped call expires one retention period after it closes: `end_decision` notes the closing, and `end_transaction`
+the expiry. If it closed before the range, that time is unknown. So `begin_decision` also stops skipping such a call
+when a decision treats its id as new or unknown.
 """
 
 from typing import Final
@@ -42,12 +58,13 @@ class ReplayFilter:
         self.start_seq = 0
         """The seq before the first verified decision; 0 if the log is complete from its beginning."""
         self.complete_after_seq = 0
-        """A record that last changed at or before this seq may be absent from the replayed records."""
+        """For the comparison with stored state: a record last changed at or before this seq may not be replayed."""
         self._min_call_incarnation = 0
         self._min_ledger_incarnation = 0
         self._has_replayed_since_ledgers_dropped = False
 
     def start_after(self, seq: int, next_offsets: list[int]) -> None:
+        """Begin the verified range after `seq`. `next_offsets` has each input topic's first offset in the range."""
         self.start_seq = self.complete_after_seq = seq
         self._min_call_incarnation = self._min_ledger_incarnation = next_offsets[_REQUESTS_TOPIC_INDEX]
 
@@ -61,20 +78,21 @@ class ReplayFilter:
         self._has_replayed_since_ledgers_dropped = False
 
     def begin_decision(self, decision: Decision) -> bool:
-        """Start skipping the decision's call if it opened before the verified range, and return whether it did."""
+        """Return whether the decision's call opened before the verified range. If so, skip it from now on."""
         has_missed_opening = (
             self.start_seq != 0 and decision.call_seq > 1 and decision.call_id not in self._replayed_records
         )
+        # A call that was cancelled before its request arrived has no incarnation.
         opened_before_range = has_missed_opening and (
             decision.incarnation is None or decision.incarnation < self._min_call_incarnation
         )
         if opened_before_range:
             self.skipped_calls.add_opened_before_range(decision.call_id)
-        if self.skipped_calls.may_have_calls:
+        if self.skipped_calls.has_ever_had_calls:
             self.skipped_calls.drop_if_expired(decision)
         return opened_before_range
 
-    def admit(self, decision: Decision) -> bool:
+    def track_and_should_replay(self, decision: Decision) -> bool:
         """Track a decision whose input is intact, and return whether to replay it."""
         if _is_about_ledger(decision):
             self._track_ledger(decision, is_input_missing=False)
@@ -86,6 +104,7 @@ class ReplayFilter:
         return True
 
     def add_missing_input(self, decision: Decision) -> None:
+        """Skip the decision's call or ledger from now on."""
         if _is_about_call(decision):
             self.skipped_calls.add_missing_input(decision.call_id, self._replayed_records.get(decision.call_id))
         elif _is_about_ledger(decision):
@@ -110,9 +129,10 @@ class ReplayFilter:
             self.skipped_calls.update_retention(decision)
 
     def end_transaction(self, stream_time_ms: int, retention_ms: int) -> list[str]:
-        """Return the ids of the skipped calls that expire now."""
-        changed_ids, expired_ids = self.skipped_calls.end_transaction(stream_time_ms, retention_ms)
-        for call_id in changed_ids:
+        """Return the ids of the skipped calls that have expired by `stream_time_ms`, the log's clock."""
+        newly_skipped_or_closed_ids, expired_ids = self.skipped_calls.end_transaction(stream_time_ms, retention_ms)
+        # Their replayed state is outdated, but `drop_call` may only be used between transactions.
+        for call_id in newly_skipped_or_closed_ids:
             self._replayed_records.drop_call(call_id)
         return expired_ids
 

@@ -23,6 +23,7 @@ from epochfence.replay.sealed_runs import LoggedDecision
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.snapshots import decode_snapshot
 
+_UNKNOWN_TOOL: Final = ""
 _MAX_TRACKED_CALLS: Final = 20_000
 """Bounds memory use. Ten times the number of calls that a snapshot can list."""
 
@@ -64,10 +65,10 @@ class SnapshotChecker:
         mark = to_snapshot_mark(decision)
         if not mark:
             return
-        incarnation = decision.incarnation or 0
+        incarnation = decision.incarnation or 0  # never None for a listed decision
         awaits_undo = decision.unsettled
-        finishes_call = decision.verdict in (Verdict.COMMIT, Verdict.SETTLE) and not awaits_undo
-        if finishes_call:
+        accepts_result_or_undo = decision.verdict in (Verdict.COMMIT, Verdict.SETTLE)
+        if accepts_result_or_undo and not awaits_undo:
             self._expected.pop(incarnation, None)
             self._late_effect_at_ms.pop(incarnation, None)
             if len(self._finished_seq) < _MAX_TRACKED_CALLS:
@@ -75,11 +76,13 @@ class SnapshotChecker:
         elif incarnation in self._expected:
             self._expected[incarnation].add(mark)
         elif len(self._expected) < _MAX_TRACKED_CALLS:
-            has_work_left = decision.status is not Status.COMMITTED or awaits_undo or decision.dispatch is not None
+            has_final_outcome = decision.status is Status.COMMITTED
+            starts_tool_or_undo = decision.dispatch is not None
+            has_work_left = not has_final_outcome or awaits_undo or starts_tool_or_undo
             tracks_late_effects = decision.rules_version > 1  # the protocol's first version did not list them
             has_late_effect = not has_work_left and decision.orphaned_effect and tracks_late_effects
             if has_work_left or has_late_effect:
-                self._expected[incarnation] = SnapshotEntry(decision.tool or "", incarnation, [mark])
+                self._expected[incarnation] = SnapshotEntry(decision.tool or _UNKNOWN_TOOL, incarnation, [mark])
             if has_late_effect:
                 self._late_effect_at_ms[incarnation] = stream_time_ms
 
@@ -96,7 +99,8 @@ class SnapshotChecker:
             if expected.first_seq >= snapshot.read_from_seq:
                 break
             entry = entries.get(incarnation)
-            listed_seqs = entry.seqs if entry is not None and expected.tool in ("", entry.tool) else []
+            # Clients select entries by tool, so they would miss one under the wrong tool.
+            listed_seqs = entry.seqs if entry is not None and expected.tool in (_UNKNOWN_TOOL, entry.tool) else []
             # The latest decision is required, whatever its mark.
             required_seqs = [mark for mark in expected.marks if mark > 0] + expected.seqs[-1:]
             for seq in required_seqs:
