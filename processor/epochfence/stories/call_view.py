@@ -11,6 +11,9 @@ The log holds the processor's decision on each event about a call. For a booking
 Attempts are numbered by *epoch*. The late answer is from a stale epoch, and leaves an *orphaned effect*: a booking that
 nobody waits for. So rejected events matter to users too.
 
+A timely answer makes the call DONE, or FAILED if the tool had no effect. The call NEEDS_A_PERSON when an effect may
+remain and no further undo will be dispatched: the attempts have run out, or the effect came after the last undo.
+
 A tool with `in_doubt="finish"` is not undone after a timeout. While `is_finishing` is set, the call stays RUNNING and
 the agent tries to get an answer. If the agent or an operator resolves to keep the effect, the call ends as KEPT.
 
@@ -115,6 +118,7 @@ class CallView(CallData):
         if decision.reason is Reason.OVERSIZED:
             self.given_up_why = self.given_up_why or ReasonCode.RESULT_TOO_LARGE.value
         if decision.orphaned_effect:
+            # Sets `is_reported` if the call has committed and this decision dispatches no undo.
             late_effects.mark_reported_if_no_undo_follows(self, decision)
         if not self._adds_information(decision):
             return
@@ -144,7 +148,11 @@ class CallView(CallData):
         return result.reason is Reason.STALE_EPOCH and not self.is_answered
 
     def _apply_timeout(self, decision: Decision) -> None:
-        """A Timeout that is sent on purpose asks for the undo, unless it asks the agent to accept a late answer."""
+        """Stop finishing if the call was cancelled, by its caller or an operator. A missed deadline changes nothing.
+
+        Two kinds of Timeout, marked in their event ids, only serve to start a new epoch. An operator sends one before
+        resolving the call by hand, and the agent sends one (LATE_RESULT) so that it can accept a late answer.
+        """
         is_deliberate = decision.cause in (Cause.CANCELLED, Cause.OPERATOR)
         if is_deliberate and not prepares_manual_resolution(decision):
             self.is_finishing = reason_codes.parse_event_reason(decision.input.event_id).code == ReasonCode.LATE_RESULT
@@ -153,7 +161,7 @@ class CallView(CallData):
         is_accepted = decision.verdict is not Verdict.REJECT
         if decision.outcome is Outcome.OK:
             if is_accepted or decision.reason is Reason.DOUBLE_COMPENSATION:  # a second undo has run all the same
-                resolutions.record_resolution(self, decision)
+                resolutions.record_resolution(self, decision)  # sets `closed_by`: undo, operator or agent
         elif is_accepted or decision.reason is Reason.STALE_EPOCH:  # an earlier attempt that failed late
             self._apply_undo_failure(decision, event.payload if isinstance(event, Compensation) else None)
 
@@ -177,7 +185,7 @@ class CallView(CallData):
             self._store_arguments_and_answer(dispatch)
         if dispatch.action is not Action.COMPENSATE:
             return
-        late_effects.mark_undo_dispatched(self)
+        self.is_reported = False  # this undo covers every effect so far
         self.given_up_why = self.given_up_why or _describe_cause_for_model(decision)
         if dispatch.attempt == 1 and decision.verdict is Verdict.FENCE:
             self.given_up_at_ms = decision.input.timestamp_ms
@@ -193,18 +201,22 @@ class CallView(CallData):
             self.answer = self.answer or newest_answer
 
     def _next_state(self, decision: Decision) -> State | None:
-        """Return `state_after(decision)`, corrected in the three cases that depend on earlier decisions."""
+        """Return the new state, or None to leave it unchanged.
+
+        `state_after` maps a single decision as the module docstring describes. It returns None for a rejection without
+        an orphaned effect, and for the Timeout before a manual resolution. Three cases also depend on the history.
+        """
         state = state_after(decision)
         if state is None and self.state is State.KEPT and decision.reason is Reason.DOUBLE_COMPENSATION:
             state = State.UNDONE  # an undo was already running when the call was kept
-        if state in (State.UNDONE, State.KEPT) and late_effects.get_outcome_after_undo(self) is not None:
+        if state in (State.UNDONE, State.KEPT) and self.is_reported:
             return State.NEEDS_A_PERSON  # the tool answered after this undo was dispatched, so its effect may remain
         if self.is_finishing and state is State.BEING_UNDONE:
             return State.RUNNING
         return state
 
     def _transition_to(self, state: State | None, at_ms: int) -> bool:
-        if state is None or (state is self.state and self.has_state):
+        if state is None or (state is self.state and self.has_state):  # the first RUNNING counts as a change
             return False
         if state is State.NEEDS_A_PERSON:
             self.has_needed_a_person = True

@@ -7,7 +7,8 @@ the call needs a person, who can undo it by hand or keep the booking (KEPT). Its
     narrow_cause_key      undo-failed-RuntimeError.<digest of the message>
     format_group_reason   timed out, then succeeded; the undo fails: RuntimeError: no booking #
 
-The keys select calls in the console and in `resolve --cause`. The phrase is for reports.
+The keys select calls in the console and in `resolve --cause`. The digest is of `describe_escalation`, after
+`mask_ids`. The phrase is for reports, so it masks less: short numbers such as an HTTP status stay readable.
 """
 
 import re
@@ -99,7 +100,7 @@ def format_group_reason(view: CallView) -> str:
     """Return a short phrase for what went wrong. Long numbers and ids become `#`, so that similar calls match."""
     if view.state is State.RUNNING:
         return ""
-    if view.is_success:
+    if view.is_success:  # DONE, or KEPT because the agent recovered the result after its caller had left
         if (recovered_from := view.finished_by) is None:  # the tool answered in time
             return ""
         return forward_recovery.format_phrase(

@@ -29,10 +29,6 @@ def mark_reported_if_no_undo_follows(call: CallData, late_result: Decision) -> N
         call.was_not_final = True  # the undo should have prevented this later success
 
 
-def mark_undo_dispatched(call: CallData) -> None:
-    call.is_reported = False
-
-
 def clear_if_undone(call: CallData, undo_success: Decision) -> None:
     """Only an undo that was dispatched after the report counts. An earlier one may have missed the effect."""
     is_accepted_after_commit = undo_success.verdict is Verdict.SETTLE

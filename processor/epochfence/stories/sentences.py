@@ -48,9 +48,10 @@ def format_headline(view: CallView) -> str:
     """Return the state in a few words, including who chose to keep the effect instead of undoing it."""
     if view.kept_by is not None:
         return _KEPT_HEADLINES[view.kept_by]
-    if view.state is State.DONE and view.is_finished:  # its result was lost or late, and had to be recovered
+    was_result_recovered = view.is_finished
+    if view.state is State.DONE and was_result_recovered:
         return "done, finished by the fence"
-    if view.is_under_way:
+    if view.is_under_way:  # the caller has stopped waiting, but recovery continues
         return "running, the fence waits for its answer"
     return str(view.state)
 
@@ -58,7 +59,8 @@ def format_headline(view: CallView) -> str:
 def format_call_summary(view: CallView) -> str:
     """Return the full summary, which may include an argument that identifies the call's subject."""
     arguments = get_call_arguments(view)
-    if get_group_kind(view.call_id, view.tool) == TRANSACTION and isinstance(arguments, dict) and "name" in arguments:
+    is_transaction = get_group_kind(view.call_id, view.tool) == TRANSACTION  # logged as a call, with its name
+    if is_transaction and isinstance(arguments, dict) and "name" in arguments:
         name = printable(str(arguments["name"])[:_MAX_NAME_LENGTH])
         return f"{_format_tool_name(view)} {name} {describe_history(view)}"
     if subject := find_subject(view):
