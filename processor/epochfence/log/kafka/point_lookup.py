@@ -3,8 +3,10 @@
 Clients refer to a decision by `seq`, its consecutive number in the partition, but Kafka can only seek to an offset.
 So `fetch_decision` has to search. It keeps the (seq, offset) pairs that it sees as *anchors*, for later guesses.
 
-A decision is valid only once *sealed*, that is, followed by the checkpoint that ends its transaction. An unsealed one
-can have the same `seq` as a later, valid one. `fetch_decision` may use it as an anchor, but never returns it.
+Every record read here is *committed*: Kafka shows it to `read_committed` consumers. That is not enough, because a
+delayed commit request can expose part of a transaction. A decision is valid only once it is also *sealed*, that is,
+followed by the checkpoint with which the processor ends each transaction. An unsealed one can have the same `seq` as a
+later, valid one. `fetch_decision` may use it as an anchor, but never returns it.
 """
 
 import threading
@@ -46,7 +48,11 @@ _SCAN_TIMEOUT_S = 5.0
 _SNAPSHOT_TIMEOUT_S = 20.0
 _TAIL_OFFSETS = 4_000
 _NEARBY_RECORDS = 1_000
-"""The longest gap to scan between requested decisions, and the first step back when searching for a call's opening."""
+"""A distance that counts as short, in two independent searches:
+
+- `_read_neighbors` scans on to the next requested decision if it is at most this many seqs ahead, to save a search.
+- `_find_opening_offset` first steps back this many offsets, to look for the decision that opened a call.
+"""
 _PREFETCH_RECORDS = 500
 _PREFETCH_CACHE_SIZE = 2_000
 _MAX_CACHED_RECORD_BYTES = 4_096
@@ -156,9 +162,10 @@ class PointLookup:
                 return None
 
     def fetch_open_work(self, partition: int, start: int, tool_prefix: str) -> OpenWork | None:
-        """Spare a reader the scan from offset `start`, by fetching only the decisions about unfinished calls.
+        """Return the open work: the decisions about the calls that the newest snapshot lists as unfinished.
 
-        It then continues at `read_from`. Return None if no snapshot lets it skip anything.
+        This spares a reader the scan from offset `start`: it applies them, and continues at the result's `read_from`.
+        Return None if no snapshot lets it skip anything.
         """
         topic = self._decisions_topic
         located = self.fetch_newest_snapshot(partition, start)
@@ -267,9 +274,10 @@ class PointLookup:
         return list(newest)
 
     def _find_opening_offset(self, later: CommittedDecision) -> int:
-        """Return an offset at or before the decision that opened the call, and after the previous ToolCall's.
+        """Return where to scan from for the call's opening: its first decision, which accepted its ToolCall.
 
-        The processor decides `tool-calls` in offset order, so search for the point where it passed this call's offset.
+        The offset is at or before that decision, and after the previous ToolCall's. The processor decides `tool-calls`
+        in offset order, so search for the point where it passed this call's offset.
         """
         tool_call_offset = later.decision.incarnation
         assert tool_call_offset is not None, "a call that was opened has one"
