@@ -10,9 +10,9 @@
 for a thread when cancelled, and limits its threads per *owner* (any hashable key) and nesting depth, so that one slow
 function cannot starve the others. The enclosing block decides how a synchronous function gets a thread:
 
-    (none)                              each call waits for one, and the function is its own owner
+    (none)                                  each call waits for one, and the function is its own owner
     with use_dedicated_threads(owner, ...)  each call waits for one of that owner's
-    async with reserved_thread(owner)   the block waits once, on entry, and its calls start immediately
+    async with reserved_thread(owner)       the block waits once, on entry, and its calls start immediately
 """
 
 import asyncio
