@@ -40,7 +40,7 @@ class Chat:
     def after(self, text, fate):
         shown = [said for asked, reply in VIEWS[self.view](self.stored) for said in ((USER, asked), (MODEL, reply))]
         turn = turn_of([*shown, (USER, text)]).texts().with_salt("chat")
-        receipt = turns.find_matching_fingerprint(turn, self.receipts)
+        receipt = turns.find_last_saved(turn, self.receipts)
         start = receipt.bookmark if receipt else 0
         last = turns.find_last_finished(turn, self.receipts)
         ended = last.end_bookmark if last else 0
@@ -54,7 +54,7 @@ class Chat:
         self._judge(text, start, present)
 
         chat = replace(self, trace=(*self.trace, (text, fate)))
-        if self.calls[start:] and (revoked := turns.rewind_bookmark(turn, self.receipts, start)):
+        if self.calls[start:] and (revoked := turns.copy_unsaved_attempt(turn, self.receipts, start)):
             chat = replace(chat, receipts=(revoked, *chat.receipts))
         if fate == "before the call":
             return chat

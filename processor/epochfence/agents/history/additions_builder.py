@@ -39,6 +39,11 @@ class _Note(NamedTuple):
 
 @dataclass(kw_only=True)
 class AdditionsBuilder:
+    """Call `add`, which fills the outputs `recovered_results` and `calls`, and then `format_notes`.
+
+    If the user has resent a message, call `copy_for_resent_message` last.
+    """
+
     history_text: str
     history_ids: Collection[str]
     """All tool_call_ids in the history."""
@@ -66,45 +71,48 @@ class AdditionsBuilder:
     def _add_missed_call(self, call: MissedCall) -> None:
         if self._is_in_history_text(call.note):
             return
-        if call.is_closed and self.has_success(call):
+        has_result_in_history = call.is_closed
+        if has_result_in_history and self.has_success(call):
             return
-        existing_id = call.tool_call_id if call.is_closed else None
+        existing_id = call.tool_call_id if has_result_in_history else None
         unanswered = next((candidate for candidate in self.unanswered_calls if is_same_call(candidate, call)), None)
-        was_inserted_before = not self._used_ids.isdisjoint(restored_ids.list_restored_ids(call.call_id))
+        is_any_generated_id_used = not self._used_ids.isdisjoint(restored_ids.list_restored_ids(call.call_id))
         if unanswered is not None and self._can_show_as_tool_call(call):
             self.unanswered_calls.remove(unanswered)
             self.recovered_results.append(call)
-        elif was_inserted_before:  # a second insertion could duplicate its id, which providers reject
+        elif is_any_generated_id_used:  # a second insertion could duplicate its id, which providers reject
             self._notes.append(_Note(_format_note(call), existing_id))
         else:
             self._add_call_or_note(call, self._choose_tool_call_id(call), existing_id)
 
     def _add_update(self, update: PendingUpdate) -> None:
-        """Insert the call if its tool has now answered with a success. Other updates, such as an undo, become notes."""
+        """Insert the call if it has now succeeded. Other updates, such as an undo, become notes."""
         possible_ids = (*restored_ids.list_restored_ids(update.call_id), update.tool_call_id)
         existing_id = next((candidate for candidate in possible_ids if candidate in self.history_ids), None)
         if not self._is_relevant(update, has_call=existing_id is not None) or self._is_in_history_text(update.note):
             return
-        if update.answered is None:
+        succeeded_call = update.answered
+        if succeeded_call is None:
             self._notes.append(_Note(update.note, existing_id))
             return
         success_id = restored_ids.make_success_id(update.call_id)
-        shows_success = not self._used_ids.isdisjoint([success_id, restored_ids.to_earlier_turn_id(success_id)])
-        if not shows_success and not self.has_success(update.answered):
-            self._add_call_or_note(update.answered, success_id, existing_id)
+        is_success_id_used = not self._used_ids.isdisjoint([success_id, restored_ids.to_earlier_turn_id(success_id)])
+        if not is_success_id_used and not self.has_success(succeeded_call):
+            self._add_call_or_note(succeeded_call, success_id, existing_id)
 
     def _add_call_or_note(self, call: MissedCall, new_id: str, existing_id: str | None) -> None:
+        is_from_earlier_turn, has_result_in_history = call.is_earlier, call.is_closed
         note = _format_note(call)
-        if not self._can_show_as_tool_call(call) or (call.is_earlier and not self.can_insert_into_earlier_turns):
+        if not self._can_show_as_tool_call(call) or (is_from_earlier_turn and not self.can_insert_into_earlier_turns):
             self._notes.append(_Note(note, existing_id))
             return
-        if call.is_earlier:
+        if is_from_earlier_turn:
             new_id = restored_ids.to_earlier_turn_id(new_id)
         self._used_ids.add(new_id)
         self.calls.append(replace(call, tool_call_id=new_id, note=note))
-        if call.is_closed:
+        if has_result_in_history:
             self._notes.append(_Note(note, existing_id))
-        elif call.is_earlier:  # it goes before the user's message, where trimming may drop it
+        elif is_from_earlier_turn:  # it goes before the user's message, where trimming may drop it
             self._notes.append(_Note(note))
 
     def format_notes(self, list_history_calls: Callable[[], Sequence[tuple[str, str]]]) -> list[str]:
@@ -154,7 +162,7 @@ class AdditionsBuilder:
         return note in self.history_text or format_earlier_turn_line(note) in self.history_text
 
     def _is_relevant(self, update: PendingUpdate, *, has_call: bool) -> bool:
-        """Some updates are for every history, and others only for one that already mentions the call."""
+        """An update is for EVERY history, for one with a note on the call (HAS_NOTE), or with either note or call."""
         if update.audience is Audience.EVERY:
             return True
         has_note = update.mark in self.history_text

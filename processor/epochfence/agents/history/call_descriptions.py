@@ -83,15 +83,15 @@ def to_missed_call(logged: LoggedCall, depth: int, tool: FencedTool | None) -> M
         outcome = f"was called. {error}"
     model_calls = logged.request.path
     if len(model_calls) > depth:
-        _, tool_call_id, name = model_calls[depth]
+        _call_hash, tool_call_id, name_used_by_model = model_calls[depth]
     else:  # application code made the call
-        tool_call_id, name = logged.request.step_tool_call
+        tool_call_id, name_used_by_model = logged.request.step_tool_call
     # False if it was made by a deeper sub-agent, or by the code of another tool.
     is_requested_by_this_model = len(model_calls) == depth + 1 and logged.request.is_direct
     return MissedCall(
         call_id=logged.state.call_id,
         tool=_get_tool_name(logged, tool),
-        name=name,
+        name=name_used_by_model,
         tool_call_id=tool_call_id,
         arguments=_decode_arguments(logged, tool),
         answer=result,
@@ -110,12 +110,16 @@ def _decode_result(state: Committed, tool: FencedTool | None) -> Any:
 
 def _build_error(logged: LoggedCall, tool: FencedTool | None) -> NotDone:
     outcome = _to_aborted_outcome(logged)
+    advice_inputs = replace(logged.facts, is_restored=True)  # time has passed, so advise a retry only if still wanted
     # This leaves out the tool's exception text, which is untrusted and would bypass the framework's output filters.
-    return build_aborted_error(_get_tool_name(logged, tool), outcome, replace(logged.facts, is_restored=True))
+    return build_aborted_error(_get_tool_name(logged, tool), outcome, advice_inputs)
 
 
 def _to_aborted_outcome(logged: LoggedCall) -> Escalated | Compensated | Compensating:
-    """Classify an aborted or rolled-back call: left to an operator, undone, or being undone."""
+    """Classify an aborted or rolled-back call: left to an operator, undone, or being undone.
+
+    Only calls whose effect may exist are reported as missed, so an undo that is not escalated is still in progress.
+    """
     state, undo = logged.state, logged.undo
     if isinstance(undo, Escalated):  # preserve the subclass `Kept`: the operator chose to leave the effect in place
         return type(undo)(state.call_id, state.incarnation, state.epoch, reason=ROLLED_BACK_REASON)
@@ -123,10 +127,12 @@ def _to_aborted_outcome(logged: LoggedCall) -> Escalated | Compensated | Compens
         return Compensating(state.call_id, state.incarnation, state.epoch, reason=ROLLED_BACK_REASON)
     if isinstance(state, Escalated | Compensated | Compensating):
         return state
+    # A fallback: running calls and those without an effect are not reported, and the caller handles successes.
     return Compensating(state.call_id, state.incarnation, state.epoch, reason="unknown")
 
 
 def _short_id(logged: LoggedCall) -> str:
+    """An expired call_id can be used again. The incarnation tells such calls apart."""
     return short_hash(f"{logged.state.call_id}@{logged.state.incarnation}")[:8]
 
 

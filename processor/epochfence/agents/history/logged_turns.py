@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from itertools import groupby, pairwise
 from typing import NamedTuple
 
-from epochfence.agents.history.turn_digests import TurnDigests, digests_conflict
+from epochfence.agents.history.turn_digests import TurnDigests, both_set_and_different
 from epochfence.protocol.conventions.ledgers import TurnFingerprint
 
 ToolCallKey = tuple[str, str]
@@ -70,7 +70,7 @@ class LoggedTurn:
         return self.reply_digest == retained.reply
 
     def has_other_attachments(self, retained: TurnDigests) -> bool:
-        return self.fingerprint is not None and digests_conflict(
+        return self.fingerprint is not None and both_set_and_different(
             self.fingerprint.attachments_digest, retained.attachments
         )
 

@@ -29,7 +29,7 @@ CallPath = Sequence[ModelCallRef]
 
 
 def assume_known(_tool_call_id: str, _name: str) -> bool:
-    """The default `IsKnown`. With it, the fence's own tracking decides which `fence.step` calls are missed."""
+    """The default for `fence.missed(is_known=...)`, for an application that does not search its history."""
     return True
 
 
@@ -59,13 +59,14 @@ class MissedCall:
 
 
 class Audience(Enum):
-    """Which histories should receive an update."""
+    """Which histories should receive a piece of news."""
 
     EVERY = auto()
+    """For example, when a call of the main agent has finished or was undone."""
     HAS_CALL = auto()
-    """Those that contain the call or a note about it."""
+    """Those that contain the call or a note about it. For sub-agents, of which only one made the call."""
     HAS_NOTE = auto()
-    """Those that contain a note about the call."""
+    """Those that contain a note about the call. For the undo of a call that is itself missing from the history."""
 
 
 @explain_fields

@@ -16,7 +16,7 @@ from epochfence.agents.history.history_matcher import HistoryMatcher
 from epochfence.agents.history.missed_calls import IsKnown, Missed, assume_known
 from epochfence.agents.history.missed_report import report_changes
 from epochfence.agents.history.step_outcomes import StepOutcomes
-from epochfence.agents.history.turn_assignment import include_undone_calls
+from epochfence.agents.history.turn_assignment import add_undos_to_report
 from epochfence.agents.scope.call_sites import CallScope
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls.conversations import ConversationUpdates
@@ -32,20 +32,20 @@ class MissedCallsReader:
 
     runtime: CallRuntime
     tools: Mapping[str, FencedTool]  # by name in the log
-    enclosing_calls: CallScope | None
+    scope: CallScope | None  # the tool calls that this agent runs inside
     agent: str
 
     @property
     def is_sub_agent(self) -> bool:
         """Whether this agent runs inside a tool call of another model."""
-        return self.enclosing_calls is not None and bool(self.enclosing_calls.model_tool_calls)
+        return self.scope is not None and bool(self.scope.model_tool_calls)
 
     async def read(self, conversation: str, bookmark: str | None, has_result: IsKnown) -> Missed:
         """Return what was missed since the bookmark. `has_result(tool_call_id, tool name)` searches the history."""
         if self.is_sub_agent:
             return await self._read_for_sub_agent(bookmark, has_result)
         matcher = HistoryMatcher(has_result, agent_path=[])
-        changes = await self.fetch_changes(conversation, bookmark, matcher.consume_or_report_missing)
+        changes = await self.fetch_changes(conversation, bookmark, matcher.consume_and_check_missing)
         return await report_changes(self.runtime, self.tools, conversation, changes)
 
     async def read_for_application(
@@ -58,42 +58,45 @@ class MissedCallsReader:
         if self.is_sub_agent:
             return await self._read_for_sub_agent(bookmark, has_result)
         matcher = HistoryMatcher(has_result, agent_path=[])
-        custom_check = None if has_result is assume_known else cache(has_result)  # `assume_known` is the default
+        # `fence.missed` passes `assume_known` if the application gave no check. Then `steps` alone decides.
+        application_check = None if has_result is assume_known else cache(has_result)
         checked_ids = []
 
         def is_missing(entry: RequestView) -> bool | None:
             if not entry.is_step_call:
-                return matcher.consume_or_report_missing(entry)
+                return matcher.consume_and_check_missing(entry)
             if steps.has_waiting_caller(entry):
                 return None  # too early to tell
-            is_lost = steps.is_lost(conversation, entry, custom_check)
+            is_lost = steps.is_lost(conversation, entry, application_check)
             checked_ids.append(entry.call_id)
             return is_lost
 
         changes = await self.fetch_changes(conversation, bookmark, is_missing)
         # A call that was both lost and undone normally needs no mention. But `steps` is in memory: after a crash, a
         # booking counts as lost even if the model did get its result. So always report the undo of a step call.
-        include_undone_calls(changes, may_be_in_history=lambda logged: logged.request.is_step_call)
-        missed = await report_changes(self.runtime, self.tools, conversation, changes)
-        steps.mark_bookmarked(conversation, checked_ids)  # stop tracking them: the next read starts after them
-        return missed
+        add_undos_to_report(changes, may_be_in_history=lambda logged: logged.request.is_step_call)
+        report = await report_changes(self.runtime, self.tools, conversation, changes)
+        steps.stop_tracking(conversation, checked_ids)  # the next read starts after them
+        return report
 
     async def _read_for_sub_agent(self, bookmark: str | None, has_result: IsKnown) -> Missed:
         """Read the parent agent's conversation, and report only the calls under the enclosing tool call."""
-        enclosing_calls = self.enclosing_calls
-        assert enclosing_calls is not None
-        conversation = enclosing_calls.conversation()
+        scope = self.scope
+        assert scope is not None
+        conversation = scope.conversation()
         if conversation is None:
             return Missed(bookmark)
         # Only an earlier attempt of the enclosing tool call can have lost calls.
-        current_attempt_ids = enclosing_calls.model_tool_calls[-1].sub_agent_call_hashes
-        matcher = HistoryMatcher(has_result, agent_path=enclosing_calls.path, current_attempt_ids=current_attempt_ids)
-        head = await self._raise_if_superseded(enclosing_calls.exclusive_run, conversation)
-        changes = await self.fetch_changes(conversation, bookmark, matcher.consume_or_report_missing, head)
-        return await report_changes(self.runtime, self.tools, conversation, changes, enclosing_calls.path)
+        this_attempt_hashes = scope.model_tool_calls[-1].sub_agent_call_hashes
+        matcher = HistoryMatcher(has_result, agent_path=scope.path, never_lost_hashes=this_attempt_hashes)
+        head = await self._fetch_head_or_raise_if_superseded(scope.exclusive_run, conversation)
+        changes = await self.fetch_changes(conversation, bookmark, matcher.consume_and_check_missing, head)
+        return await report_changes(self.runtime, self.tools, conversation, changes, scope.path)
 
-    async def _raise_if_superseded(self, run: ExclusiveRun | None, conversation: str) -> LedgerHead | None:
-        """Raise if a newer agent run has taken over the conversation. Return the ledger's end if that was fetched."""
+    async def _fetch_head_or_raise_if_superseded(
+        self, run: ExclusiveRun | None, conversation: str
+    ) -> LedgerHead | None:
+        """If `run` claimed this conversation in this log, check that no newer run took over. Otherwise return None."""
         if run is not None and run.has_begun_in(self.runtime.log) and run.conversation == conversation:
             return await run.check()
         return None
@@ -108,11 +111,11 @@ class MissedCallsReader:
     ) -> ConversationUpdates:
         """Load the calls that were lost, completed or rolled back between `bookmark` and `head`, the ledger's end.
 
-        If `is_missing` returns None for a ledger entry, that entry is checked again next time. With `exclusive_run`,
-        this also waits for calls that the agent runs which it superseded may still be opening.
+        If `is_missing` returns None for a ledger entry, that entry is checked again next time. An `exclusive_run`
+        has taken over from older agent runs. Their last calls may still be starting, so this waits for those too.
         """
         # Running calls are waited for, except the enclosing ones, which would deadlock.
-        parent_execution = None if self.enclosing_calls is None else self.enclosing_calls.parent_execution
+        parent_execution = None if self.scope is None else self.scope.parent_execution
         return await self.runtime.unseen(
             conversation,
             bookmark,

@@ -1,7 +1,8 @@
 """Errors and notes that tell a model why a tool call has no result.
 
 Adapters show `str(NotDone)` to the model in place of the result. The text says what happened and whether to retry.
-`calls.advice` chooses that advice.
+`calls.advice` chooses that advice. If the call ends later, the `describe_*` functions word a *note*: a line of text
+that is added to a later message to the model.
 """
 
 from collections.abc import Sequence
@@ -120,22 +121,26 @@ def mask_like_server(error: NotDone, server_text: str) -> None:
         error.args = (str(error).replace(f": {error._error_message})", ")", 1),)
 
 
-def describe_completion(call: str, outcome: object, details: AdviceInputs) -> str:
+def describe_completion(call_text: str, outcome: object, details: AdviceInputs) -> str:
     """Describe the outcome of a call that the model last saw as running, being undone or unknown."""
     if isinstance(outcome, Committed):
-        return f"{call} was still under way, and is done now. Do not repeat it."
+        return f"{call_text} was still under way, and is done now. Do not repeat it."
     if isinstance(outcome, Kept):
-        return f"{call} has ended: an operator has decided that its effect stays. Do not repeat it."
+        return f"{call_text} has ended: an operator has decided that its effect stays. Do not repeat it."
     if isinstance(outcome, Escalated):
-        return f"{call} could be neither finished nor undone, and its effect may stand. {FLAGGED} {_DO_NOT_REPEAT}"
+        report = f"{call_text} could be neither finished nor undone, and its effect may stand."
+        return f"{report} {FLAGGED} {_DO_NOT_REPEAT}"
     advice = _RETRY_IF_STILL_WANTED
     if isinstance(outcome, AbortedState):
-        advice = texts.describe_advice(outcome, replace(details, is_restored=True))  # retry only if still wanted
-    return f"{call} has ended, and no effect of it stands. {advice}"
+        delayed_report_details = replace(details, is_restored=True)  # the user may no longer want a retry
+        advice = texts.describe_advice(outcome, delayed_report_details)
+    return f"{call_text} has ended, and no effect of it stands. {advice}"
 
 
-def describe_retried_call(call: str) -> str:
-    return f"{call} has ended, and no effect of it stands. It was retried since. Go by the answer of the later call."
+def describe_retried_call(call_text: str) -> str:
+    return (
+        f"{call_text} has ended, and no effect of it stands. It was retried since. Go by the answer of the later call."
+    )
 
 
 def build_result_lost_error(tool: str, outcome: Committed) -> NotDone:

@@ -4,6 +4,10 @@ When a user presses Stop, an application may save "Stopped" as the result althou
 denies a call that another attempt of the same turn (a user message and the reply to it) has run. Comparing the history
 with the log finds such *overridden* results, so that the model can be shown the real ones.
 
+Before each model request, the caller runs `fetch_stopped_call_ids` and then `fetch_denied_call_ids`. Each picks some
+logged requests, finds their results in the history by the model's `tool_call_id`, and returns the log's `call_id` of
+those that disagree with the logged outcome.
+
 A real result that an output hook rewrote can look overridden too. It is shown once more, through the same hook.
 """
 
@@ -23,8 +27,9 @@ from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Committed
 from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry, TurnMark
 
+_Request = LedgerRecord[CallRequested]
 ResultGetter = Callable[[str], Sequence[Any]]
-"""Returns the contents of a tool_call_id's results, or nothing if they are known to come from the fence."""
+"""Returns the contents of a tool_call_id's results, or nothing if epochfence is known to have written them."""
 
 _MAX_CHECKED = 64
 """Bounds the log queries per turn for applications that never record the end of a turn."""
@@ -37,60 +42,62 @@ class OverriddenResultFinder:
     agent: str
     get_results: ResultGetter
     maybe_denied_tool_call_ids: Container[str]
-    cancelled_site_ids: Container[str]
-    """The model's tool calls whose caller was cancelled in this process."""
+    """Calls whose result may not come from the tool. Some frameworks do not say whether a denial was the cause."""
+    cancelled_call_hashes: Container[str]
+    """Calls that were cancelled in this process. Models reuse tool_call_ids, so these are hashes of unique ids."""
 
     async def fetch_stopped_call_ids(
         self,
         call_log: CallLog,
         entries: Sequence[LedgerRecord[ConversationEntry]],
         head: LedgerHead,
-        finished_turns: FingerprintLog,
+        text_fingerprints: FingerprintLog,
         *,
         has_model_replied: bool,
     ) -> set[str]:
-        # Once the model has replied in this turn, only a cancelled call can have been saved as "Stopped".
-        site_ids = self.cancelled_site_ids if has_model_replied else None
-        requests = select_requests_to_check(entries, self.agent, self.get_results, site_ids)
+        """Check the calls of unfinished turns, since Stop interrupts a turn. `head` identifies the list of `entries`.
+
+        A finished turn leaves an end entry if it has an id. It leaves a fingerprint of its text, in a separate list,
+        unless the application chose that id. Either one excludes its calls.
+        """
+        requests = self._list_model_requests(entries)
+        if has_model_replied:  # in this turn; from then on, only a cancelled call can have been saved as "Stopped"
+            requests = [request for request in requests if request.entry.path[0].site_id in self.cancelled_call_hashes]
+        requests = _drop_requests_with_turn_end_entry(requests, entries)[-_MAX_CHECKED:]
+        requests = [request for request in requests if self.get_results(_get_tool_call_id(request))]
         if not requests:
             return set()
-        requests = await finished_turns.select_calls_of_unfinished_turns(requests, head)
-        return await fetch_overridden_ids(call_log, requests, self.get_results)
+        requests = await text_fingerprints.drop_calls_of_fingerprinted_turns(requests, head)
+        return await _fetch_overridden_ids(call_log, requests, self.get_results)
 
     async def fetch_denied_call_ids(
         self, call_log: CallLog, entries: Sequence[LedgerRecord[ConversationEntry]]
     ) -> set[str]:
         """Finished turns count too, since the attempt that ran the call may have finished."""
-        requests = [request for request in find_first_requests(entries, self.agent) if request.entry.path]
+        requests = self._list_model_requests(entries)
         denied = [request for request in requests if _get_tool_call_id(request) in self.maybe_denied_tool_call_ids]
-        return await fetch_overridden_ids(call_log, denied[-_MAX_CHECKED:], self.get_results) if denied else set()
+        return await _fetch_overridden_ids(call_log, denied[-_MAX_CHECKED:], self.get_results) if denied else set()
+
+    def _list_model_requests(self, entries: Sequence[LedgerRecord[ConversationEntry]]) -> list[_Request]:
+        """Return the earliest request for each call (a replay logs another), if a model caused it.
+
+        `path` is the stack of the model's tool calls, outermost first. It is empty for the application's own calls.
+        """
+        return [request for request in find_first_requests(entries, self.agent) if request.entry.path]
 
 
-def select_requests_to_check(
-    entries: Sequence[LedgerRecord[ConversationEntry]],
-    agent: str,
-    get_results: ResultGetter,
-    site_ids: Container[str] | None,
-) -> list[LedgerRecord[CallRequested]]:
-    """Return the model's requests from unfinished turns that have a result of unknown origin.
-
-    `site_ids`, unless None, limits the search to those model calls. `path[0]` is a request's outermost model call.
-    """
+def _drop_requests_with_turn_end_entry(
+    requests: list[_Request], entries: Sequence[LedgerRecord[ConversationEntry]]
+) -> list[_Request]:
     end_by_turn = {
         record.entry.turn: record.number
         for record in entries
         if isinstance(record.entry, TurnMark) and record.entry.bookmark  # only the mark that ends a turn has a bookmark
     }
-    requests = [request for request in find_first_requests(entries, agent) if request.entry.path]
-    if site_ids is not None:
-        requests = [request for request in requests if request.entry.path[0].site_id in site_ids]
-    unfinished = [request for request in requests if request.number > end_by_turn.get(request.entry.turn_id or "", 0)]
-    return [request for request in unfinished[-_MAX_CHECKED:] if get_results(_get_tool_call_id(request))]
+    return [request for request in requests if request.number > end_by_turn.get(request.entry.turn_id or "", 0)]
 
 
-async def fetch_overridden_ids(
-    call_log: CallLog, requests: Sequence[LedgerRecord[CallRequested]], get_results: ResultGetter
-) -> set[str]:
+async def _fetch_overridden_ids(call_log: CallLog, requests: Sequence[_Request], get_results: ResultGetter) -> set[str]:
     """Return the call_ids whose logged outcome matches none of their results in the history."""
     states = await asyncio.gather(*(call_log.fetch_state(request.entry.call_id) for request in requests))
     return {
@@ -101,6 +108,11 @@ async def fetch_overridden_ids(
 
 
 def _reflects_outcome(result: Any, state: CallState | None) -> bool:
+    """Return whether the model can be left with this result.
+
+    If the call left no effect, no text can hide one. An abort message is epochfence's own error with retry advice,
+    unlike the application's "Stopped". Any other result must contain what the tool returned.
+    """
     if state is None or has_no_effect(state) or is_abort_message(str(result)):
         return True
     if not isinstance(state, Committed):
@@ -108,5 +120,5 @@ def _reflects_outcome(result: Any, state: CallState | None) -> bool:
     return contains_return_value(result, parse_json_object(state.payload).get("returned"))
 
 
-def _get_tool_call_id(request: LedgerRecord[CallRequested]) -> str:
+def _get_tool_call_id(request: _Request) -> str:
     return str(request.entry.path[0].tool_call_id)

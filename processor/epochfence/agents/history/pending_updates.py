@@ -119,7 +119,8 @@ def _render_update(draft: _UpdateDraft, tool: FencedTool | None, path: CallPath,
     note = f"{render(format_redacted(logged, tool))} {tag}"
     tool_text = render(format_unredacted(logged, tool))
     call_to_insert = None
-    if isinstance(logged.state, Committed) and logged.undo is None:
+    is_rolled_back = logged.undo is not None
+    if isinstance(logged.state, Committed) and not is_rolled_back:
         call_to_insert = replace(to_missed_call(logged, depth, tool), note=note)
         tool_text += f" {format_result(logged.state)}"
     return PendingUpdate(

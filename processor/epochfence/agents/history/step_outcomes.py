@@ -1,13 +1,13 @@
 """Track which results have reached their callers, which the log does not show.
 
-An application calls `book()` inside `with fence.step(...)`. If it crashes before saving the result, `fence.missed` must
-report the booking as lost after the restart. Without a crash it must not. So this process keeps track:
+A hand-written agent loop calls `book()` inside a *step*, a named `with fence.step(...)` block. If it crashes before
+saving the result, `fence.missed` must report the booking as lost after the restart. Without a crash it must not.
 
-1. `wait` remembers each success that it returns.
-2. `fence.missed` asks `is_lost` about each new call. It returns a bookmark (a cursor that the application saves) past
-   those calls, so `mark_bookmarked` forgets them.
-3. When the fence closes, `record_deliveries` logs the rest for other processes. After an error, `discard_returned`
-   runs first.
+1. Each call goes through `wait`, which remembers the successes that it returns.
+2. Before a model request, the application calls `fence.missed`. For each new log entry, that asks `has_waiting_caller`
+   (if so, it postpones the entry) and then `is_lost`. Finally it passes the checked calls to `stop_tracking`.
+3. When the fence closes, `record_deliveries` logs the successes that are still tracked, so that other processes do not
+   report them. If the application failed, `discard_returned` runs first.
 
 If an agent framework makes the call, its chat history shows what arrived, so only cancellations are tracked.
 """
@@ -34,24 +34,25 @@ class StepOutcomes:
 
     def __init__(self) -> None:
         self._waiters_by_step: Counter[str] = Counter()
-        self._cancelled_steps: dict[str, None] = BoundedDict(_MAX_TRACKED)
+        self._interrupted_steps: dict[str, None] = BoundedDict(_MAX_TRACKED)
+        """Steps in which a wait raised. Never cleared: a later success may not replace what the caller saved then."""
         self._returned: dict[tuple[str, str], Mapping[str, Any]] = BoundedDict(_MAX_TRACKED)
         """Request metadata of returned successes, by (conversation, call_id)."""
-        self._uses_bookmarks = False  # the application calls `fence.missed`
+        self._application_checks_for_lost_calls = False
         self.cancelled_model_calls: dict[str, None] = BoundedDict(_MAX_TRACKED)
-        """Hashed ids of calls for which the history may hold a placeholder, such as "Stopped"."""
+        """Hashed ids of cancelled framework calls. `overridden_results` checks if they were saved as "Stopped"."""
 
     async def wait(self, runtime: CallRuntime, started: Started) -> CallResult:
         """Wait for a call's result, and record whether its caller got it."""
         request = started.call.request
         if request.conversation is None or not RequestView(request.note).is_step_call:
-            return await self._wait_for_model_call(runtime, started)
+            return await self._wait_for_framework_call(runtime, started)
         step = request.identity.step
         self._waiters_by_step[step] += 1
         try:
             call_result = await runtime.wait(started)
         except BaseException:
-            self._cancelled_steps[step] = None
+            self._interrupted_steps[step] = None
             raise
         finally:
             self._waiters_by_step[step] -= 1
@@ -61,42 +62,43 @@ class StepOutcomes:
             self._returned[request.conversation, call_result.outcome.call_id] = request.note
         return call_result
 
-    async def _wait_for_model_call(self, runtime: CallRuntime, started: Started) -> CallResult:
+    async def _wait_for_framework_call(self, runtime: CallRuntime, started: Started) -> CallResult:
         """Wait for a call made through a framework, and record a cancellation under the model's tool call."""
         enclosing_calls = RequestView(started.call.request.note).path
         if not enclosing_calls:
             return await runtime.wait(started)
-        outermost_id = enclosing_calls[0].site_id
-        self.cancelled_model_calls.pop(outermost_id, None)
+        outermost_call_hash = enclosing_calls[0].site_id
+        self.cancelled_model_calls.pop(outermost_call_hash, None)
         try:
             return await runtime.wait(started)
         except CancelledError:
-            self.cancelled_model_calls[outermost_id] = None
+            self.cancelled_model_calls[outermost_call_hash] = None
             raise
 
-    def has_waiting_caller(self, request: RequestView) -> bool:
-        return request.step in self._waiters_by_step
+    def has_waiting_caller(self, entry: RequestView) -> bool:
+        return entry.step in self._waiters_by_step
 
-    def is_lost(
-        self, conversation: str, request: RequestView, is_in_history: Callable[[str, str], bool] | None
-    ) -> bool:
-        """Whether the application missed the outcome of a request that no caller is waiting for.
+    def is_lost(self, conversation: str, entry: RequestView, is_in_history: Callable[[str, str], bool] | None) -> bool:
+        """Whether the application missed a call's result. `entry` logs either its request or a delivery of its result.
 
         `is_in_history(tool_call_id, tool)` is the application's optional check of what it has saved.
         """
-        if is_in_history is not None and not is_in_history(*request.step_tool_call):
+        if is_in_history is not None and not is_in_history(*entry.step_tool_call):
             return True
-        if request.step is None:
-            return False  # it cannot be tracked
-        will_be_reported_later = request.is_awaited
-        if will_be_reported_later or (conversation, request.call_id) in self._returned:
+        if entry.step is None:
+            return False  # a logged delivery, as from `record_deliveries`, names the tool call but no step
+        # The log shows that the caller was told, say, "timed out, being undone". `fence.missed` reports how such a call
+        # ends separately from the lost calls.
+        got_interim_result = entry.is_awaited
+        if got_interim_result or (conversation, entry.call_id) in self._returned:
             return False
         if is_in_history is None:
             return True  # nothing shows that it arrived
-        return request.step in self._cancelled_steps  # what a cancelled caller saved is not the real result
+        return entry.step in self._interrupted_steps  # what an interrupted caller saved is not the real result
 
-    def mark_bookmarked(self, conversation: str, call_ids: Iterable[str]) -> None:
-        self._uses_bookmarks = True
+    def stop_tracking(self, conversation: str, call_ids: Iterable[str]) -> None:
+        """Forget calls that `fence.missed` has checked. Its next read starts after them."""
+        self._application_checks_for_lost_calls = True
         for call_id in call_ids:
             self._returned.pop((conversation, call_id), None)
 
@@ -105,6 +107,7 @@ class StepOutcomes:
         self._returned.clear()
 
     async def record_deliveries(self, call_log: CallLog, agent: str) -> None:
-        while self._uses_bookmarks and self._returned:
+        """Log the returned successes. Skip the writes if this process never used `fence.missed`, which they are for."""
+        while self._application_checks_for_lost_calls and self._returned:
             (conversation, call_id), metadata = self._returned.popitem()
             await call_log.ledger(ledgers.conversation(conversation)).append(OutcomeReported(call_id, agent, metadata))

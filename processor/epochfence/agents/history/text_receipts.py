@@ -1,14 +1,18 @@
 """Recognize finished chat turns by their text, for applications that supply no turn ids.
 
 Turn A books a seat and replies. Turn B books a hotel and crashes. If the application saves only text, its history has
-neither call, but the model needs to be told only about the hotel. To tell the two apart:
+neither call, but the model needs to be told only about the hotel. So after A's final reply, `record_end` logs a
+*fingerprint*: digests of A's messages, and two *bookmarks* (positions in the conversation's list of calls).
 
-1. After A, `record_end` logs a *fingerprint*: digests of A's messages. It comes with a *bookmark*, the position in the
-   conversation's list of calls up to which the model had been informed.
-2. Later, `find_bookmark` matches the history's text to A's fingerprint. Only the hotel comes after its bookmark.
+- `bookmark`: how far the model had been informed at its last request. None if no list of calls had been read.
+- `end_bookmark`: the list's length when A ended. It is further on if a call was logged while the model was replying.
 
-If A finishes but the application fails to save it, the user may send A's message again. A's bookmark must then not
-hide the seat, which `supersede_unsaved_attempt` ensures.
+Before each model request, a new `FingerprintLog` is used in this order. Each step runs only in the case named:
+
+1. `find_bookmark`, if neither the history nor turn ids say where to start reading. It finds A's, before the hotel.
+2. `drop_calls_of_fingerprinted_turns`, if some results in the history may be placeholders such as "Stopped".
+3. `supersede_unsaved_attempt` and then `fetch_last_turn_end`, if calls were missed whose turn no id reveals. The end
+   tells the calls of finished turns from those of an interrupted one.
 
 Fingerprints and calls are two append-only lists. A `LedgerHead` has a list's identity and length. A bookmark is a
 string that names both a list and a position, so converting one requires the head.
@@ -32,7 +36,10 @@ _READ_LIMIT = 32
 
 
 class FingerprintLog:
-    """Serves one model request. `get_digests` hashes the history, or returns None if it has no user message."""
+    """Serves one model request, or one `record_end`. Reads share one snapshot, which omits this object's appends.
+
+    `get_digests` hashes the history, or returns None if it has no user message.
+    """
 
     def __init__(
         self, call_log: CallLog, agent: str, conversation: str, get_digests: Callable[[], HistoryDigests | None]
@@ -64,7 +71,7 @@ class FingerprintLog:
     async def record_end(self, calls_head: LedgerHead | None, bookmark: str | None, reply: str | None) -> None:
         """Log the turn's fingerprint, with the position at which it ended.
 
-        Do so even without calls, or a later rollback could not tell this turn from one that summarizes earlier turns.
+        Do so even without calls: if the user later edits a message, the rollback locates it by these fingerprints.
         """
         history_digests = self._get_digests()
         if history_digests is None:
@@ -77,38 +84,19 @@ class FingerprintLog:
         await self._fingerprints.append(fingerprint)
 
     async def find_bookmark(self) -> str | None:
-        """Return the bookmark of the latest turn that has a reply in the history."""
+        """Return the bookmark of the latest answered turn in the history whose digests match a fingerprint."""
         history_digests = self._get_digests()
         if history_digests is None or not history_digests.replied_turns:  # no earlier turn has a reply
             return None
         # Fast path: that turn usually has the newest fingerprint.
         for newest in await self._read_newest_first(limit=1):
-            if text_turns.directly_follows(self._salt_last_two_turns(history_digests), newest):
+            if text_turns.matches_last_reply(self._salt_last_two_turns(history_digests), newest):
                 return newest.bookmark
         assert self.salted_digests is not None
-        fingerprint = text_turns.find_matching_fingerprint(self.salted_digests, await self._read_newest_first())
+        fingerprint = text_turns.find_last_saved(self.salted_digests, await self._read_newest_first())
         return None if fingerprint is None else fingerprint.bookmark
 
-    async def supersede_unsaved_attempt(self, read_from: str | None) -> None:
-        """If this turn retries one that finished but was never saved, log that fingerprint again with `read_from`.
-
-        `read_from` is the bookmark that this attempt started from. Both attempts have the same text, so `find_bookmark`
-        could otherwise return the first one's bookmark, and skip calls that the history lacks.
-        """
-        if self.salted_digests is None:
-            return
-        replacement = text_turns.rewind_bookmark(self.salted_digests, await self._read_newest_first(), read_from)
-        if replacement is not None:
-            await self._fingerprints.append(replacement)
-
-    async def fetch_last_turn_end(self, calls_head: LedgerHead) -> int:
-        """Return the position in the list of calls at which the last finished turn ended, or 0."""
-        if self.salted_digests is None:
-            return 0
-        fingerprint = text_turns.find_last_finished(self.salted_digests, await self._read_newest_first())
-        return 0 if fingerprint is None else get_end_position(fingerprint, calls_head)
-
-    async def select_calls_of_unfinished_turns(
+    async def drop_calls_of_fingerprinted_turns(
         self, calls: list[LedgerRecord[CallRequested]], calls_head: LedgerHead
     ) -> list[LedgerRecord[CallRequested]]:
         """Return the calls whose turn has not finished since they were logged."""
@@ -124,6 +112,30 @@ class FingerprintLog:
         # read.
         assumed_end = get_end_position(recent[-1], calls_head) if len(recent) == _READ_LIMIT else 0
         return [call for call in calls if call.number > end_by_turn.get(call.entry.turn_digest or "", assumed_end)]
+
+    async def supersede_unsaved_attempt(self, start_bookmark: str | None) -> None:
+        """If this turn retries one that finished but was never saved, log that fingerprint again with `start_bookmark`.
+
+        That is where this attempt started reading. Both attempts have the same text, so a later request's
+        `find_bookmark` could otherwise return the first one's bookmark, and skip calls that the history lacks.
+        """
+        if self.salted_digests is None:
+            return
+        replacement = text_turns.copy_unsaved_attempt(
+            self.salted_digests, await self._read_newest_first(), start_bookmark
+        )
+        if replacement is not None:
+            await self._fingerprints.append(replacement)
+
+    async def fetch_last_turn_end(self, calls_head: LedgerHead) -> int:
+        """Return the position in the list of calls at which the last finished turn ended, or 0.
+
+        Unlike in `find_bookmark`, the history need not have that turn. Only unsaved attempts at this turn are skipped.
+        """
+        if self.salted_digests is None:
+            return 0
+        fingerprint = text_turns.find_last_finished(self.salted_digests, await self._read_newest_first())
+        return 0 if fingerprint is None else get_end_position(fingerprint, calls_head)
 
 
 def get_end_position(fingerprint: TurnFingerprint, calls_head: LedgerHead) -> int:

@@ -11,20 +11,24 @@ To tell these cases apart, each completed turn leaves a *fingerprint* in the log
     previous_turn_digest         the `turn_digest` of the last answered turn in the history that it started from
     bookmark                     the log position that the model had seen; calls before it need not be added back
 
-The functions here compare fingerprints with the history's `TurnDigests`, whose `text` and `reply` are digests too.
+Digests of its attachments, message id and last tool call id break ties. A missing part has the digest "", as does the
+predecessor of a first turn. The history's turns are hashed likewise. Before a model request, the caller:
+
+1. reads the calls after the bookmark of `find_last_saved`, trying the shortcut `matches_last_reply` first;
+2. stops if none of them needs reporting, and otherwise logs the result of `copy_unsaved_attempt` for later requests;
+3. asks `find_last_finished`, without that copy, which turn ended last, whether or not the application saved it;
+4. asks `is_from_earlier_turn` for each call to report, with `has_turn_ended` set if the call precedes that end.
 """
 
 from collections.abc import Sequence
 from dataclasses import replace
 
-from epochfence.agents.history.turn_digests import HistoryDigests, TurnDigests, digests_conflict
+from epochfence.agents.history.turn_digests import HistoryDigests, TurnDigests, both_set_and_different
 from epochfence.protocol.conventions.ledgers import TurnFingerprint
 from epochfence.protocol.conventions.request_metadata import RequestMetadata
 
 
-def find_matching_fingerprint(
-    history: HistoryDigests, newest_first: Sequence[TurnFingerprint]
-) -> TurnFingerprint | None:
+def find_last_saved(history: HistoryDigests, newest_first: Sequence[TurnFingerprint]) -> TurnFingerprint | None:
     """Return the fingerprint of the latest answered turn in the history that has one.
 
     A wrong match would hide lost calls behind its bookmark, so reject a fingerprint that may be from another turn.
@@ -34,7 +38,7 @@ def find_matching_fingerprint(
     saves_exact_replies = any(turn.reply in replies for turn in history.replied_turns)
     for turn in reversed(history.replied_turns):
         for fingerprint in _list_candidates(turn, newest_first):
-            if digests_conflict(fingerprint.attachments_digest, turn.attachments):
+            if both_set_and_different(fingerprint.attachments_digest, turn.attachments):
                 continue
             has_other_reply = saves_exact_replies and fingerprint.reply_digest not in ("", turn.reply)
             if not has_other_reply and not _may_be_later_turn(fingerprint, turn, history):
@@ -67,16 +71,16 @@ def _may_be_later_turn(fingerprint: TurnFingerprint, turn: TurnDigests, history:
     return fingerprint.previous_turn_digest in (history.last_replied.turn_digest, turn.turn_digest)
 
 
-def directly_follows(history: HistoryDigests, newest: TurnFingerprint) -> bool:
+def matches_last_reply(history: HistoryDigests, newest: TurnFingerprint) -> bool:
     """Return whether the last answered turn has the newest fingerprint, so that older fingerprints need not be read."""
     return (
         bool(newest.reply_digest)
         and newest.reply_digest == history.last_replied.reply
-        and find_matching_fingerprint(history, [newest]) is newest
+        and find_last_saved(history, [newest]) is newest
     )
 
 
-def rewind_bookmark(
+def copy_unsaved_attempt(
     history: HistoryDigests, newest_first: Sequence[TurnFingerprint], bookmark: str | None
 ) -> TurnFingerprint | None:
     """If the newest fingerprint is from an earlier attempt at the current turn, copy it with the history's `bookmark`.
@@ -105,19 +109,19 @@ def find_last_finished(history: HistoryDigests, newest_first: Sequence[TurnFinge
 def _count_lost_turns(last_saved: TurnDigests, newest_first: Sequence[TurnFingerprint]) -> int:
     """Count the newest fingerprints whose turns are provably missing from a history that ends in `last_saved`.
 
-    If the history ends in A, the fingerprints [C after A, B after A, A] prove that two turns were lost. A must also be
-    distinguishable from B and C: if an application keeps only one turn, and each is "Next", "Done", the history looks
-    the same whether or not the last turn was saved.
+    If the history ends in A, the fingerprints [C after A, B after A, A] prove that two turns were lost. "After A" means
+    that the fingerprint names A's turn digest and reply as its predecessor's. Collect those until A's own is reached.
+
+    A must be distinguishable from B and C: if an application keeps only one turn, and each is "Next", "Done", the
+    history looks the same whether or not the last turn was saved.
     """
     maybe_lost: list[TurnFingerprint] = []
     for fingerprint in newest_first:
-        is_fingerprint_of_last_saved = all(
-            _is_better_match(last_saved, fingerprint, than=later) for later in maybe_lost
-        )
-        if maybe_lost and is_fingerprint_of_last_saved:  # reached A, having collected C and B
-            return len(maybe_lost)
+        if maybe_lost and all(_is_better_match(last_saved, fingerprint, than=later) for later in maybe_lost):
+            return len(maybe_lost)  # this is A, and `maybe_lost` is [C, B]
+        started_from_last_saved = last_saved.directly_precedes(fingerprint)
         # A turn without reply text is not provably lost: the application may have omitted it deliberately.
-        if not last_saved.directly_precedes(fingerprint) or not fingerprint.reply_digest:
+        if not started_from_last_saved or not fingerprint.reply_digest:
             break
         maybe_lost.append(fingerprint)
     return 0
@@ -131,7 +135,9 @@ def _is_better_match(turn: TurnDigests, fingerprint: TurnFingerprint, *, than: T
         (turn.tool_call, fingerprint.tool_call_digest, than.tool_call_digest),
         (turn.attachments, fingerprint.attachments_digest, than.attachments_digest),
     ]
-    rules_out_other = any(actual == logged and digests_conflict(actual, other) for actual, logged, other in digests)
+    rules_out_other = any(
+        actual == logged and both_set_and_different(actual, other) for actual, logged, other in digests
+    )
     return turn.text == fingerprint.text_digest and rules_out_other
 
 
@@ -145,8 +151,9 @@ def is_from_earlier_turn(
     """
     if entry.turn_digest != history.current.turn_digest:
         return True
-    if digests_conflict(entry.attachments_digest, history.current.attachments):
+    if both_set_and_different(entry.attachments_digest, history.current.attachments):
         return True
-    has_same_id = entry.message_digest == history.current.message_id
+    message_id_digest = entry.message_digest
+    has_same_id = message_id_digest == history.current.message_id
     is_replay = has_older_bookmark or has_same_id
     return has_turn_ended and not is_replay

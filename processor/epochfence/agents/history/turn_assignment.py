@@ -22,12 +22,12 @@ async def assign_turns(
     changes: ConversationUpdates,
     turn_log: TurnLog,
     head: LedgerHead,
-    read_from: str | None,
+    start_bookmark: str | None,
     current_turn_call_ids: Container[str],
     *,
     has_bookmark: bool,
 ) -> list[LoggedCall]:
-    """Return the calls of earlier turns. `changes` was read between the bookmark `read_from` and `head`.
+    """Return the calls of earlier turns. `changes` was read between `start_bookmark` and `head`.
 
     `has_bookmark` says that the history itself carried that bookmark. `current_turn_call_ids` skip the text comparison.
     """
@@ -40,10 +40,10 @@ async def assign_turns(
     # This turn may repeat one that finished but was never saved. Its fingerprint would hide calls that the history
     # lacks.
     fingerprints = turn_log.fingerprints
-    await fingerprints.supersede_unsaved_attempt(read_from)
+    await fingerprints.supersede_unsaved_attempt(start_bookmark)
     last_turn_end = await fingerprints.fetch_last_turn_end(head)
     if not has_bookmark:  # a summary or an edited reply may still mention calls from finished turns
-        include_undone_calls(changes, lambda logged: logged.number <= last_turn_end)
+        add_undos_to_report(changes, lambda logged: logged.number <= last_turn_end)
 
     def is_earlier_by_text(logged: LoggedCall) -> bool:
         if turn_log.can_compare_ids(logged) or logged.call.call_id in current_turn_call_ids:
@@ -61,7 +61,7 @@ async def assign_turns(
     return earlier
 
 
-def include_undone_calls(changes: ConversationUpdates, may_be_in_history: Callable[[LoggedCall], bool]) -> None:
+def add_undos_to_report(changes: ConversationUpdates, may_be_in_history: Callable[[LoggedCall], bool]) -> None:
     """Report a lost call's undo only if its success `may_be_in_history`, for example in a saved reply."""
     changes.taken_back += filter(may_be_in_history, changes.lost_and_undone)
     changes.lost_and_undone = [logged for logged in changes.lost_and_undone if not may_be_in_history(logged)]

@@ -7,8 +7,8 @@ reduces every turn to its `TurnDigests`, so that the log never holds the text:
     user: "Book seat 12"    (no reply)          `previous`
     user: "Add a meal"                          `current`
 
-When a turn ends, its digests are logged as a *fingerprint*. Comparing a later history with the fingerprints reveals a
-turn that the application lost in a crash.
+When a turn ends, its digests are logged as a receipt (a `TurnFingerprint`). Comparing a later history with the receipts
+reveals a turn that the application lost in a crash.
 """
 
 from collections.abc import Callable, Sequence
@@ -79,7 +79,10 @@ class HistoryDigests:
         return build_digest_metadata(self.current.turn_digest, self.current.message_id, self.current.attachments)
 
     def to_receipt(self, bookmark: str | None) -> TurnFingerprint:
-        """Build the turn's fingerprint. `bookmark` is the log position that its last model request reflected."""
+        """Build the current turn's receipt. `bookmark` says how much of the log the model has been told about.
+
+        The predecessor that it names is `last_replied`: turns without a reply are skipped.
+        """
         return TurnFingerprint(
             turn_digest=self.current.turn_digest,
             text_digest=self.current.text,
@@ -138,7 +141,7 @@ def hash_history(messages: Sequence[Message[Item]], content: ContentReader[Item]
 
     def is_resend(prior_start: int, start: int) -> bool:
         repeats_unanswered = text_digests[prior_start] == text_digests[start] and not has_reply(prior_start)
-        return repeats_unanswered and not digests_conflict(attachments_at(prior_start), attachments_at(start))
+        return repeats_unanswered and not both_set_and_different(attachments_at(prior_start), attachments_at(start))
 
     turn_digests = {starts[0]: text_digests[starts[0]]}
     previous_turn_start = None
@@ -181,7 +184,7 @@ def _find_response(messages: Sequence[Message[Item]]) -> tuple[Message[Item] | N
     return reply, tool_call_id
 
 
-def digests_conflict(first: str, second: str) -> bool:
+def both_set_and_different(first: str, second: str) -> bool:
     return bool(first and second) and first != second
 
 

@@ -10,9 +10,19 @@ entry has a *bookmark*: how far the ledger had been read for the turn's last mod
     1 start of A | 2 book_seat | 3 end of A, bookmark 2 | 4 start of B | 5 book_hotel | 6 start of C
 
 For C, `start_and_find_bookmark` writes entry 6 and returns A's bookmark, after which there is only `book_hotel`.
-
 That requires knowing that A is the last saved turn. The application can say so with explicit ids:
 `turn="C", after="A"`. Otherwise A is recognized by a fingerprint of its text, logged when it ended.
+
+With explicit ids, an agent run may be *exclusive*. Its start entry then claims the conversation, and older exclusive
+runs get a SupersededError at their next access.
+
+A new `TurnLog` is built for each of these occasions:
+
+- Before a model request: `start_and_find_bookmark`. The caller reads the calls after the bookmark, asks which turn the
+  missed ones belong to, and ends with `assign_to_current_turn` if it had to go by their text.
+- Instead of that, if the application has turned off reporting missed calls: `record_start` if `should_record_start`.
+- Before a tool call of an exclusive run that has made no model request, as after an approval: `claim_conversation`.
+- After the model's final reply: `record_end`.
 """
 
 import asyncio
@@ -30,10 +40,10 @@ from epochfence.protocol.conventions.ledgers import TurnMark
 
 
 class TurnLog:
-    """Reads and writes turn boundaries for one model request. Use it only on the fence's event loop.
+    """Reads and writes turn boundaries. Use it only on the fence's event loop.
 
-    `bookmark` is how far the ledger has been read for this history, if known. A text-only history starts without one,
-    but the adapter keeps that of each read in memory, and passes the last one when the turn ends.
+    `bookmark` is how far the ledger has been read for this history, if known. A text-only history starts without one.
+    For `record_end`, it is that of the turn's last model request.
 
     A `LedgerHead` has the ledger's current length. It is None if the log's release is too old to support ledgers.
     """
@@ -43,11 +53,11 @@ class TurnLog:
         self._conversation = conversation
         self.has_explicit_ids = turn.is_declared
         self._awaits_first_reply = turn.is_unanswered
-        self._exclusive_run = turn.run
+        self._exclusive_run = turn.run  # None unless the run is exclusive
         self._bookmark = bookmark
         self._ledger = call_log.ledger(ledgers.conversation(conversation))
         self.start_entry = None if turn.ids is None else turn.ids.mark(conversation, agent)
-        """None if the turn has neither an explicit id nor a framework's message id."""
+        """Also the template for the turn's other entries. None without an explicit id or a framework's message id."""
         self._rollbacks_since_turn: dict[str, set[str]] = {}  # call_ids by turn id
         self.fingerprints = FingerprintLog(call_log, agent, conversation, turn.texts)
 
@@ -88,19 +98,19 @@ class TurnLog:
         return await self._ledger.fetch_head()
 
     def should_record_start(self) -> bool:
-        """For callers that do not read the ledger. Raises SupersededError if a newer agent run has taken over."""
+        """Return whether `record_start` is needed although no calls will be reported. May raise SupersededError.
+
+        This is stricter than `record_start`: the entry then serves only a rollback by explicit id, or as the claim.
+        """
         if not self.has_explicit_ids:
             return False
         if self._exclusive_run is not None:
             self._exclusive_run.raise_if_superseded()
-        must_claim_conversation = self._exclusive_run is not None and self._exclusive_run.conversation is None
-        return self._awaits_first_reply or must_claim_conversation
+        has_yet_to_claim = self._exclusive_run is not None and self._exclusive_run.conversation is None
+        return self._awaits_first_reply or has_yet_to_claim
 
     async def claim_conversation(self) -> LedgerHead | None:
-        """Write the start entry of an agent run with `exclusive=True`. Do nothing and return None if already written.
-
-        The run thereby takes over the conversation: older exclusive runs get a SupersededError at their next access.
-        """
+        """Write an exclusive run's start entry. Do nothing and return None if it is already written."""
         assert self._exclusive_run is not None
         assert self.start_entry is not None
         return await self._exclusive_run.begin(self._call_log, self._conversation, self.start_entry)
@@ -137,6 +147,7 @@ class TurnLog:
             await self.fingerprints.record_end(head, self._bookmark, reply)
 
     async def _append(self, entry: TurnMark) -> LedgerHead | None:
+        """Append the entry. A run that has claimed the conversation raises SupersededError if it has lost it since."""
         exclusive_run = self._exclusive_run
         if exclusive_run is not None and exclusive_run.has_begun_in(self._call_log):
             return await exclusive_run.append_if_current(entry)

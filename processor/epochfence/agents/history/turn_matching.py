@@ -20,7 +20,7 @@ from epochfence.agents.history.logged_turns import (
 from epochfence.agents.history.turn_digests import HistoryDigests, TurnDigests
 
 
-def filter_by_reply(turns: list[LoggedTurn], retained: TurnDigests) -> list[LoggedTurn]:
+def prefer_same_reply(turns: list[LoggedTurn], retained: TurnDigests) -> list[LoggedTurn]:
     """Keep the turns with the retained reply, or all if none has it. If one logged no reply, go by `turn_digest`."""
     if not retained.reply or not any(turn.has_same_reply(retained) for turn in turns):
         return turns

@@ -3,7 +3,9 @@
 Suppose "Book seat 12" makes a booking, and the process crashes before it saves the result. The model must be told, or
 it would book again. But if the user has since asked for something else, the booking must not look like the response to
 that. So each missed call is assigned either to the current *turn* (the latest user message and the work on it), or to
-an earlier one.
+an earlier one. If the application supplies turn ids, those decide. Otherwise a call belongs to the current turn if it
+was logged for the same user messages, and either no turn has finished since or this request is a replay. A replay has
+the same message id, or a history whose own bookmark is older than the call.
 
 The log lists a conversation's calls in an append-only *ledger*. It is read from the *bookmark*, up to which the model
 has seen it, to its head. A `call_id` names a call in the ledger, and a `tool_call_id` names it in the history.
@@ -18,10 +20,8 @@ from epochfence.agents.history.history_matcher import HistoryMatcher
 from epochfence.agents.history.missed_calls import Missed
 from epochfence.agents.history.missed_reader import MissedCallsReader
 from epochfence.agents.history.missed_report import flag_calls, report_changes
-from epochfence.agents.history.overridden_results import (
-    OverriddenResultFinder,
-)
-from epochfence.agents.history.turn_assignment import assign_turns, include_undone_calls
+from epochfence.agents.history.overridden_results import OverriddenResultFinder
+from epochfence.agents.history.turn_assignment import add_undos_to_report, assign_turns
 from epochfence.agents.history.turn_log import TurnLog
 from epochfence.agents.history.turns import Turn
 from epochfence.calls.call_log import CallLog
@@ -46,6 +46,7 @@ class HistoryResults:
     consume_matching_result: Callable[[str, str], bool]
     """Takes a tool_call_id and a tool name. Returns False if no such result is left."""
     has_unanswered_calls: bool
+    """If so, a turn without ids takes no bookmark from the log, which could skip the calls that need a result."""
 
 
 @dataclass
@@ -58,6 +59,7 @@ class TurnReader:
     turn: Turn
     results: HistoryResults
     overridden_result_finder: OverriddenResultFinder | None
+    """None if the framework's adapter cannot supply the contents of tool results."""
 
     @property
     def _call_log(self) -> CallLog:
@@ -74,7 +76,7 @@ class TurnReader:
     async def read(self, *, is_first_request: bool) -> Missed:
         """Report the missed calls. `is_first_request`: this agent run has not called the model yet."""
         turn, turn_log = self.turn, self._turn_log
-        # If the history has no bookmark, use the one that its last turn left in the log.
+        # Log the turn's start if it is new. If the history has no bookmark, use the one that its last turn logged.
         head, bookmark = await turn_log.start_and_find_bookmark(has_unanswered_calls=self.results.has_unanswered_calls)
         if head is None:  # the log does not support ledgers yet, as during an upgrade from an old release
             return Missed(bookmark)
@@ -82,7 +84,8 @@ class TurnReader:
 
         # If the user has resent the message, the model must see the earlier try's booking after it, even if the
         # history shows it further up. Only turn ids from the application can link two tries.
-        is_user_message_last = not self._has_model_replied and not turn.has_restored_calls
+        has_inserted_missed_calls = turn.has_restored_calls
+        is_user_message_last = not self._has_model_replied and not has_inserted_missed_calls
         if is_first_request and is_user_message_last and turn_log.has_explicit_ids:
             assert turn_log.start_entry is not None
             calls = await fetch_earlier_attempt_successes(self.reader, self.conversation, turn_log.start_entry, head)
@@ -92,6 +95,8 @@ class TurnReader:
     async def _report_missed_calls(self, bookmark: str | None, head: LedgerHead) -> Missed:
         reader, conversation, turn_log = self.reader, self.conversation, self._turn_log
         exclusive_run = self.turn.run  # set if this agent run has locked older ones out of the conversation
+        # The raw entries after the bookmark, and older ones that the last read postponed. They prepare the matcher.
+        # `fetch_changes` then reads the same range, and loads the outcomes of the calls.
         records = await read_pending_records(self._call_log, reader.agent, conversation, head, bookmark, exclusive_run)
 
         # 1. The history may say "Stopped" or "Denied" for a booking that went through. That call is missed too.
@@ -102,33 +107,35 @@ class TurnReader:
                 self._call_log,
                 records,
                 head,
-                finished_turns=turn_log.fingerprints,
+                text_fingerprints=turn_log.fingerprints,
                 has_model_replied=self._has_model_replied,
             )
             denied_ids = await finder.fetch_denied_call_ids(self._call_log, records)
         overridden_ids = stopped_ids | denied_ids
 
         # 2. Match each logged call with a result in the history, using that result up. Unmatched calls are missed.
-        matcher = HistoryMatcher(self.results.consume_matching_result, agent_path=[], overridden_ids=overridden_ids)
+        matcher = HistoryMatcher(
+            self.results.consume_matching_result, agent_path=[], overridden_call_ids=overridden_ids
+        )
         is_bookmark_from_log = bookmark != self.history_bookmark
         if is_bookmark_from_log:
             await self._consume_older_results(matcher, records, bookmark, head)
-        missed = await reader.fetch_changes(
-            conversation, bookmark, matcher.consume_or_report_missing, head, exclusive_run
+        changes = await reader.fetch_changes(
+            conversation, bookmark, matcher.consume_and_check_missing, head, exclusive_run
         )
 
         # A missed call that was undone needs no mention, unless the history shows it or a reply may describe it.
         def may_be_in_history(logged: LoggedCall) -> bool:
             return logged.call.call_id in overridden_ids or turn_log.was_undone_after_its_turn(logged)
 
-        include_undone_calls(missed, may_be_in_history)
+        add_undos_to_report(changes, may_be_in_history)
 
-        # 3. Assign the calls to turns. A new denial belongs to this turn if the model has already responded in it.
+        # 3. Assign turns by the rule at the top. A new denial belongs to this turn if the model has responded in it.
         this_turn_call_ids = denied_ids if self._has_model_replied else ()
         has_bookmark = self.history_bookmark is not None
-        earlier = await assign_turns(missed, turn_log, head, bookmark, this_turn_call_ids, has_bookmark=has_bookmark)
+        earlier = await assign_turns(changes, turn_log, head, bookmark, this_turn_call_ids, has_bookmark=has_bookmark)
 
-        report = await report_changes(reader.runtime, reader.tools, conversation, missed)
+        report = await report_changes(reader.runtime, reader.tools, conversation, changes)
         return flag_calls(
             report, earlier_turn_ids={logged.call.call_id for logged in earlier}, overridden_ids=overridden_ids
         )
@@ -145,10 +152,11 @@ class TurnReader:
             return
         ledger = self._call_log.ledger(ledgers.conversation(self.conversation))
         seen_count = bookmark_to_position(bookmark, head)
+        # A request that an agent run made after being locked out never ran, so it has no result.
         records = drop_superseded_requests(await ledger.read_records(head), self.reader.agent)
         for record in find_first_requests(records, self.reader.agent):
             if record.number <= seen_count:
-                matcher.consume_or_report_missing(record.entry)
+                matcher.consume_and_check_missing(record.entry)
 
 
 def _get_tool_call_id(entry: ledgers.ConversationEntry) -> str | None:

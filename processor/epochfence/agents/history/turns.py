@@ -170,7 +170,10 @@ def hash_for_log(turn: Turn | None, conversation: str) -> HistoryDigests | None:
 
 
 def with_last_tool_call(turn: Turn, latest: Turn) -> Turn:
-    """Return `turn` with the digest of the last tool call taken from `latest`, a later view of the same turn."""
+    """Return `turn` with the digest of the last tool call id taken from `latest`, a later view of the same turn.
+
+    That digest tells apart turns with the same text, but a `Turn` that was built before its calls ran lacks it.
+    """
 
     def get_digests() -> HistoryDigests | None:
         digests, latest_digests = turn.texts(), latest.texts()
