@@ -9,7 +9,7 @@ import pytest
 from epochfence.calls import Key, Tool
 from epochfence.calls.finishing import attempt_state, rules
 from epochfence.calls.finishing.lease import lease_duration_ms
-from epochfence.calls.finishing.opened_call import compute_backoff_ms
+from epochfence.calls.finishing.lookup_runner import compute_backoff_ms
 from epochfence.calls.finishing.rules import RecoveryAction, RecoveryInputs, RecoveryOptions
 from epochfence.calls.labels import validate_labels
 from epochfence.calls.rollback.reused_ids import find_original_request

@@ -44,7 +44,8 @@ async def load_request_inputs(
     has_parent = request.outer is not None
     uses_forward_recovery = request.tool.finishes
     is_deduplicated = uses_forward_recovery and request.conversation is not None and not has_parent
-    # Only without a key can a repeat be a new call. After a standalone one, the model may check the backend first.
+    # Only without a key can a repeat be a new call. If this one had a single attempt and no nested calls, the model
+    # can see all that it did by checking the backend first.
     return replace(
         inputs, deduplicates_repeats=is_deduplicated, is_standalone=execution is not None and is_standalone(execution)
     )

@@ -5,7 +5,7 @@ Models follow the advice literally, so it forbids only what is unsafe or unwante
 1. If there is no side effect, or it is being undone, any call is safe. An identical call waits for the undo.
 2. Even so, a call that was cancelled or rolled back is no longer wanted, and `max_attempts` limits the retries.
 3. If the effect may remain, a repeat is safe only if it is deduplicated against this call. It is recommended only if it
-   can produce an outcome.
+   can produce an outcome: the call is still being completed, or the repeat would rerun a tool that had no effect.
 4. Exception to 3: a request that raised an error takes effect within a known time or never. After that, the model
    can check the backend itself. A backend that rejects duplicates needs no check.
 """
@@ -20,6 +20,7 @@ from epochfence.clients.outcomes import Compensated, Compensating, Escalated, Ke
 from epochfence.protocol.conventions.reason_codes import ERROR_PREFIX
 
 AbortedState = Compensating | Compensated | Escalated
+"""The call is being undone, has been undone, or needs an operator."""
 
 _DELIBERATE_ABORT_REASONS = ("cancelled", "operator", TAKEN_BACK)  # TAKEN_BACK: a success was rolled back
 
@@ -52,8 +53,10 @@ class AdviceInputs:
     """The agent run that made the call was interrupted, either by a crash or by the user pressing Stop."""
     is_cancelled_by_framework: bool = False
     """The agent framework's own timeout or error cancelled the call, and the agent run continues."""
+
+    # The remaining fields affect only the wording of the message.
     lands_within_ms: int = 0
-    """How long after the failure a request may still take effect. The final undo runs at the end of this period."""
+    """How long after the failure a request may still take effect."""
     wait_timeout_ms: int = 0
     """How long a call may wait for an earlier one before it is rejected."""
     error: ErrorSummary | None = None

@@ -10,7 +10,7 @@ charge is undone. This package completes it instead: it waits for a late result,
 - `lease`: the right to run an attempt. Also used by `idempotent` tools that are undone when in doubt.
 - `retry_loop`: runs lookups and retries for a `waiting_caller`, based on what the `call_observer` has read.
 - `attempt_launcher`, `attempt`, `attempt_report`: start one attempt, run it, and record how it ended.
-- `retry_schedule`: the backoff after an error.
+- `retry_schedule`, `lookup_runner`: the backoff after an error, and between lookups.
 - `reconciler`: takes over once the call is fenced. It keeps a late result or lets the undo start.
 - `duplicate_calls`: gives a model that repeats a call the result of the original, using `duplicate_index`.
 - `client_retries`, `deliveries`, `delivery_ledger`, `outcome_watcher`, `remote_attempt`: the same for the MCP proxy.

@@ -2,16 +2,20 @@
 
 A payment raises a connection error, so it is *in doubt*: it may or may not have gone through. Another attempt, or the
 tool's `lookup` (a search of the backend), can still complete it. An *attempt* holds a lease, which shows other replicas
-that it is alive. It usually consists of one *invocation* of the tool.
+that it is alive. It invokes the tool once, or again to wait out an error. Every invocation counts for `max_attempts`.
 
-After an error, `choose_failure_action` picks one of:
+Each error gets a verdict. NO_EFFECT: the tool raised `NoEffect`, and nothing earlier is in doubt. REFUSED: the backend
+rejected a request, say with a 400, but the tool may have done part of its work. Otherwise, IN_DOUBT.
+`choose_failure_action` then takes the first row that applies:
 
-    REPEAT         invoke the tool again within this attempt, as after a rate limit
-    FAIL           the tool did nothing (it raised `NoEffect`), so the call fails
-    CONTINUE       the caller may start another attempt. Also returned after a success
-    LOOKUP_ONLY    the caller keeps searching the backend, but starts no attempt
-    STOP_WAITING   the caller returns, and leaves the call in doubt
-    GIVE_UP        the call is undone, or goes to an operator
+    a rate limit or lagging read can be waited out   REPEAT         invoke the tool again within this attempt
+    NO_EFFECT                                        FAIL           the call fails
+    the error is permanent                           GIVE_UP        the call is undone, or goes to an operator
+    REFUSED, and no earlier attempt is in doubt      GIVE_UP
+    `max_attempts` is reached                        STOP_WAITING   the caller returns, and leaves the call in doubt
+    REFUSED, and the tool has no lookup              STOP_WAITING
+    REFUSED                                          LOOKUP_ONLY    the caller searches for the earlier attempt's result
+    IN_DOUBT                                         CONTINUE       the caller may start another attempt
 """
 
 import asyncio
@@ -59,9 +63,9 @@ class ToolAttempt:
         self._caller = caller
         self._call = call
         self._context = context
-        self._local_state = context.run
+        self._execution = context.run
         self._is_earlier_attempt_in_doubt = is_earlier_attempt_in_doubt
-        self._lease = AttemptLease(call.call_log, call.ledger, self._local_state)
+        self._lease = AttemptLease(call.call_log, call.ledger, self._execution)
         self._before_state = before_state  # the backend's state before the call, for `lookup`
 
         # Unlike `_is_earlier_attempt_in_doubt`, this also covers repeats within this attempt.
@@ -73,16 +77,16 @@ class ToolAttempt:
         self.reporter = AttemptReporter(services, call, context, self._lease)
 
     async def run(self) -> FailureAction:
-        """Run the tool, record the outcome in the log, and return what the caller should do next."""
+        """Run the tool, log the outcome, and return what the caller should do: CONTINUE after a success."""
         async with self._lease:
             try:
                 result, error, action = await self._run_tool()
             except asyncio.CancelledError:  # the agent is shutting down
                 await self.reporter.report_error(_SHUTDOWN_REASON, self.schedule)
                 raise
-            if self._local_state.cancel_task is not None:
+            if self._execution.cancel_task is not None:
                 # Whichever reaches the log first wins, so let a pending cancellation go before the result.
-                await asyncio.shield(self._local_state.cancel_task)
+                await asyncio.shield(self._execution.cancel_task)
             if error is None:
                 await self.reporter.report_result(
                     result or b"",
@@ -127,16 +131,17 @@ class ToolAttempt:
 
         But say the tool writes an order, reads it back, and gets a 404 from a lagging replica. That looks like a
         refusal, and would get the order undone. So keep searching, until this call or its parent is aborted.
+        If an earlier attempt is in doubt, a refusal does not lead to an undo, so one search is enough.
         """
         tool = self._call.tool
-        may_be_false_refusal = verdict is AttemptVerdict.REFUSED and not self._is_earlier_attempt_in_doubt
+        would_undo_for_refusal = verdict is AttemptVerdict.REFUSED and not self._is_earlier_attempt_in_doubt
         # Such a 404 leaves it open whether the order will appear. A rejected write rules that out.
-        should_retry_empty_lookup = may_be_false_refusal and may_appear_later(error, earlier_in_doubt=False)
+        should_retry_empty_lookup = would_undo_for_refusal and may_appear_later(error, earlier_in_doubt=False)
         max_effect_delay_ms = tool.timeout_ms + tool.settle_ms
 
-        def should_continue() -> bool:
-            is_call_or_parent_aborted = self._local_state.rejects_nested_calls
-            return may_be_false_refusal and not is_call_or_parent_aborted
+        def may_poll_again() -> bool:
+            is_call_or_parent_aborted = self._execution.rejects_nested_calls
+            return would_undo_for_refusal and not is_call_or_parent_aborted
 
         # NoEffect can be ignored here, because the lookup runs again before any undo.
         with suppress(NoEffect):
@@ -145,33 +150,37 @@ class ToolAttempt:
                 build_lookup_argument(self._context, self._before_state, self._caller.request.labels),
                 deadline_s=asyncio.get_running_loop().time() + max_effect_delay_ms / 1000,
                 may_appear_later=should_retry_empty_lookup,
-                should_continue=should_continue,
+                should_continue=may_poll_again,  # asked before each repeat, after an empty or a failed lookup
             )
         return None
 
     def _describe_failure(self, error: BaseException) -> FailedAttempt:
+        is_result_unserializable = isinstance(error, NoBodyError)
         return FailedAttempt(
             classify_attempt(
                 error,
                 is_declared_no_effect=isinstance(error, NoEffect),
                 earlier_in_doubt=self._may_have_earlier_effect,
-                trusts_own_status=self._call.tool.trusts_own_status,  # as in its own `ShopError(status=400)`
+                # If set, the tool's own `ShopError(status=400)` counts as an HTTP 400.
+                trusts_own_status=self._call.tool.trusts_own_status,
             ),
             is_earlier_attempt_in_doubt=self._is_earlier_attempt_in_doubt,
             is_last=not self._call.tool.has_attempt_after(self._invocation_count),
             can_wait_out_rate_limit=self.schedule.can_wait_out_rate_limit,
             can_wait_out_lag=self.schedule.can_repeat_during_read_lag and may_be_lagging_read(error),
-            is_permanent=isinstance(error, NoBodyError) or is_caused_by(error, self._local_state.failed_nested_ids),
+            is_permanent=is_result_unserializable or is_caused_by(error, self._execution.failed_nested_ids),
         )
 
     async def _wait_to_repeat(self) -> bool:
-        """Wait for `Retry-After` or the backoff. Returns False if the tool must not run again."""
+        """Wait for the backoff and a thread. Return False if the caller has left or the call may no longer run."""
         backoff_until_ms = self.schedule.backoff_until_ms or 0
         await asyncio.sleep((backoff_until_ms - self._call.call_log.now_ms()) / 1000)
-        if not await self._caller.wait_for_slot():
+        if not await self._caller.wait_for_thread():
             return False
         self._invocation_count += 1
         try:
-            return await self._caller.try_prepare_retry() and await self._lease.extend_for_repeat(self._context.attempt)
+            return await self._caller.try_prepare_repeat() and await self._lease.extend_for_repeat(
+                self._context.attempt
+            )
         except ClusterError:
             return False

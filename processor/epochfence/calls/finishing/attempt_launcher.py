@@ -7,7 +7,8 @@ Attempt 1 of `charge_card` has raised ConnectionError. To start attempt 2, `try_
 3. takes the call's *lease* in the shared log, so that two processes cannot start the same attempt;
 4. runs the attempt in its own task, so that it can outlive the caller.
 
-The first attempt is simpler: its slot was reserved before the call opened, and the opening implies its lease.
+Before any retry, `RetryLoop` calls either `start_first_attempt` or `join_existing_call`. The first attempt is simpler:
+its slot was reserved before the call opened, and other processes assume that its lease began at the opening.
 """
 
 from collections.abc import Coroutine
@@ -18,7 +19,8 @@ from epochfence.calls.finishing.attempt import ToolAttempt
 from epochfence.calls.finishing.attempt_report import fail_without_effect
 from epochfence.calls.finishing.call_observer import CallStateCache
 from epochfence.calls.finishing.lease import AttemptLease
-from epochfence.calls.finishing.opened_call import FIRST_EPOCH, LookupRunner, OpenedCall
+from epochfence.calls.finishing.lookup_runner import LookupRunner
+from epochfence.calls.finishing.opened_call import FIRST_EPOCH, OpenedCall
 from epochfence.calls.finishing.retry_rules import FailureAction
 from epochfence.calls.finishing.waiting_caller import WaitingCaller
 from epochfence.calls.request import Services
@@ -70,14 +72,15 @@ class AttemptLauncher:
         return self._retry_slot is not None and not self._retry_slot.is_held
 
     def start_first_attempt(self, resources_to_lock: list[FreeResource], *, is_start_delayed: bool) -> None:
+        """`is_start_delayed` is true if opening the call was slow, or if an earlier request opened it."""
         self._state_cache.may_have_started = True  # so the call can no longer be closed as "never started"
         slot = self._first_slot_reservation.hand_over_slot()
         self._spawn(self._run_first_attempt(resources_to_lock, is_start_delayed=is_start_delayed), slot)
 
     async def _run_first_attempt(self, resources_to_lock: list[FreeResource], *, is_start_delayed: bool) -> None:
-        # Other processes assume a lease that began when the call opened. A delayed start must write its own.
+        # After a delay, the assumed lease would expire too early, so write a real one.
         if is_start_delayed and not await self._new_lease().acquire_first():
-            self._execution.apply(ExecutionEvent.ABORTED)
+            self._execution.apply(ExecutionEvent.ABORTED)  # marks the tool as never started, so it needs no undo
             return
         try:
             # This takes the locks, and returns the backend's old value, which a lookup or an undo may need.
@@ -90,7 +93,7 @@ class AttemptLauncher:
             await self._run_attempt(1, is_earlier_attempt_in_doubt=False)
 
     async def join_existing_call(self) -> None:
-        """Use instead of `start_first_attempt` if another caller has opened the call."""
+        """Use instead of `start_first_attempt` if another caller has opened the call under the same call_id."""
         self._first_slot_reservation.release_slot()
         self._forbid_retries_if_target_differs()
         await self._fail_if_abandoned_duplicate()
@@ -102,13 +105,21 @@ class AttemptLauncher:
         self._caller.wants_retries &= target_of(self._caller.request.arguments) == target_of(logged_arguments)
 
     async def _fail_if_abandoned_duplicate(self) -> None:
-        """If this call duplicates an earlier one, it must fail unstarted. Its opener may have died before saying so."""
+        """Fail the call if it only repeats an earlier one with another call_id, whose result is used instead.
+
+        The process that opened it would normally do so, but may have died.
+        """
         error = await self._duplicate_detector.check_for_abandoned_duplicate(self._execution.call_id)
         if error is not None:
             await fail_without_effect(self._services, self._call, self.build_context(attempt_number=1), error)
 
     async def try_start_retry(self, *, is_earlier_attempt_in_doubt: bool) -> None:
-        """Start the next attempt, or return at the first step that cannot be taken now."""
+        """Start the next attempt, or return at the first step that cannot be taken now.
+
+        After an early return the slot is kept. `RetryLoop` either calls again, or calls `release_retry_slot` once no
+        retry is due. With `is_earlier_attempt_in_doubt`, the card may already be charged, so the call does not fail
+        just because this attempt is declined.
+        """
         slot = self._retry_slot = self._retry_slot or self._services.request_slot(self._caller.request, is_retry=True)
         if slot is not None and not slot.is_held:
             slot.granted.add_done_callback(self._caller.waiter.wake)  # `RetryLoop` calls again if a retry is still safe
@@ -122,7 +133,7 @@ class AttemptLauncher:
         previous_lease_end_ms = attempt_state.lease_end_ms(self._state_cache.snapshot.attempts)
         self._overlaps_other_attempt |= self._call.call_log.now_ms() < previous_lease_end_ms
         self._state_cache.snapshot = acquired
-        self._execution.apply(ExecutionEvent.PREPARED)
+        self._execution.apply(ExecutionEvent.PREPARED)  # marks the tool as running, if this is our first attempt
         self._retry_slot = None  # the attempt owns it from here on
         attempt_number = acquired.attempts.started_count
         self._spawn(self._run_attempt(attempt_number, is_earlier_attempt_in_doubt=is_earlier_attempt_in_doubt), slot)
@@ -161,9 +172,11 @@ class AttemptLauncher:
         action = await attempt.run()
         self._lookups.schedule_at(self._call.call_log.now_ms())
         self.backoff_until_ms = attempt.schedule.backoff_until_ms or 0
+        # CONTINUE follows a success, or an error that a retry may overcome. All other actions rule out a retry.
         if action is not FailureAction.CONTINUE:
             self._caller.wants_retries = False
-        # After our last attempt, one that another process started earlier may still succeed.
+        # STOP_WAITING: the call is in doubt, and attempts have run out, or a retry was refused and there is no lookup.
+        # But after our last attempt, one that another process started earlier may still succeed.
         awaits_other_attempt = self._overlaps_other_attempt and not self._call.tool.has_attempt_after(attempt_number)
         if action is FailureAction.STOP_WAITING and not awaits_other_attempt:
             self._caller.stop_waiting()

@@ -4,9 +4,9 @@
     the card was declined         `report_no_effect`   the call fails, unless an earlier request may have worked
     the connection broke          `report_error`       the call stays open
 
-Sending the last as the call's result would abort the call, although a retry could still complete it. So errors go to
-its *ledger*, a record of attempts that all replicas share. That write also releases the attempt's lease, its sign of
-life. It includes until when the request may still take effect: the attempt's deadline plus the tool's `settle_ms`.
+Sending an error as the call's result would abort the call, although a retry could still complete it. So errors go to
+the call's *ledger*, a record of attempts that all replicas share. The entry releases the attempt's lease, and says
+until when the request may still take effect: the attempt's deadline plus the tool's `settle_ms`.
 """
 
 import asyncio
@@ -57,9 +57,7 @@ class AttemptReporter:
         if is_found_by_lookup:
             await self._call.send_success(result, ResultSource.LOOKUP)
         elif self._context.attempt > 1:
-            await self._call.send_success(
-                result, ResultSource.ANOTHER_TRY, were_earlier_requests_lost=not is_earlier_attempt_in_doubt
-            )
+            await self._call.send_success(result, ResultSource.ANOTHER_TRY, is_resent=not is_earlier_attempt_in_doubt)
         elif execution.is_late:
             with tracing.span("late answer", execution.tool.name, call_id=execution.call_id):
                 await self._call.send_success(result, ResultSource.LATE_ANSWER)
@@ -86,7 +84,8 @@ class AttemptReporter:
         deadline_ms = self._call.call_log.now_ms() + round(until_deadline_s * 1000)
         attempts = await self._record_attempt_end(schedule, deadline_ms + self._call.tool.settle_ms, give_up=give_up)
         if attempt_state.has_ended_without_result(attempts):
-            # The call's undo may already have run. An "unknown" result triggers it again, to cover this attempt.
+            # This or another replica has given up on the call, so it is undone after all. That undo may already have
+            # run. An "unknown" result triggers it again, to cover this attempt.
             await self._call.send_unknown(reason)
 
     async def _record_attempt_end(

@@ -8,6 +8,7 @@ A running attempt keeps renewing a lease. If its process dies, the request that 
     lease_until_ms + settle_ms       = settled_at_ms()  its request can no longer land
 
 The requests of attempts that have ended can land until `lands_until_ms`. Once there is an `outcome`, no attempt starts.
+It is KEPT (a late result was accepted), NO_EFFECT, UNKNOWN or ROLLED_BACK. A success on time stores none.
 Attempts are numbered from 1, and timestamps use the event log's clock.
 """
 
@@ -84,7 +85,10 @@ def mark_given_up(attempts: Attempts, attempt_number: int) -> Attempts:
 
 
 def set_outcome(attempts: Attempts, outcome: AttemptOutcome, result_seq: int | None = None) -> Attempts:
-    """Set the outcome. The first one is final, except that a rollback overrides UNKNOWN."""
+    """Set the outcome. The first one is final, except that a rollback overrides UNKNOWN.
+
+    For KEPT, `result_seq` is the sequence number of the log's decision that carries the result.
+    """
     overrides = outcome is AttemptOutcome.ROLLED_BACK and attempts.outcome is AttemptOutcome.UNKNOWN
     if attempts.outcome is not None and not overrides:
         return attempts
@@ -102,6 +106,7 @@ def takeover_ms(attempts: Attempts, *, age_ms: int) -> int | None:
 def deadline_ms(attempts: Attempts, settle_ms: int) -> int:
     """Return when the latest takeover times out, or 0 if there was none.
 
-    The deadline has no field of its own, but a takeover stores `lands_until_ms = deadline + settle_ms`.
+    Only for calls without forward recovery, where every attempt after the first is a takeover. The deadline has no
+    field of its own, but the takeover passes `deadline + settle_ms` to `extend_effect_deadline`.
     """
     return attempts.lands_until_ms - settle_ms if attempts.started_count > 1 else 0

@@ -5,11 +5,13 @@ result, not a second charge. But had that result been delivered, the repeat woul
 apart, the replicas share a *ledger*, an append-only list in the log:
 
 1. A calls `record_request` before the tool starts, and `mark_undelivered` when the client leaves.
-2. B reads these entries with `refresh`. Its `watcher` fetches the call's outcome from the log.
-3. B answers the repeat with that outcome, and calls `mark_delivered`.
+2. B reads these entries with `refresh`, and looks for the original in `undelivered`.
+3. If it is not there, A may still be running it or may have died. So before B starts the tool, it calls
+   `record_request` for the repeat, and then `reconcile_duplicates`.
+4. If either step finds the original, B answers with its outcome, and calls `mark_delivered`.
 
-If A never marked the call, perhaps because it died, B finds it with `reconcile_duplicates`. The ledger has only digests
-(hashes) of each request and of its *account*, the user as whom the client acts.
+The ledger has only hashes: `digest` of the request, `account_digest` of the client's credentials, and `identity_digest`
+of their non-secret part, which survives a token's renewal but which different users may share.
 """
 
 import asyncio
@@ -44,7 +46,11 @@ def _parse_call(call_id: str, tool: str, requested_at_s: float, stored: Delivery
 
 
 class DeliveryTracker:
-    """One replica's view of an agent's deliveries. If the log is too old for ledgers, it sees only its own."""
+    """One replica's view of an agent's deliveries. If the log is too old for ledgers, it sees only its own.
+
+    `watcher` loads each call's `status` from the log: RUNNING, then SUCCEEDED or FAILED, or UNKNOWN if it is overdue.
+    It only reads `undelivered`, but calls `mark_undelivered` if an outcome changes after this replica has reported it.
+    """
 
     def __init__(self) -> None:
         self.undelivered: dict[str, TrackedOutcome] = {}
@@ -98,11 +104,15 @@ class DeliveryTracker:
     def mark_delivered(self, call: TrackedOutcome) -> None:
         """Record that a client has the call's current outcome. A result that was delivered on time needs no entry."""
         call.was_reported_here = True
+        # Without an entry for UNKNOWN, a peer's `reconcile_duplicates` would presume that this replica had died.
         if self.undelivered.pop(call.call_id, None) is not None or call.status is EffectStatus.UNKNOWN:
             self._ledger.queue_delivered(call.call_id)
 
     def flag_previous_call_if_different(self, account_digest: str, digest: str) -> None:
-        """Flag the account's last call on a peer if it differs: after `set(1)`, `set(2)`, a `set(1)` is no retry."""
+        """Flag the account's last call on a peer if it differs: after `set(1)`, `set(2)`, a `set(1)` is no retry.
+
+        Called for every new request, whether it arrives here or is read from the ledger.
+        """
         newest = self._latest_peer_call_by_account.pop(account_digest, None)
         if newest is not None and newest.digest != digest and newest.call_id in self._unmarked_peer_calls:
             newest.has_write_after = True
@@ -124,7 +134,7 @@ class DeliveryTracker:
         for newer_count, call in enumerate(reversed(list(self.undelivered.values()))):
             if newer_count >= _MAX_UNDELIVERED or call.age_s > DELIVERY_RETENTION_S:
                 self.undelivered.pop(call.call_id, None)
-            elif not call.is_loaded:
+            elif not call.is_loaded:  # the watcher has not read it yet
                 await self.watcher.read_outcome(call)
                 self.watcher.watch(call)
 
@@ -133,7 +143,7 @@ class DeliveryTracker:
         existing = self.undelivered.get(entry.call_id) or self._unmarked_peer_calls.get(entry.call_id)
         stored = entry.stored
         if existing is not None and existing.has_client:
-            return
+            return  # a peer wrote about one of our calls, and we know better what its client has received
         self._unmarked_peer_calls.pop(entry.call_id, None)
         if entry.event is DeliveryEvent.DELIVERED:
             self.undelivered.pop(entry.call_id, None)
@@ -142,7 +152,8 @@ class DeliveryTracker:
         call = existing or _parse_call(entry.call_id, entry.tool, at_s, stored)
         call.entry_number = entry.number
         if entry.event is DeliveryEvent.UNDELIVERED:
-            # The proxy judges from these two whether a repeat is a retry. They can change after the request.
+            # A repeat is no retry if a different call came in between, or if its account insists after being rejected
+            # once as a possible duplicate. Both can change after the request.
             call.has_write_after = stored.has_write_after
             call.rejected_accounts = stored.rejected_accounts
             self.undelivered[entry.call_id] = call
@@ -169,7 +180,6 @@ class DeliveryTracker:
         """
         duplicates = [other for other in self._unmarked_peer_calls.values() if other.digest == call.digest]
         for other in reversed(duplicates):
-            # Unlike `account_digest`, this survives a token's renewal, but different users may share it.
             may_share_account = other.identity_digest == call.identity_digest
             if other.entry_number > call.entry_number or not may_share_account:
                 continue
@@ -188,7 +198,7 @@ class DeliveryTracker:
         return None
 
     async def adopt(self, call_id: str) -> None:
-        """Mark a call as undelivered because its replica is known to have died."""
+        """Mark a call as undelivered when this replica takes over from the dead one that was running it."""
         await self.refresh()
         if call_id in self._unmarked_peer_calls:
             await self.mark_undelivered(self._unmarked_peer_calls[call_id])

@@ -4,8 +4,9 @@
 the charge is still completed, so if the model calls again, the card would be charged twice. Once the outcome has been
 reported to the model, though, an identical call is deliberate and must run.
 
-Before a tool starts, `find_original` searches the conversation's *ledger*, an append-only list of its requested,
-abandoned and reported calls. In the examples below, A, B and C are identical calls that the model made in that order.
+Before a tool starts, its request is appended to the conversation's *ledger*, a list in the log of requested, abandoned
+and reported calls. `find_original` then searches an index of that list, newest first. In the examples below, A, B and
+C are identical calls that the model made in that order.
 """
 
 import asyncio
@@ -35,7 +36,7 @@ _MAX_IDLE_MS = 24 * 3600 * 1000
 
 
 def target_digest(target: bytes | None) -> str | None:
-    """Hash a call's *target*, the form of its arguments by which calls are compared. None never matches."""
+    """Hash what a call acts on, such as seat 12, for its `request_digest`. None never matches."""
     return None if target is None else sha256(target).hexdigest()[:32]
 
 
@@ -50,8 +51,9 @@ class DuplicateDetector:
     ) -> str | None:
         """Return the `base_id` of the call that `request` duplicates, or None if it is a new call.
 
-        `head` is the end of the ledger. An agent that resumes after a crash may replay a call that has been undone.
-        The replay keeps the `base_id` but gets a new call_id, and `undone_call_id` is the old one.
+        A call keeps its first call_id as its `base_id`. Say call "a1" is undone, and an agent that resumes after a
+        crash replays it as "a2". That request has call_id "a2" and base_id "a1", and `undone_call_id` is "a1".
+        `head` is the end of the ledger.
         """
         index = await self._refresh_index(conversation, head, request)
         original = (
@@ -64,11 +66,14 @@ class DuplicateDetector:
     async def _find_replacement(
         self, index: DuplicateIndex, request: CallRequested, tool: Tool, undone_call_id: str | None
     ) -> CallRequested | None:
-        """A was undone, and the model made up for it with B. If A is now replayed, it gets B's result."""
+        """A was undone, and the model made up for it with B. If A is now replayed, it gets B's result.
+
+        That holds even if B was reported, but not if B has failed or has been undone too.
+        """
         if undone_call_id is None:
             return None
         for later in index.duplicates_since_abandoned(request, undone_call_id):
-            if await self._has_id_collision(later.entry, index, tool):
+            if await self._is_id_taken_by_other_call(later.entry, index, tool):
                 continue
             if await self._call_log.may_have_effect(later.entry.call_id):
                 return later.entry
@@ -79,7 +84,7 @@ class DuplicateDetector:
     ) -> CallRequested | None:
         """A was abandoned, or its process died, so B gets A's result. Skip calls whose tool never started."""
         for earlier in index.duplicates_before(request):
-            if await self._has_id_collision(earlier.entry, index, tool):
+            if await self._is_id_taken_by_other_call(earlier.entry, index, tool):
                 continue
             call_id = earlier.entry.call_id
             if call_id in index.abandoned:
@@ -88,10 +93,10 @@ class DuplicateDetector:
                 break  # its caller has received the outcome, or is waiting for it in this process
             else:
                 state = await self._wait_while_running(earlier, tool)
-            if await self._may_have_unreported_effect(state, index, tool):
+            if await self._is_model_owed_result(state, index, tool):
                 return earlier.entry
             if not _failed_before_start(state):
-                break
+                break  # an older call counts only if it was abandoned: see `_find_any_abandoned`
         return None
 
     async def _find_any_abandoned(
@@ -99,11 +104,10 @@ class DuplicateDetector:
     ) -> CallRequested | None:
         """A and B ran concurrently, and only A was abandoned. C gets A's result, although B is more recent."""
         for earlier in index.abandoned_before(request):
-            if await self._has_id_collision(earlier.entry, index, tool):
+            if await self._is_id_taken_by_other_call(earlier.entry, index, tool):
                 continue
-            if await self._may_have_unreported_effect(
-                await self._call_log.fetch_state(earlier.entry.call_id), index, tool
-            ):
+            state = await self._call_log.fetch_state(earlier.entry.call_id)
+            if await self._is_model_owed_result(state, index, tool):
                 return earlier.entry
         return None
 
@@ -120,13 +124,17 @@ class DuplicateDetector:
                 index.apply(record)
         return index
 
-    async def _has_id_collision(self, entry: CallRequested, index: DuplicateIndex, tool: Tool) -> bool:
-        """Whether a different call owns the entry's call_id. Entries are written before their id is checked."""
+    async def _is_id_taken_by_other_call(self, entry: CallRequested, index: DuplicateIndex, tool: Tool) -> bool:
+        """Whether the entry must be ignored, because the state under its call_id is that of a different call.
+
+        Say `charge(5)` and then `charge(9)` are requested under one id. Only the first opens a call. But both are in
+        the ledger, since a request is appended before its id is checked.
+        """
         if not index.has_conflicting_requests(entry.call_id):
             return False
         state = await self._call_log.fetch_state(entry.call_id)
         if state is None or isinstance(state, Cancelled):
-            return False
+            return False  # no call was opened under this id
         call = await self._call_log.fetch_tool_call(state.call_id, state.incarnation)
         is_other_tool = self._get_stable_tool_id(call.tool) != self._get_stable_tool_id(entry.tool)
         return is_other_tool or target_digest(tool.target(call.arguments or b"")) != entry.request_digest
@@ -139,7 +147,8 @@ class DuplicateDetector:
     def was_always_duplicate(self, conversation: str, request: CallRequested, original_id: str) -> bool:
         """Whether every process that handled `request` must have found the same original, and so not started the tool.
 
-        If the ledger reads "A requested, A abandoned, B requested", each process that handled B has seen A abandoned.
+        If B's process dies, another one asks this before it closes B as having had no effect. It holds if the ledger
+        reads "A requested, A abandoned, B requested".
         """
         index = self._indexes.get(conversation)
         return index is not None and index.directly_follows_abandoned(request, original_id)
@@ -164,7 +173,10 @@ class DuplicateDetector:
             self._indexes.popitem(last=False)
 
     async def _wait_while_running(self, earlier: RequestRecord, tool: Tool) -> CallState | None:
-        """Return the call's last state. Its process may have died, so wait no longer than the call's deadline."""
+        """Wait while another process runs the call, and return its last state.
+
+        That process may still deliver the outcome. But it may also have died, so stop at the call's deadline.
+        """
         call_id = earlier.entry.call_id
         remaining_ms = earlier.at_ms + tool.timeout_ms + LEASE_MARGIN_MS - self._call_log.now_ms()
         until_s = asyncio.get_running_loop().time() + remaining_ms / 1000
@@ -175,14 +187,16 @@ class DuplicateDetector:
                     break
         return state
 
-    async def _may_have_unreported_effect(self, state: CallState | None, index: DuplicateIndex, tool: Tool) -> bool:
+    async def _is_model_owed_result(self, state: CallState | None, index: DuplicateIndex, tool: Tool) -> bool:
+        """Whether the model has not been told the outcome, and the card is charged or may end up charged."""
         if state is None or state.call_id in index.reported or has_no_effect(state):
             return False
-        if isinstance(state, Committed):  # succeeded
+        if isinstance(state, Committed):  # charged, unless it has been rolled back since
             is_abandoned = isinstance(state, KeptAnswer) or state.call_id in index.abandoned
             return is_abandoned and await self._call_log.is_still_in_effect(state)
-        if isinstance(state, Compensating | Escalated):  # aborted, but not undone yet
+        if isinstance(state, Compensating | Escalated):  # aborted, but a late result can still be kept
             outcome = await read_attempt_outcome(self._call_log, to_call_ref(state))
+            # False once the retries have ended with proof that there is no charge, or with the decision to undo it.
             return effect_may_remain(to_recovery_options(tool), outcome)
         return isinstance(state, Running)
 

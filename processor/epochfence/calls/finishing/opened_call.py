@@ -1,26 +1,25 @@
-"""Find out and report the outcome of a call whose tool is declared with `in_doubt="finish"`.
+"""Report the outcome of a call that is retried instead of undone (`in_doubt="finish"`).
 
-If such a call, say a payment, times out, it is completed instead of undone. `LookupRunner` runs the tool's `lookup`,
-the user's function that searches the backend for the payment. `OpenedCall` writes the outcome to the event log, where
-the *processor* accepts or rejects it in a `Decision`. A tool's `settle_ms` is how long after its timeout a request can
-still take effect. Its *resources* are the things that it locks while it runs.
+A payment's connection breaks. The call stays open during retries and searches of the backend, which end in one of:
+
+    send_success     an attempt returned the result, or a search found it
+    send_no_effect   the payment was declined, and no earlier attempt can have worked
+    send_unknown     there is no attempt or time left, or the error is permanent
+
+Each appends a `Result` to the event log, where the *processor* accepts or rejects it in a `Decision`.
 """
 
-import zlib
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger
-from epochfence.calls.finishing.rules import RecoveryInputs, RecoveryOptions
+from epochfence.calls.finishing.rules import RecoveryOptions
 from epochfence.calls.large_results import replace_if_oversized
-from epochfence.calls.tools import Effect, Tool
+from epochfence.calls.tools import Tool
 from epochfence.clients.cluster_retries import retry
-from epochfence.clients.compensator import NoAnswer
-from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.round_trip import new_id, submit_event
-from epochfence.clients.tool_errors.messages import locate_error
 from epochfence.log.interface import TooLargeError
 from epochfence.logger import Logger
 from epochfence.protocol.conventions import ledgers
@@ -31,19 +30,12 @@ from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Result
 from epochfence.protocol.vocabulary import Outcome, Reason
-from epochfence.system.asyncio_compat import timeout
-from epochfence.system.backoff import backoff_delay
 
 log = Logger()
 
 FIRST_EPOCH = 1
 """The fencing epoch of all attempts. Aborting the call starts the next one."""
 
-_INITIAL_BACKOFF_MS = 100
-_MAX_BACKOFF_MS = 5_000
-_MIN_LOOKUPS = 10
-"""The backoff is capped so that this many lookups fit into `timeout_ms + settle_ms`."""
-_MIN_LOOKUP_TIMEOUT_MS = 30_000
 _SUCCESS_EXECUTION_ID = "finishing"
 """Shared by all successes, so that the processor treats a second result as a duplicate and dispatches no undo."""
 
@@ -68,14 +60,13 @@ class OpenedCall:
             return StartEntry({})
         return await self.call_log.ledger(ledgers.tool_start(self.ref)).fetch_newest_entry()
 
-    async def send_success(
-        self, result: bytes, source: ResultSource | None, *, were_earlier_requests_lost: bool = False
-    ) -> None:
+    async def send_success(self, result: bytes, source: ResultSource | None, *, is_resent: bool = False) -> None:
         """Send the tool's result to the log. `source` is None if it arrived on time.
 
+        `is_resent` means that it comes from a retry, made after all earlier attempts proved to have had no effect.
         If the result is too large and the tool has no placeholder for it, the call is undone or escalated.
         """
-        reason = "" if source is None else format_recovered_reason(source, is_resent=were_earlier_requests_lost)
+        reason = "" if source is None else format_recovered_reason(source, is_resent=is_resent)
         result = await replace_if_oversized(self.call_log, self.tool, result)
         try:
             decision = await self._send(Outcome.SUCCESS, result, reason, _SUCCESS_EXECUTION_ID)
@@ -84,7 +75,7 @@ class OpenedCall:
         else:
             if decision.reason is not Reason.OVERSIZED:
                 return
-        await self._abort_as_unknown(ReasonCode.RESULT_TOO_LARGE)
+        await self._forbid_retries_and_abort(ReasonCode.RESULT_TOO_LARGE)
 
     async def send_no_effect(self, payload: bytes | None) -> None:
         """Report that the call failed without an effect. An oversized payload is omitted."""
@@ -95,11 +86,17 @@ class OpenedCall:
         await self._send(Outcome.FAILURE, payload=None, reason="", execution_id=new_id())
 
     async def send_unknown(self, reason: str) -> None:
-        """Report that the outcome is unknown. The processor then aborts the call and requests its undo."""
+        """Have the processor abort the call and request its undo.
+
+        Whoever handles that request checks `ledger` first. Unless an outcome there forbids it, a late result is kept.
+        """
         await self._send(Outcome.UNKNOWN, payload=None, reason=reason, execution_id=new_id())
 
-    async def _abort_as_unknown(self, reason: str) -> None:
-        """Leave the call to be undone or escalated to an operator, unless a late result was accepted first (KEPT)."""
+    async def _forbid_retries_and_abort(self, reason: str) -> None:
+        """Like `send_unknown`, but first store UNKNOWN, so that nobody retries for a result that cannot be logged.
+
+        The first stored outcome wins. If a replica has already kept another attempt's result, there is nothing to do.
+        """
         attempts = await retry(partial(self.ledger.set_outcome, AttemptOutcome.UNKNOWN))
         if attempts.outcome is not AttemptOutcome.KEPT:
             await self.send_unknown(reason)
@@ -127,67 +124,3 @@ class OpenedCall:
 
 def to_recovery_options(tool: Tool) -> RecoveryOptions:
     return RecoveryOptions(tool.idempotent, tool.lookup is not None, tool.undo is not None, tool.settle_ms)
-
-
-def compute_backoff_ms(tool: Tool, retry_count: int) -> int:
-    max_backoff_ms = min((tool.timeout_ms + tool.settle_ms) // _MIN_LOOKUPS, _MAX_BACKOFF_MS)
-    return backoff_delay(retry_count, _INITIAL_BACKOFF_MS, max(max_backoff_ms, _INITIAL_BACKOFF_MS))
-
-
-def retry_delay_ms(call: OpenedCall, request_count: int, retry_after_ms: int | None) -> int:
-    """Jitter comes from the call's id, to spread out calls that fail together and keep seeded tests deterministic."""
-    backoff_ms = compute_backoff_ms(call.tool, request_count)
-    jitter_ms = zlib.crc32(f"{call.ref} {request_count}".encode()) % (backoff_ms // 2)
-    return max(backoff_ms - jitter_ms, (retry_after_ms or 0) + jitter_ms)
-
-
-class LookupRunner:
-    """Runs a call's `lookup` and tracks its timing for the retry rules."""
-
-    def __init__(self, call_log: CallLog, tool: Tool) -> None:
-        self._call_log = call_log
-        self._tool = tool
-        self._count = 0
-        self._next_lookup_ms = 0
-        self._last_lookup_ms = 0
-        self._last_empty_lookup_ms = 0
-
-    def schedule_at(self, at_ms: int) -> None:
-        self._next_lookup_ms = at_ms
-        self._count = 0
-
-    def with_lookup_times(self, inputs: RecoveryInputs) -> RecoveryInputs:
-        return replace(
-            inputs,
-            next_lookup_ms=self._next_lookup_ms,
-            last_lookup_ms=self._last_lookup_ms,
-            last_empty_lookup_ms=self._last_empty_lookup_ms,
-        )
-
-    async def run(self, effect: Effect, attempt_count: int) -> bytes | None:
-        """Return the call's result, or None if the backend shows no effect. Errors from `lookup` propagate.
-
-        `effect` describes what to search for. NoEffect means that the backend refused a request. It becomes None if an
-        idempotent tool was retried, as an earlier attempt may have succeeded. Other tools rule that out before a retry.
-        """
-        assert self._tool.lookup is not None
-        self._last_lookup_ms = self._call_log.now_ms()
-        try:
-            async with timeout(max(self._tool.timeout_ms, _MIN_LOOKUP_TIMEOUT_MS) / 1000):
-                result = await self._tool.lookup(effect)
-        except NoEffect:
-            if attempt_count == 1 or not self._tool.idempotent:
-                raise
-            result = None
-        except NoAnswer:  # the lookup is no longer needed, which is not a failure
-            raise
-        except Exception as error:
-            location = locate_error(error)
-            log.warning("a lookup has failed", call_id=effect.call_id, error=type(error).__name__, **location)
-            raise
-        finally:
-            self._next_lookup_ms = self._call_log.now_ms() + compute_backoff_ms(self._tool, self._count)
-            self._count += 1
-        if result is None:
-            self._last_empty_lookup_ms = self._last_lookup_ms
-        return result

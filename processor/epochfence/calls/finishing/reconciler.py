@@ -1,8 +1,8 @@
 """Decides whether to keep or undo a call with forward recovery (`in_doubt="finish"`) that timed out or raised.
 
-When `book` times out, the log's processor orders its undo, but this tool would rather keep the booking. So before
-undoing, a replica calls `reconcile`. That waits, and searches the backend with the tool's `lookup`, until some replica
-has stored one of these outcomes by compare-and-set:
+When `book` times out, the log's processor dispatches its undo, but this tool would rather keep the booking. So
+before undoing, a replica calls `reconcile`. That searches the backend with the tool's `lookup`, if any, and waits in
+between, until some replica has stored one of these outcomes by compare-and-set:
 
     KEPT          a late result arrived, so the booking stays
     NO_EFFECT     the tool never started, or a lookup found nothing when the request could no longer take effect
@@ -11,8 +11,8 @@ has stored one of these outcomes by compare-and-set:
 
 If nothing can be learned and there is no undo to run either, the call is escalated to an operator without an outcome.
 
-Keeping takes two undo orders. During the first, the tool or `lookup` logs a late result. The processor reacts with a
-second order, which carries that result, and the `reconcile` of the second keeps the call.
+Keeping takes two dispatches. During the first, the tool or `lookup` logs a late result. The processor reacts with a
+second dispatch, which carries that result, and the `reconcile` of the second keeps the call.
 """
 
 import math
@@ -21,7 +21,8 @@ from functools import partial
 
 from epochfence.calls.finishing import attempt_state, rules
 from epochfence.calls.finishing.attempt_ledger import AttemptSnapshot
-from epochfence.calls.finishing.opened_call import LookupRunner, OpenedCall
+from epochfence.calls.finishing.lookup_runner import LookupRunner
+from epochfence.calls.finishing.opened_call import OpenedCall
 from epochfence.calls.finishing.rules import RecoveryAction, RecoveryInputs
 from epochfence.calls.open_calls import was_closed_before_undo
 from epochfence.calls.tools import Effect, PersonNeeded, UndoFailedError
@@ -40,13 +41,13 @@ from epochfence.protocol.vocabulary import Outcome
 
 
 class Reconciler:
-    """Serves one undo order. Raising NoAnswer is no failure: it tells the caller to drop the order without a reply."""
+    """Serves one dispatch. Raising NoAnswer is no failure: it tells the caller not to undo or report anything."""
 
     def __init__(self, guard: UndoGuard, call: OpenedCall, nested_calls_id: str) -> None:
         self._guard = guard
         self._call = call
         self._call_log = call.call_log
-        self._undo_order = guard.dispatch
+        self._dispatch = guard.dispatch
         self._has_late_result = guard.dispatch.evidence is not None
         self._attempt_store = call.ledger
         self._nested_calls = call.call_log.ledger(ledgers.nested_calls(nested_calls_id))
@@ -55,7 +56,7 @@ class Reconciler:
     async def reconcile(self, effect: Effect) -> Attempts:
         """Return the final `Attempts` if the call is not kept. `effect` describes the booking to search for.
 
-        Raises NoAnswer if the call is kept, or if `guard` finds that the order is obsolete.
+        Raises NoAnswer if the call is kept, or if `guard` finds that the dispatch is obsolete.
         Raises PersonNeeded to escalate to an operator, and UndoFailedError if a conclusive lookup fails.
         """
         while True:
@@ -70,13 +71,13 @@ class Reconciler:
                 return snapshot.attempts
 
     def _is_tool_running_locally(self) -> bool:
-        return self._guard.open_calls.is_tool_running(self._undo_order.call_id)
+        return self._guard.open_calls.is_tool_running(self._dispatch.call_id)
 
     async def _advance(self, snapshot: AttemptSnapshot, effect: Effect, *, was_running: bool) -> None:
         """Read the rest of the call's state, and take at most one step towards an outcome."""
         start = await self._call.read_start_record()  # None if the tool is known not to have started
         nested_calls_head = await self._nested_calls.fetch_head()
-        current_state = self._guard.require_live_call()
+        current_state = self._guard.get_call_or_raise_if_obsolete()
         if was_running != self._is_tool_running_locally():
             return  # the tool started or finished during the reads, so they may be stale
         # Once a call is cancelled, or closed as failed or undone, a caller may rely on it having no effect.
@@ -114,10 +115,10 @@ class Reconciler:
 
     async def _propose_outcome(self, action: RecoveryAction, snapshot: AttemptSnapshot) -> None:
         """Store the outcome unless another process has changed the state. `reconcile` then reads who won."""
-        logged_order = self._guard.require_live_call().undo_decision
-        assert logged_order is not None, "a compensation has its decision"
-        # The undo order carries the late result, so its sequence number tells readers where to find that.
-        result_seq = logged_order.decision.seq if action is RecoveryAction.KEEP else None
+        logged_dispatch = self._guard.get_call_or_raise_if_obsolete().undo_decision
+        assert logged_dispatch is not None, "a compensation has its decision"
+        # The dispatch carries the late result, so its sequence number tells readers where to find that.
+        result_seq = logged_dispatch.decision.seq if action is RecoveryAction.KEEP else None
         updated = attempt_state.set_outcome(snapshot.attempts, rules.OUTCOME_BY_ACTION[action], result_seq)
         await self._attempt_store.compare_and_set(snapshot, updated)
 
@@ -150,9 +151,9 @@ class Reconciler:
         """
         assert attempts.result_seq is not None, "a kept call has an answer"
         connection = self._call_log.connection
-        incarnation, epoch = self._undo_order.token
+        incarnation, epoch = self._dispatch.token
         event_id = new_id(format_kept_reason(attempts.result_seq))
-        call_id, source = self._undo_order.call_id, self._call_log.source
+        call_id, source = self._dispatch.call_id, self._call_log.source
         now_ms = connection.now_ms()
         event = Compensation(event_id, call_id, epoch, incarnation, KEPT_EXECUTION_ID, Outcome.OK, None, source, now_ms)
         await connection.append(event)

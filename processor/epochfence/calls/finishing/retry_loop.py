@@ -6,11 +6,15 @@ charge. After a backoff, attempt 2 resends the request with the same key, and th
 The caller that opened the call in the event log uses `start_first_attempt` and `wait`. Any other, perhaps in another
 process, uses `join`. Once an attempt has failed or is overdue, the loop does what `rules.next_step` says:
 
-    WAIT                              wait for the call's state to change
-    KEEP                              a result exists: wait until the log has accepted it
-    LOOKUP                            search the backend for the result
-    RETRY_*                           start another attempt
-    CLOSE_NO_EFFECT, UNDO, ESCALATE   give up: abort the call, and leave that action to a background task
+    KEEP                    a result exists, so wait until the log has accepted it
+    LOOKUP                  the tool has a lookup, and its backoff has passed
+    RETRY_IDEMPOTENT        the card may be charged, but the key makes a retry safe, and its backoff has passed
+    RETRY_AFTER_NO_EFFECT   a lookup found no charge when no request could take effect any more
+    CLOSE_NO_EFFECT         likewise, but this caller cannot retry. Or the tool never started
+    WAIT                    an attempt is running, or one of the above is not due yet
+    UNDO, ESCALATE          no retry or lookup is left. UNDO if the tool has an undo, or a rollback asks for it
+
+For CLOSE_NO_EFFECT, UNDO and ESCALATE, the loop only aborts the call. A background task does the rest.
 
 The log reports the call as `Running`, and then as `Committed` (succeeded) or `Failed`. An aborted call is instead
 `Compensating`, and then `Compensated` or `Escalated` to an operator. An abort is not the end: if a result turns up
@@ -28,7 +32,8 @@ from epochfence.calls.finishing.attempt_launcher import AttemptLauncher
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_attempts
 from epochfence.calls.finishing.attempt_report import fail_without_effect
 from epochfence.calls.finishing.call_observer import CallStateCache
-from epochfence.calls.finishing.opened_call import FIRST_EPOCH, LookupRunner, OpenedCall
+from epochfence.calls.finishing.lookup_runner import LookupRunner
+from epochfence.calls.finishing.opened_call import FIRST_EPOCH, OpenedCall
 from epochfence.calls.finishing.rules import RecoveryAction, RecoveryInputs, can_rerun_without_operator
 from epochfence.calls.finishing.waiting_caller import WaitingCaller
 from epochfence.calls.lookup_polling import build_lookup_argument
@@ -123,7 +128,11 @@ class RetryLoop:
             state = await self._act_or_wait(state, action, until_ms)
 
     async def _try_to_forbid_attempts(self, attempts: Attempts, action: RecoveryAction) -> None:
-        """Store an outcome for all processes. One may just be starting an attempt: the next pass sees who won."""
+        """Store the action as `attempts.outcome`, after which every process takes it and none starts an attempt.
+
+        One may just be starting: the next pass sees who won. ESCALATE is not stored, so that a late result can still
+        be kept. The background task stores outcomes too, such as ROLLED_BACK for a cancelled call.
+        """
         updated = attempt_state.set_outcome(attempts, rules.OUTCOME_BY_ACTION[action])
         await self._call.ledger.compare_and_set(self._state_cache.snapshot, updated)
 
@@ -131,7 +140,8 @@ class RetryLoop:
         if action is RecoveryAction.LOOKUP:
             await self._run_lookup()
             return state
-        if self._launcher.is_waiting_for_thread:  # getting the thread ends this wait
+        if self._launcher.is_waiting_for_thread:
+            # An earlier pass tried to retry, but all slots in the tool's thread pool were taken. Getting one wakes us.
             return await self._wait_for_change(state, self._to_loop_time_s(until_ms))
         if action in (RecoveryAction.RETRY_IDEMPOTENT, RecoveryAction.RETRY_AFTER_NO_EFFECT):
             await self._launcher.try_start_retry(is_earlier_attempt_in_doubt=action is RecoveryAction.RETRY_IDEMPOTENT)
@@ -146,12 +156,12 @@ class RetryLoop:
 
     def _should_give_up(self, state: CallState, action: RecoveryAction) -> bool:
         if isinstance(state, Compensated):
-            # The call was closed without a result. If one has turned up since, wait for the log's decision on it.
+            # Undone, but not final: an attempt has reported since. If it brought a result, wait for the log's decision.
             return action is not RecoveryAction.KEEP
         outcome = self._state_cache.snapshot.attempts.outcome
         if isinstance(state, Escalated) and can_rerun_without_operator(self._call.options, outcome):
             # Say a lookup has since proved that the card was not charged. The call will then close by itself.
-            # Wait for that, so that the tool can be called again.
+            # So will an idempotent call that is due for its undo. Wait for that, so that the tool can be called again.
             return False
         return action in _GIVE_UP_ACTIONS
 
@@ -190,7 +200,7 @@ class RetryLoop:
 
     def _can_start_another_attempt(self, state: CallState) -> bool:
         attempts = self._state_cache.snapshot.attempts
-        # `can_wait_ms` is also False once `caller.wants_retries` has been cleared.
+        # Also False if the caller was cancelled, or if an error has ruled out retries.
         can_caller_wait = self.caller.can_wait_ms(attempts.retry_after_ms - self._call.call_log.now_ms())
         has_attempts_left = self._call.tool.has_attempt_after(attempts.started_count)
         is_parent_finished = self.execution.parent is not None and self.execution.parent.rejects_nested_calls
@@ -233,6 +243,7 @@ class RetryLoop:
             event = build_state_query(state.call_id, call_log.source, now_ms)
         else:
             cause = Cause.CANCELLED if is_rolled_back else Cause.DEADLINE
+            # A call stays in its first epoch until it is aborted, so this cannot abort it twice.
             event = Timeout(new_id(), state.call_id, FIRST_EPOCH, state.incarnation, cause, call_log.source, now_ms)
         state = require_known(await self._subscription.submit(event, call_log.answer_timeout_ms))
         assert not isinstance(state, Running), "an event of the live epoch has ended it"

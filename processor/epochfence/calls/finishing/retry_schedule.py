@@ -7,10 +7,12 @@ simply be waited out, provided that the caller waits that long:
 - *read lag*: an idempotent tool writes an order, reads it back, and gets a 404. That can last for `settle_ms`.
 """
 
+import zlib
 from typing import NamedTuple
 
 from epochfence.calls.finishing import rules
-from epochfence.calls.finishing.opened_call import OpenedCall, retry_delay_ms
+from epochfence.calls.finishing.lookup_runner import compute_backoff_ms
+from epochfence.calls.finishing.opened_call import OpenedCall
 from epochfence.calls.finishing.waiting_caller import WaitingCaller
 from epochfence.clients.tool_errors.classification import classify
 
@@ -38,7 +40,7 @@ def schedule_retry(
     now_ms = call.call_log.now_ms()
     classified = classify(error)
     retry_after_ms = classified.retry_after_ms(now_ms)
-    delay_ms = retry_delay_ms(call, invocation_count, retry_after_ms)
+    delay_ms = _retry_delay_ms(call, invocation_count, retry_after_ms)
     can_honor_retry_after = retry_after_ms is not None and caller.can_wait_ms(delay_ms)
     read_lag_ends_ms = previous.read_lag_ends_ms or now_ms + call.tool.settle_ms
     return RetrySchedule(
@@ -48,3 +50,10 @@ def schedule_retry(
         can_wait_out_rate_limit=can_honor_retry_after and classified.is_rate_limit,
         can_repeat_during_read_lag=call.tool.idempotent and now_ms < read_lag_ends_ms and caller.can_wait_ms(delay_ms),
     )
+
+
+def _retry_delay_ms(call: OpenedCall, request_count: int, retry_after_ms: int | None) -> int:
+    """Jitter comes from the call's id, to spread out calls that fail together and keep seeded tests deterministic."""
+    backoff_ms = compute_backoff_ms(call.tool, request_count)
+    jitter_ms = zlib.crc32(f"{call.ref} {request_count}".encode()) % (backoff_ms // 2)
+    return max(backoff_ms - jitter_ms, (retry_after_ms or 0) + jitter_ms)

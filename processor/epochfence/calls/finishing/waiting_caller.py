@@ -1,9 +1,13 @@
 """The caller that awaits a tool call while it is being retried: how long it waits, and whether it still wants retries.
 
-Say `charge_card` has a timeout of 30 s per attempt, and its caller waits up to 80 s for all attempts together. After
-75 s, the backend says "retry in 10 s". `RetryLoop` asks `can_wait_ms(10_000)`, gets False, and does not retry.
+Say the caller of `charge_card` waits up to 80 s in all, and the backend answers "retry in 10 s". The attempt:
 
-A caller that leaves starts no more attempts, but one that is already running continues.
+1. asks `can_wait_ms(10_000)`. After 75 s, for example, that is False, and the tool is not repeated;
+2. sleeps for the 10 s;
+3. calls `wait_for_thread` and then `try_prepare_repeat`, and runs the tool again if both return True.
+
+Meanwhile the caller's own task, in `RetryLoop`, sleeps on `waiter` until the call changes or `deadline_s` passes.
+Nothing here interrupts a tool that is already running.
 """
 
 import asyncio
@@ -44,17 +48,20 @@ class WaitingCaller:
         return self._base_deadline_s + self.execution.deadline.paused_s
 
     def mark_call_ended(self) -> None:
-        """Let no attempt start any more, not even one that has already been launched."""
+        """Called when the log has the final outcome. An attempt that is still taking its locks then skips the tool."""
         self.wants_retries = False
         self.execution.has_final_outcome = True
 
     def stop_retrying(self) -> None:
-        """Start no more attempts, because the caller was cancelled. The call itself continues."""
+        """Called when the caller is cancelled, or opts out of retries. The call itself continues.
+
+        It no longer counts as awaited, so an identical call can get its result.
+        """
         self.wants_retries = False
         self.execution.has_lost_caller = True
 
     def stop_waiting(self) -> None:
-        """Stop waiting now, as if the deadline had passed."""
+        """Make `RetryLoop` return now. Called when no retry can help, or when the application will not wait longer."""
         self._base_deadline_s = -math.inf
         self.waiter.wake()
 
@@ -62,13 +69,15 @@ class WaitingCaller:
         """Whether this caller would still start an attempt after this delay."""
         return self.wants_retries and (delay_ms <= 0 or self._loop.time() + delay_ms / 1000 < self.deadline_s)
 
-    async def wait_for_slot(self) -> bool:
+    async def wait_for_thread(self) -> bool:
         """Wait for a thread in which to execute the tool again. Return False if the caller times out first."""
         slot = self._services.request_slot(self.request, is_retry=True)
         self.execution.assign_slot(slot)
-        return slot is None or await slot.wait(max(self.deadline_s - self._loop.time(), 0))
+        if slot is None:  # the tool needs no thread
+            return True
+        return await slot.wait(max(self.deadline_s - self._loop.time(), 0))
 
-    async def try_prepare_retry(self) -> bool:
+    async def try_prepare_repeat(self) -> bool:
         """Return whether the tool may run again now. This reads and writes the log, so it can raise ClusterError."""
         is_cancellation_being_sent = self.execution.cancel_task is not None
         is_cancelled = self._state_cache.is_cancelled or is_cancellation_being_sent

@@ -7,10 +7,13 @@ Say `book_trip` calls `book_hotel`, sends a request of its own, and times out. T
 2. Undo the nested call, `book_hotel`.
 3. Run `book_trip`'s own undo in *stages*: at once, and again when its request can no longer arrive. The
    `StageCoordinator` takes and releases a lease for each stage, so that only one replica runs it.
-4. Wait until it is safe to report success. Our caller then sends that report, which closes the call.
+4. Return, so that our caller reports success, which closes the call. The replica that completed the final stage goes
+   first. The others wait a few seconds, and return only if the call is still open.
 
 Any step may raise `PersonNeeded`, to escalate the call. The `guard` raises `NoAnswer` to end an attempt without a
-report, for example because another replica has closed the call.
+report if it is obsolete (the call was closed, or has a newer dispatch) or not due (a failed undo is backing off).
+
+Rollbacks and transactions are logged as calls too. They only group other calls, so they skip step 3.
 """
 
 from collections import defaultdict
@@ -69,7 +72,7 @@ class CompensationRunner:
         except UndoFailedError as failure:
             raise failure.args[0] from None  # it was wrapped so that `retry` cannot mistake it for a log outage
         except PersonNeeded as error:
-            call = guard.require_live_call()
+            call = guard.get_call_or_raise_if_obsolete()
             if error.reason != ReasonCode.NO_UNDO:  # a tool without an undo function has not refused anything
                 ref = guard.call_ref
                 await retry(
@@ -80,7 +83,7 @@ class CompensationRunner:
 
     async def _compensate(self, guard: UndoGuard) -> None:
         dispatch = guard.dispatch
-        call = guard.require_call_due_for_undo()
+        call = guard.get_call_or_raise_if_not_due()
         if call.is_escalated:
             refusal = await undo_refusals.fetch_reason(self._call_log, Escalated(dispatch.call_id, *dispatch.token))
             if refusal is not None:  # an earlier attempt raised PersonNeeded
@@ -122,10 +125,12 @@ class CompensationAttempt:
     async def run(self) -> None:
         guard, tool, target = self._guard, self._tool, self._target
         # The undo function checks once more, just before it sends its request, that the undo is still wanted.
-        undo_argument = replace(target.effect, check_last=guard.catch_up_and_require_live_call)
+        undo_argument = replace(target.effect, check_last=guard.catch_up_and_raise_if_obsolete)
 
-        # 1. Stop the tool.
-        progress = ToolProgress(guard, tool, target, await stop_retries(guard, tool, target, undo_argument))
+        # 1. Stop the tool. With `in_doubt="finish"`, this first uses `undo_argument` to search the backend for the
+        # result. If there is one, the call is kept, and NoAnswer ends the undo.
+        tool_attempts = await stop_retries(guard, tool, target, undo_argument)
+        progress = ToolProgress(guard, tool, target, tool_attempts)
         local_execution = self._services.open_calls.executions.get(self._dispatch.call_id)
         if local_execution is not None:
             local_execution.apply(ExecutionEvent.ABORTED)
@@ -134,11 +139,13 @@ class CompensationAttempt:
         if start is not None:
             undo_argument = replace(undo_argument, before=start.before)
         was_start_prevented = target.locks_resources and start is None
+        # `local_phase` is None on other replicas, which must assume that the tool started.
         may_have_started = not was_start_prevented and progress.local_phase is not ExecutionPhase.NOT_STARTED
 
         # 2. Undo its nested calls.
         nested = await self._undo_nested_calls(local_execution, may_have_started=may_have_started)
-        # The tool's timeout was paused while it awaited nested undos, so the final undo must allow for later requests.
+        # Time that `book_trip` spent waiting for nested undos did not count towards its timeout. It may thus have sent
+        # its request that much later, which postpones the final stage.
         progress.deadline_extension_ms = nested.deadline_extension_ms
 
         # 3. Undo its own effect.
@@ -148,21 +155,22 @@ class CompensationAttempt:
         if may_have_started and not only_groups_calls:
             await StageRunner(guard, coordinator, tool, target, undo_argument, progress).run()
         if nested.error is not None:
-            # The error is stored with the lease, so writing it first would make the release fail.
+            # `CompensationRunner.undo` appends a refusal to the same list in the log that holds the lease. The release
+            # is a compare-and-append on that list, so it must come first.
             await coordinator.wait_for_lease_release()
             raise nested.error
 
         # 4. Get ready to report.
-        await coordinator.elect_reporter()
+        await coordinator.ensure_final_stage_completed()
         if start is not None:  # closing the call lets the next call write to its resources
             await coordinator.wait_until_no_undo_in_flight()
         await self._free_deduplication_key()
         await coordinator.wait_for_turn_to_report()
-        guard.require_live_call()
+        guard.get_call_or_raise_if_obsolete()
 
     async def _undo_nested_calls(self, execution: ToolExecution | None, *, may_have_started: bool) -> NestedUndoResult:
         if parse_call_kind(self._target.ref.call_id) == relations.ROLLBACK:
-            # A request for a rollback is logged as a call too. Its arguments say what to undo.
+            # A rollback's arguments say which calls to undo.
             await self._rollbacks.compensate(self._dispatch.call_id, self._dispatch.arguments)
             return NestedUndoResult()
         undo_state = self._services.open_calls.calls.get(self._dispatch.call_id)
@@ -176,7 +184,7 @@ class CompensationAttempt:
         await ResourceConflicts(self._call_log).claim_for_undo(
             self._services.resources, self._guard.call_ref, self._target.ref, start.claims, max_in_flight_ms
         )
-        await self._guard.catch_up_and_require_live_call()
+        await self._guard.catch_up_and_raise_if_obsolete()
 
     async def _free_deduplication_key(self) -> None:
         """Calls with the same key are numbered. Advance the number, so that the next one runs the tool afresh."""

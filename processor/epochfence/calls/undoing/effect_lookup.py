@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import replace
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.finishing.opened_call import compute_backoff_ms
+from epochfence.calls.finishing.lookup_runner import compute_backoff_ms
 from epochfence.calls.tools import Effect, Tool
 from epochfence.clients.function_runner import NoEffect
 from epochfence.protocol.conventions.attempts import Attempts

@@ -30,33 +30,37 @@ class LaterCallFinder:
     ) -> None:
         self._call_log = call_log
         self._open_calls = open_calls
-        self._compensator = compensator
+        self._log_reader = compensator
         self._catch_up_with_log = catch_up_with_log
         self._skipped_calls = SkippedCalls(call_log.connection, open_calls.tools)
         self.apply = self._skipped_calls.apply
         self.close = self._skipped_calls.close
         self.first_caught_up_ms = 0
-        """When the reader first reached the end of the log. It has skipped nothing since."""
+        """Set by the owner when the reader first reaches the end of the log. It has skipped nothing since."""
 
     async def escalate_if_any_has_effect(
-        self, tool: Tool, arguments: bytes | None, since_ms: int, require_live_call: Callable[[], UnfinishedCall]
+        self,
+        tool: Tool,
+        arguments: bytes | None,
+        since_ms: int,
+        get_call_or_raise_if_obsolete: Callable[[], UnfinishedCall],
     ) -> None:
-        """Raise PersonNeeded if a call since `since_ms` may have an effect on the same target.
+        """Raise PersonNeeded if a call since `since_ms`, when ours was requested, may have an effect on its target.
 
-        `require_live_call` returns the call that is being undone, and raises if that undo has become obsolete.
+        `get_call_or_raise_if_obsolete` returns our call, the one that is being undone.
         """
         target = compute_target(tool, arguments)
         if target is None:
             return
         await self._catch_up_with_log()
-        call = require_live_call()
+        call = get_call_or_raise_if_obsolete()
         later_ids = await self._find_in_skipped_log_and_memory(call, target, since_ms)
         registered = self._call_log.ledger(ledgers.equal_calls(*target))
         async for record in registered.iter_newest_first(await registered.fetch_head()):
             if record.at_ms < since_ms or record.entry.call_id == call.call_id:
                 break
             later_ids.append(record.entry.call_id)
-        require_live_call()
+        get_call_or_raise_if_obsolete()
         for later_id in later_ids:
             if await self._call_log.may_have_effect(later_id) is not False:  # None: the call has expired
                 raise PersonNeeded(f"an equal call was made since ({later_id}), and the undo could remove its effect")
@@ -64,7 +68,7 @@ class LaterCallFinder:
     async def _find_in_skipped_log_and_memory(self, call: UnfinishedCall, target: Target, since_ms: int) -> list[str]:
         # A late result can reopen a call that ended before this replica started. Later calls may then be skipped too.
         was_reopened = was_closed_before_undo(call) or call.reopened_by is not None
-        may_be_skipped = was_reopened and self._compensator.has_skipped and since_ms < self.first_caught_up_ms
+        may_be_skipped = was_reopened and self._log_reader.has_skipped and since_ms < self.first_caught_up_ms
         skipped = await self._skipped_calls.find_duplicates(target, since_ms) if may_be_skipped else []
         other_skipped = [call_id for call_id in skipped if call_id != call.call_id]
         return self._open_calls.targets.find_duplicates_since(call.call_id, target, since_ms) + other_skipped

@@ -1,4 +1,4 @@
-"""Let one replica run each stage of an undo, and report its success.
+"""Let one replica run each stage of an undo, and choose the one that reports its success.
 
 A timed-out booking may still arrive after its cancellation. So the undo is repeated in *stages*: IMMEDIATE, perhaps
 INTERMEDIATE, and FINAL once the booking can no longer arrive. Every replica calls `complete_stage` for each:
@@ -7,8 +7,12 @@ INTERMEDIATE, and FINAL once the booking can no longer arrive. Every replica cal
 2. If this one is, return. If another replica holds the lease, wait and read again.
 3. Take the lease, run the undo, and release the lease with the stage marked as complete.
 
-The replica that completes the FINAL stage is the *reporter*: it tells the log that the call is undone.
-Throughout, the `guard` raises NoAnswer if the undo is no longer needed or must back off. That ends it without a report.
+After the stages, the caller awaits `ensure_final_stage_completed`, then `wait_until_no_undo_in_flight` if the tool
+locks resources, then `wait_for_turn_to_report`. It then reports to the log that the call is undone. If it has an error
+to report instead, it awaits only `wait_for_lease_release`.
+
+The `guard` raises NoAnswer, which ends the undo without a report, if the call was closed or its undo was requested
+anew. Its "not due" check also raises during the backoff after a failed undo.
 """
 
 import asyncio
@@ -60,10 +64,10 @@ class StageCoordinator:
         while not self._has_completed_final_stage:
             if undo is not None and not self._assume_lease_unused:
                 await self._guard.catch_up_with_log()  # a lagging replica must not take the locks or the lease
-            call = self._guard.require_call_due_for_undo()
+            call = self._guard.get_call_or_raise_if_not_due()
             newest = await self._lease.load_newest(call, assume_empty=self._assume_lease_unused)
             self._assume_lease_unused = False
-            call = self._guard.require_call_due_for_undo()  # the call may have changed during the read
+            call = self._guard.get_call_or_raise_if_not_due()  # the call may have changed during the read
             self._failed_undo_in_flight_until_ms = newest.doubt_until_ms
             state, base_entry = evaluate_lease(
                 newest, self._guard.dispatch.idempotency_key, stage, self._call_log.now_ms()
@@ -74,17 +78,18 @@ class StageCoordinator:
             has_failed_elsewhere = is_failure_report_pending(newest, call.attempt_seq, self._call_log.now_ms())
             if state is LeaseState.TAKEN or has_failed_elsewhere:
                 next_poll_ms = self._call_log.now_ms() + next(delays_s) * 1000
+                # Wakes by `next_poll_ms`. The other time only tells a shutdown whether waiting is worthwhile.
                 await self._guard.wait_for_change(next_poll_ms, earliest_finish_ms=newest.lease_until_ms)
             elif await self._run_stage(call, base_entry, stage, undo):
                 self._has_completed_final_stage = stage is UndoStage.FINAL
                 return
 
-    async def elect_reporter(self) -> None:
-        """If no undo function had to run, the replicas race to mark the FINAL stage as complete."""
+    async def ensure_final_stage_completed(self) -> None:
+        """Race to mark FINAL as complete if no stage ran, as when the tool never started or had no effect."""
         await self.complete_stage(UndoStage.FINAL, undo=None)
 
     async def wait_for_turn_to_report(self) -> None:
-        """Other replicas report only if the reporter seems dead, because a second report is flagged as a violation."""
+        """Give the replica that completed FINAL time to report, because a second report is flagged as a violation."""
         if not self._has_completed_final_stage:
             await self._guard.sleep_until(self._call_log.now_ms() + _REPORTER_GRACE_MS)
 
@@ -110,7 +115,7 @@ class StageCoordinator:
         if self._lock_resources is not None:
             await self._lock_resources()
         async with self._slots.acquire():
-            self._guard.require_undo_needed()
+            self._guard.raise_if_undo_not_needed()
             if not await self._lease.acquire(call, base_entry):
                 return False
             try:
@@ -133,6 +138,6 @@ class StageCoordinator:
                 await undo(partial(self._lease.confirm, call, base_entry))
         except Exception as error:
             await self._lease.release_after_error(call, base_entry, error, attempt_seq)
-            if isinstance(error, PersonNeeded | NoAnswer):
+            if isinstance(error, PersonNeeded | NoAnswer):  # includes LeaseUnconfirmedError, a NoAnswer
                 raise
             raise UndoFailedError(error) from None

@@ -1,10 +1,16 @@
 """Run a tool's undo function as often as it takes to remove the effect of one call, the *target*.
 
-The request of a timed-out booking may still arrive after its cancellation. So the undo runs at once, and again when the
-request can no longer take effect. Each of these runs is a *stage*. Between them, the tool's optional `lookup` function
-searches the backend for the booking.
+The request of a timed-out booking may still arrive after its cancellation. So the undo runs in up to three *stages*:
+IMMEDIATE, INTERMEDIATE if the booking has probably arrived since, and FINAL once it no longer can. A call that has
+returned a result normally needs only FINAL, at once. `rules.next_step` picks the first action that applies:
 
-`rules.next_step` decides what is due, and this module carries it out. `PersonNeeded` hands the call to an operator.
+    DONE       FINAL is complete, or the tool reported that it had no effect
+    ESCALATE   there is no undo function, and the booking is known to exist or cannot be searched for
+    RUN        a stage is due. Without an undo function there is only FINAL, which just searches
+    LOOKUP     the tool's optional `lookup`, a search of the backend for the booking, is due
+    WAIT       nothing is due yet
+
+Raising `PersonNeeded` escalates the call to an operator.
 """
 
 import math
@@ -66,8 +72,8 @@ class StageRunner:
             if step.action is UndoAction.WAIT:
                 await self._guard.wait_for_change(step.until_ms, earliest_finish_ms=step.final_stage_ms)
             elif step.action is UndoAction.LOOKUP:
-                await self._lookup.poll(self._effect)
-            elif await self._try_stage(step.stage):
+                await self._lookup.poll(self._effect)  # a find leads to INTERMEDIATE or ESCALATE on the next pass
+            elif await self._try_stage(step.stage):  # UndoAction.RUN
                 completed_stage = step.stage
 
     async def _escalate_if_later_call_at_risk(self) -> None:
@@ -75,9 +81,10 @@ class StageRunner:
         guard, target = self._guard, self._target
         if target.locks_resources:
             return  # its locks already detect later calls
-        if not target.has_succeeded and guard.is_caused_by_late_result:
+        was_aborted = not target.has_succeeded  # as opposed to a success that is being rolled back
+        if was_aborted and guard.is_caused_by_late_result:
             await guard.later_calls.escalate_if_any_has_effect(
-                self._tool, guard.dispatch.arguments, target.requested_at_ms, guard.require_live_call
+                self._tool, guard.dispatch.arguments, target.requested_at_ms, guard.get_call_or_raise_if_obsolete
             )
 
     async def _try_stage(self, stage: UndoStage) -> bool:

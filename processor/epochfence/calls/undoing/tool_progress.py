@@ -3,9 +3,9 @@
 That determines when the tool's undo runs. For a tool that has not returned, typically:
 
     aborted                  the tool gets `linger_ms` (default 0) to return
-    aborted + linger_ms      first undo
+    aborted + linger_ms      first undo, for an effect that already exists
     deadline                 the latest time at which the tool can send a request
-    deadline + settle_ms     that request has settled: final undo
+    deadline + settle_ms     that request has settled: final undo, in case it took effect after the first
 
 An idempotent tool may have been started several times. So may a tool with *forward recovery*, which is retried after a
 timeout. An *attempt* here is one such start. Times use the log's clock.
@@ -29,10 +29,10 @@ _NO_STAGE_COMPLETED = 0
 
 
 class ToolProgress:
-    """What is known about the tool of `target`, the call to undo.
+    """Combines what is known about one call's tool. `build_undo_inputs` is called before each step of its undo.
 
-    `guard` supplies the call's current state, and raises if its undo has become obsolete. `attempts` is None if the
-    tool is never retried.
+    `target` has the facts that were fixed when the undo began, including the tool's result, if any. `guard` supplies
+    what the log has said since. `attempts` is None if the tool is never retried.
     """
 
     def __init__(self, guard: UndoGuard, tool: Tool, target: UndoTarget, attempts: Attempts | None) -> None:
@@ -43,7 +43,7 @@ class ToolProgress:
         self._target = target
         self.attempts = attempts
         self.deadline_extension_ms = 0
-        """The time that the tool spent waiting for the undos of calls that it made."""
+        """How long the tool waited for undos of its nested calls. The caller sets it before `build_undo_inputs`."""
 
     @property
     def local_phase(self) -> ExecutionPhase | None:
@@ -57,12 +57,13 @@ class ToolProgress:
 
         `completed_stage` is the latest undo that has run, if any.
         """
-        call = self._guard.require_live_call()
+        call = self._guard.get_call_or_raise_if_obsolete()
         tool = self._tool
         aborted_ms = call.aborted_at_ms or 0
         timeout_ms, max_timeout_ms = call.timeouts_ms
         # Until the abort, each heartbeat restarted the timeout, up to `max_timeout_ms` in total.
-        hard_deadline_ms = self._target.estimate_opened_ms(call) + max_timeout_ms + self.deadline_extension_ms
+        opened_ms = self._target.estimate_opened_ms(call)  # errs on the late side if this replica missed the opening
+        hard_deadline_ms = opened_ms + max_timeout_ms + self.deadline_extension_ms
         deadline_ms = min(hard_deadline_ms, aborted_ms + timeout_ms)
         inputs = UndoInputs(
             now_ms=self._call_log.now_ms(),
@@ -71,10 +72,11 @@ class ToolProgress:
             settle_ms=tool.settle_ms,
             deadline_ms=deadline_ms,
             linger_until_ms=min(deadline_ms, aborted_ms) + tool.linger_ms if tool.linger_ms else _ALREADY_PASSED_MS,
-            tool_ended_ms=call.last_result_at_ms,
+            tool_ended_ms=call.last_result_at_ms,  # also set if it raised
             has_result=self._target.effect.answer is not None,
             # Some backends apply a request after responding (HTTP 202). Only an aborted call waits for that.
             settles_after_result=tool.settles_after_answer and not self._target.has_succeeded,
+            # The tool raised NoEffect after the abort. Its own process knows that before the log does.
             had_no_effect=call.had_no_effect or self.local_phase is ExecutionPhase.NO_EFFECT,
             is_effect_found=lookup.is_effect_found,
             next_lookup_ms=lookup.next_poll_ms,
@@ -94,21 +96,23 @@ class ToolProgress:
         if self._have_all_attempts_failed(attempts):
             inputs = replace(inputs, had_no_effect=True)
         if self._target.uses_forward_recovery:
-            # Each attempt has its own deadline, so ignore the call's. An attempt stores its settling time only when it
-            # ends, so that of a running one has to be computed.
-            inputs = replace(inputs, deadline_ms=_ALREADY_PASSED_MS)
-            all_settled_at_ms = settled_at_ms(attempts, inputs.settle_ms)
-        else:
-            # These attempts store their settling time before they start, so it already covers one that is running.
-            all_settled_at_ms = attempts.lands_until_ms
+            inputs = replace(inputs, deadline_ms=_ALREADY_PASSED_MS)  # each attempt has its own deadline
+        all_settled_at_ms = self._get_all_settled_at_ms(attempts, inputs.settle_ms)
         # Only an idempotent tool is retried before an earlier request has settled.
         may_have_overlapped = attempts.started_count > 1 and self._tool.idempotent
         must_wait = not inputs.has_result or may_have_overlapped
         return replace(inputs, other_attempts_settled_at_ms=all_settled_at_ms if must_wait else _ALREADY_PASSED_MS)
 
+    def _get_all_settled_at_ms(self, attempts: Attempts, settle_ms: int) -> int:
+        """Each attempt stores its `deadline + settle_ms` in `lands_until_ms`, which keeps the latest."""
+        if self._target.uses_forward_recovery:
+            # Stored when an attempt ends. This also covers a running one, whose deadline is the end of its lease.
+            return settled_at_ms(attempts, settle_ms)
+        return attempts.lands_until_ms  # without forward recovery, it is stored before the attempt starts
+
     def _have_all_attempts_failed(self, attempts: Attempts) -> bool:
         is_one_failure_enough = not self._target.uses_forward_recovery and attempts.started_count == 1
-        if is_one_failure_enough and self._guard.require_live_call().has_failed_late:
+        if is_one_failure_enough and self._guard.get_call_or_raise_if_obsolete().has_failed_late:
             return True  # after the abort, the only attempt reported that it had no effect
-        # A late result that triggered this undo overrides a recorded NO_EFFECT.
+        # Forward recovery stores NO_EFFECT once it has ruled out an effect of any attempt. A late result disproves it.
         return attempts.outcome is AttemptOutcome.NO_EFFECT and not self._guard.is_caused_by_late_result

@@ -32,7 +32,7 @@ async def stop_retries(guard: UndoGuard, tool: Tool, target: UndoTarget, effect:
 
 
 async def _wait_for_forward_recovery(guard: UndoGuard, tool: Tool, target: UndoTarget, effect: Effect) -> Attempts:
-    aborted_call = guard.require_live_call()
+    aborted_call = guard.get_call_or_raise_if_obsolete()
     initial = initial_attempts(target.estimate_opened_ms(aborted_call), aborted_call.timeout_ms)
     ledger = AttemptLedger(guard.call_log, target.ref, initial)
     if target.has_succeeded:

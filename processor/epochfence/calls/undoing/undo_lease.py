@@ -1,11 +1,15 @@
 """A lease that lets only one process at a time run a call's undo.
 
 Every replica sees that a seat reservation timed out, and sets out to cancel it. If one succeeds and the seat is
-reserved again, a slower replica's cancellation would remove the new reservation. So each replica must `acquire` the
-lease, `confirm` it just before it sends the cancellation, and `release` it afterwards.
+reserved again, a slower replica's cancellation would remove the new reservation.
 
-The lease is the newest entry of a *ledger*, a list in the log with compare-and-append. Entries also carry the undo's
-progress, so each write starts from a `base_entry`, which has that progress and no holder.
+The lease is the newest entry of a *ledger*, a list in the log with compare-and-append. Each replica calls:
+
+1. `load_newest`, until that entry shows no unexpired lease. The caller must check this itself. It then derives
+   `base_entry`, which has no lease but keeps the undo's progress (`completed_stage`).
+2. `acquire`, which fails if anyone has appended since step 1.
+3. `confirm`, just before it sends the cancellation.
+4. `release`, with the new progress added to `base_entry`. Or `release_after_error`, if step 3 or the undo raised.
 
 The undo may send a request until the tool's `timeout`, and the backend may take `settle` longer to apply it. The lease
 lasts for their sum.
@@ -44,7 +48,7 @@ class UndoLease:
         self._call_log = guard.call_log
         self._tool = tool
         self._ledger = self._call_log.ledger(ledgers.undo_leases(guard.call_ref))
-        self._extra_retention_ms = tool.quiet_ms  # for as long as the tool's own requests can take effect
+        self._extra_retention_ms = tool.quiet_ms  # the original call's longest duration, plus `settle`
         self._last_seen_count = 0
         self._acquired_at_s = 0.0
         self.duration_ms = tool.timeout_ms + tool.settle_ms
@@ -91,7 +95,7 @@ class UndoLease:
                 raise LeaseUnconfirmedError
         except ClusterError:
             raise LeaseUnconfirmedError from None
-        self._guard.require_undo_needed()
+        self._guard.raise_if_undo_not_needed()
 
     async def _is_lost(self) -> bool:
         """Whether this process stalled until its lease expired and another process has taken over."""
@@ -103,17 +107,22 @@ class UndoLease:
     async def release(self, call: UnfinishedCall, entry: UndoLeaseEntry) -> None:
         is_accepted = await retry(partial(self.compare_and_append, call, entry))
         if not is_accepted and not await retry(partial(self._is_already_written, entry)):
+            # A rollback undoes a success through a placeholder call, whose id contains the one that the user knows.
+            rolled_back_call_id = get_undo_target(self._guard.dispatch.call_id, labels={})
             log.error(
                 "an undo took longer than timeout + settle, so it may have removed the effect of a later call",
                 tool=self._tool.name,
-                call_id=get_undo_target(self._guard.dispatch.call_id, labels={}) or self._guard.dispatch.call_id,
+                call_id=rolled_back_call_id or self._guard.dispatch.call_id,
                 what_to_do="check the later calls on the same resource, and raise the tool's timeout or settle",
             )
 
     async def release_after_error(
         self, call: UnfinishedCall, base_entry: UndoLeaseEntry, error: Exception, attempt_seq: int
     ) -> None:
-        """Release the lease, and record that attempt `attempt_seq` failed and until when its effect is in doubt."""
+        """Release the lease, and record the failure and until when the undo's request may still take effect.
+
+        `attempt_seq` identifies this undo attempt on all replicas, so that the others do not repeat it at once.
+        """
         await retry(partial(self.compare_and_append, call, self._build_failure_entry(base_entry, error, attempt_seq)))
 
     def _build_failure_entry(self, base_entry: UndoLeaseEntry, error: Exception, attempt_seq: int) -> UndoLeaseEntry:

@@ -1,10 +1,10 @@
 """Load the *target* of an undo: the tool call whose effect is to be removed.
 
-An undo begins with an order from the log, which always names an aborted call. There are two cases:
+An undo begins with a *dispatch* from the log, which always names an aborted call. There are two cases:
 
-1. `book` times out. The order names `book`, which is the target: `load_aborted_target`.
+1. `book` times out. The dispatch names `book`, which is the target: `load_aborted_target`.
 2. `book` succeeds, and is rolled back later. A success cannot be aborted, so the rollback opens a placeholder call and
-   aborts that. The order names the placeholder, but the target is still `book`: `load_successful_target`.
+   aborts that. The dispatch names the placeholder, but the target is still `book`: `load_successful_target`.
 """
 
 from dataclasses import dataclass, replace
@@ -47,7 +47,7 @@ class UndoTarget:
         return uses_forward_recovery(self.labels)
 
     def estimate_opened_ms(self, aborted_call: UnfinishedCall) -> int:
-        """Return when the log opened the target. `aborted_call` is the call that the order names.
+        """Return when the log opened the target. `aborted_call` is the call that the dispatch names.
 
         The final undo is scheduled from this time and must not come early. So if the time is unknown, assume that
         opening took as long as a client would allow before starting its tool.
@@ -63,30 +63,31 @@ class UndoTarget:
         return age_ms > call_log.info.guaranteed_retention_ms + extra_retention_ms
 
 
-async def load_aborted_target(call_log: CallLog, order: CompensationRun) -> UndoTarget:
-    ref = CallRef(order.call_id, order.token.incarnation)
+async def load_aborted_target(call_log: CallLog, dispatch: CompensationRun) -> UndoTarget:
+    ref = CallRef(dispatch.call_id, dispatch.token.incarnation)
     try:
         opening_event = await call_log.fetch_tool_call(*ref)
     except LogError:
         # Without its labels, we cannot tell whether there is a saved state to restore.
         raise PersonNeeded("the event that opened the call cannot be read any more") from None
     labels = opening_event.labels
-    return UndoTarget(ref, _build_effect(order, labels), labels, requested_at_ms=opening_event.occurred_at_ms)
+    return UndoTarget(ref, _build_undo_argument(dispatch, labels), labels, requested_at_ms=opening_event.occurred_at_ms)
 
 
-async def load_successful_target(services: Services, order: CompensationRun) -> UndoTarget:
-    placeholder = CallRef(order.call_id, order.token.incarnation)
+async def load_successful_target(services: Services, dispatch: CompensationRun) -> UndoTarget:
+    placeholder = CallRef(dispatch.call_id, dispatch.token.incarnation)
     found = await services.rollback.find_undo_target(placeholder)
     if found is None:
         raise PersonNeeded(NotUndoneReason.EXPIRED.value)
     success, opening_event, may_have_nested_calls = found
     # A backend may reject stale fencing tokens per call_id, so the undo's must be higher than the target's.
-    token = FenceToken(success.incarnation, success.epoch + order.token.epoch)
+    # An epoch is a per-call counter from 1. The sum thus exceeds the target's, and grows with each new dispatch.
+    token = FenceToken(success.incarnation, success.epoch + dispatch.token.epoch)
     # The undo function must see the target's id and result, not the placeholder's.
-    order_for_target = replace(order, call_id=success.call_id, token=token, evidence=success.payload)
+    dispatch_for_target = replace(dispatch, call_id=success.call_id, token=token, evidence=success.payload)
     return UndoTarget(
         ref=CallRef(success.call_id, success.incarnation),
-        effect=_build_effect(order_for_target, opening_event.labels),
+        effect=_build_undo_argument(dispatch_for_target, opening_event.labels),
         labels=opening_event.labels,
         requested_at_ms=opening_event.occurred_at_ms,
         may_have_nested_calls=may_have_nested_calls,
@@ -94,15 +95,15 @@ async def load_successful_target(services: Services, order: CompensationRun) -> 
     )
 
 
-def _build_effect(order: CompensationRun, labels: dict[str, str]) -> Effect:
-    tool_result = order.evidence
+def _build_undo_argument(dispatch: CompensationRun, labels: dict[str, str]) -> Effect:
+    tool_result = dispatch.evidence
     return Effect(
-        call_id=order.call_id,
-        arguments=order.arguments or b"",
-        idempotency_key=order.call_idempotency_key,
+        call_id=dispatch.call_id,
+        arguments=dispatch.arguments or b"",
+        idempotency_key=dispatch.call_idempotency_key,
         answer=tool_result,
         before=None,  # the saved old state is added later, once the tool can no longer start and save one
         labels=get_user_labels(labels),
         is_last=True,  # an undo may run several times, and each run before the last overrides this
-        run=order,
+        run=dispatch,
     )
