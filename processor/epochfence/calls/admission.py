@@ -86,7 +86,7 @@ class Admission:
         # have made the call meanwhile, which spares the request the OverloadedError above.
         return False
 
-    def bypass(self) -> None:
+    def release_without_running(self) -> None:
         """Give up all reservations, for a call that will copy an earlier call's result instead of running its tool."""
         self.release()
         self.resources_to_lock = []
@@ -151,7 +151,7 @@ class Admission:
         while True:
             await self._catch_up_with_log()
             unfinished_ids = [
-                other_id for target in targets for other_id in self._open_calls.targets.find_calls(target)
+                other_id for target in targets for other_id in self._open_calls.targets.find_possible_blockers(target)
             ]
             blocker_ids = [other_id for other_id in unfinished_ids if other_id != call_id]
             if not blocker_ids:
@@ -166,7 +166,7 @@ class Admission:
         retries_after_timeout = self._request.tool.finishes
         if target is not None or retries_after_timeout:  # an earlier call may be undone or retried
             await self._catch_up_with_log()
-        for other_id in self._open_calls.targets.find_calls(target):
+        for other_id in self._open_calls.targets.find_possible_blockers(target):
             if other_id != call_id and await self._may_be_undone(other_id):
                 return other_id
         return None

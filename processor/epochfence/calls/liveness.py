@@ -39,7 +39,7 @@ async def _protect_forward_recovery_and_fetch_deadline_ms(call_log: CallLog, cal
     Replicas of release 0.3.0 lack forward recovery, and would undo the call once it is aborted. A barrier in the log
     stops them. It normally comes with the first ledger entry, so write it here if the process died before that.
     """
-    timeout_ms, max_timeout_ms = call.timeouts_ms
+    timeout_ms, max_timeout_ms = call.timeout_limits_ms
     opened_ms = call.opened_at_ms or 0
     ref = call.ref
     attempts, entry_count = await AttemptLedger(call_log, ref, initial_attempts(opened_ms, timeout_ms)).read()
@@ -52,7 +52,7 @@ async def _protect_forward_recovery_and_fetch_deadline_ms(call_log: CallLog, cal
 
 
 async def _fetch_heartbeat_deadline_ms(call_log: CallLog, call: UnfinishedCall) -> int:
-    timeout_ms, max_timeout_ms = call.timeouts_ms
+    timeout_ms, max_timeout_ms = call.timeout_limits_ms
     heartbeats = call_log.ledger(ledgers.heartbeats(call.ref))
     head = await heartbeats.fetch_head()
     if head is None:  # the processor is not fully upgraded and has no ledgers, so assume the longest timeout

@@ -149,7 +149,7 @@ class OpenCalls:
         call = UnfinishedCall(decision.call_id, tool, token, position, tool.timeout_in_log_ms, runner=None)
         call.recovers_forward = recovers_forward
         call.aborted_at_ms = record.timestamp_ms
-        call.reopened_by = record
+        call.late_result_after_close = record
         self.calls[decision.call_id] = call
         return call
 
@@ -229,7 +229,7 @@ def hash_target(tool: Tool, value: bytes) -> Target:
 class _TargetIndex:
     """Keeps the undo of `reserve(seat=12)` from cancelling a duplicate: a later call with the same target.
 
-    Before the undo, the duplicate finds the call with `find_calls`, and waits.
+    Before the undo, the duplicate finds the call with `find_possible_blockers`, and waits.
 
     If the undo ran before the tool returned, a late result may cause a second undo. `watch_if_undone_early` then marks
     the target as at risk, `record_if_target_at_risk` lists each new call on it, and the second undo checks that list
@@ -242,7 +242,7 @@ class _TargetIndex:
         self._at_risk_targets: BoundedDict[Target, list[tuple[int, str]]] = BoundedDict(_MAX_AT_RISK_TARGETS)
         """Each with the (opened_ms, call_id) of its newest calls."""
 
-    def find_calls(self, target: Target | None) -> list[str]:
+    def find_possible_blockers(self, target: Target | None) -> list[str]:
         """Return the ids of calls on `target` that are aborted or open in another process. Some may have ended."""
         return [] if target is None else sorted(self._call_ids_by_target.get(target, ()))
 

@@ -145,7 +145,7 @@ class CallRecovery(RecoveryPolicy):
     # ---- hooks: retrying undos ---------------------------------------------------------------------------------------
 
     def _retry_or_drop_escalated(self, call: UnfinishedCall) -> None:
-        if call.has_pending_late_result:
+        if call.needs_extra_epoch:
             return  # the sweeper will request a new undo for it
         # Without an undo function, a `lookup` in the backend may still show that there is no effect to remove.
         can_retry = call.tool.undo is not None or call.tool.lookup is not None

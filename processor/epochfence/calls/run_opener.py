@@ -169,7 +169,7 @@ class RunOpener:
         if await self._conversation_registration.check_for_duplicate(call_id):
             # The model has asked again, under a new call_id, for a booking that is being finished after a timeout.
             # This run will only point to that call and start no tool, so it cannot conflict.
-            self.admission.bypass()
+            self.admission.release_without_running()
             return True
         await self._conversation_registration.record_wait_start()
         self._wait.raise_if_cancelled()

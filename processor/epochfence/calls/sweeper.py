@@ -97,7 +97,7 @@ class CallSweeper:
         return call.runner == self._call_log.source  # all replicas of a program share this name
 
     def _needs_new_epoch(self, call: UnfinishedCall) -> bool:
-        if call.needs_epoch_for_undo:  # case 3
+        if call.has_late_result_but_no_epoch:  # case 3
             return call.can_undo_or_accept_late_result
         return self._is_overdue(call)
 
@@ -113,19 +113,21 @@ class CallSweeper:
         return self._call_log.now_ms() >= max(overdue_at_ms, call.next_check_ms)
 
     async def _request_new_epoch(self, call: UnfinishedCall) -> None:
-        await (self._request_extra_epoch(call) if call.needs_epoch_for_undo else self._time_out_unless_alive(call))
+        await (
+            self._request_extra_epoch(call) if call.has_late_result_but_no_epoch else self._time_out_unless_alive(call)
+        )
 
     async def _time_out_unless_alive(self, call: UnfinishedCall) -> None:
         # Fetching also syncs the log's clock, so local clock skew cannot abort another process's call.
         call.next_check_ms = await fetch_alive_until_ms(self._call_log, call) + OVERDUE_GRACE_MS
         # Check again: the deadline may have moved, and decisions may have arrived during the fetch.
-        if not call.needs_epoch_for_undo and self._is_overdue(call):
+        if not call.has_late_result_but_no_epoch and self._is_overdue(call):
             await self._send_timeout(call, Cause.WATCHDOG)
 
     async def _request_extra_epoch(self, call: UnfinishedCall) -> None:
         """Send a Timeout with cause OPERATOR, the only event that can raise the epoch beyond `max_epochs`."""
         must_not_undo = await self._may_be_kept_by_operator(call)
-        if not call.needs_epoch_for_undo or self._open_calls.calls.get(call.call_id) is not call:
+        if not call.has_late_result_but_no_epoch or self._open_calls.calls.get(call.call_id) is not call:
             return  # another replica or an operator was first
         if must_not_undo:
             self._open_calls.drop(call)
@@ -136,11 +138,11 @@ class CallSweeper:
         reason_code = ReasonCode.LATE_RESULT.value if call.recovers_forward else ""
         await self._send_timeout(call, Cause.OPERATOR, reason_code)
         if call.token == token_before_request:  # the new epoch has not been read yet, so the next sweep would ask again
-            call.needs_epoch_for_undo = False  # only now, so that an outage merely delays the request
+            call.has_late_result_but_no_epoch = False  # only now, so that an outage merely delays the request
 
     async def _may_be_kept_by_operator(self, call: UnfinishedCall) -> bool:
         """Whether an operator may have closed the call to keep the effect that its late result now reports."""
-        late_result = call.reopened_by
+        late_result = call.late_result_after_close
         # An undo that was ordered after the late result supersedes the way in which the call was closed before.
         if late_result is None or call.undo_decision is not None:
             return False

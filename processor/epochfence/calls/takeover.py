@@ -80,7 +80,7 @@ class Takeover:
         while True:
             snapshot = await retry(self._ledger.read)
             age_ms = self._call_log.now_ms() - self._tool_call.occurred_at_ms
-            expires_ms = attempt_state.takeover_ms(snapshot.attempts, age_ms=age_ms)
+            expires_ms = attempt_state.takeover_allowed_at_ms(snapshot.attempts, age_ms=age_ms)
             if expires_ms is None:
                 return None  # an outcome is recorded, or the backend may have forgotten the idempotency key
             if self._execution.call_id in self._services.open_calls.executions:

@@ -23,7 +23,7 @@ class UnfinishedCall(CallProgress):
     - `aborted_at_ms`, `last_result_at_ms`: None until the call is aborted, or until its tool reports a result.
     - `has_failed_late`: after the abort, the tool reported a failure without an effect.
     - `recovers_forward`: after a timeout, the call is completed instead of undone (*forward recovery*).
-    - `needs_epoch_for_undo`: a late result must be undone or accepted, but the call has used up its epochs.
+    - `has_late_result_but_no_epoch`: a late result must be undone or accepted, but the call has used up its epochs.
     """
 
     call_id: str
@@ -38,7 +38,7 @@ class UnfinishedCall(CallProgress):
     """The decision that opened the call. Cleared once the sweeper checks whether the tool ever started."""
     undo_decision: CommittedDecision | None = None
     """The decision that dispatched the current undo."""
-    reopened_by: CommittedDecision | None = None
+    late_result_after_close: CommittedDecision | None = None
     """The decision on a late result that reopened the call after it had ended or was handed to an operator."""
     is_undo_refused: bool = False
     """Set by this process's undo when it finds that a retry cannot help."""
@@ -59,21 +59,21 @@ class UnfinishedCall(CallProgress):
         return self.has_failed_late and (self.recovers_forward or not self.tool.idempotent)
 
     @property
-    def has_pending_late_result(self) -> bool:
-        return self.needs_epoch_for_undo and self.can_undo_or_accept_late_result
+    def needs_extra_epoch(self) -> bool:
+        return self.has_late_result_but_no_epoch and self.can_undo_or_accept_late_result
 
     @property
     def can_undo_or_accept_late_result(self) -> bool:
         return self.tool.undo is not None or self.recovers_forward
 
     @property
-    def timeouts_ms(self) -> tuple[int, int]:
+    def timeout_limits_ms(self) -> tuple[int, int]:
         """The tool's (timeout, maximum with heartbeats). If its options have changed, both are the logged timeout."""
         return self.tool.timeouts_of(self.timeout_in_log_ms)
 
     @property
     def timeout_ms(self) -> int:
-        return self.timeouts_ms[0]
+        return self.timeout_limits_ms[0]
 
     @property
     def ref(self) -> CallRef:

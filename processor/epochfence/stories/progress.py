@@ -38,7 +38,7 @@ class CallProgress:
     last_result_at_ms: int | None = None
     has_failed_late: bool = False
     """Whether the latest result arrived after the abort and reported that its attempt had no effect."""
-    needs_epoch_for_undo: bool = False
+    has_late_result_but_no_epoch: bool = False
     """Whether an orphaned effect needs an undo, but the call has run out of epochs."""
     is_escalated: bool = False
     undo_failures: int = 0
@@ -61,7 +61,7 @@ class CallProgress:
 
     def _apply_dispatch(self, decision: Decision, action: Action, at_ms: int) -> None:
         self.is_escalated = False
-        self.needs_epoch_for_undo = False
+        self.has_late_result_but_no_epoch = False
         self.attempt_seq = decision.seq
         if action is Action.CALL:
             self.opened_at_ms = at_ms
@@ -78,7 +78,7 @@ class CallProgress:
         is_late = decision.verdict is Verdict.REJECT and decision.epoch == 1
         had_no_effect = decision.outcome is Outcome.FAILURE
         self.has_failed_late = is_late and had_no_effect and not decision.unsettled
-        self.needs_epoch_for_undo |= is_out_of_epochs(decision)
+        self.has_late_result_but_no_epoch |= is_out_of_epochs(decision)
 
     def _apply_undo_failure(self, decision: Decision, at_ms: int) -> None:
         if not self.undo_failures:

@@ -3,7 +3,7 @@
 import pytest
 
 from epochfence.calls.finishing import attempt_state, rules
-from epochfence.calls.finishing.retry_rules import FailedAttempt, choose_failure_action
+from epochfence.calls.finishing.retry_rules import FailedInvocation, choose_failure_action
 from epochfence.calls.finishing.rules import (
     RecoveryInputs,
     RecoveryOptions,
@@ -158,7 +158,9 @@ def test_the_request_that_can_land_last_decides_when_a_call_is_quiet():
     ],
 )
 def test_the_reaction_to_a_failed_attempt(verdict, facts, without_lookup, with_lookup):
-    failed = FailedAttempt(AttemptVerdict[verdict], *(name in facts.split() for name in FailedAttempt._fields[1:]))
+    failed = FailedInvocation(
+        AttemptVerdict[verdict], *(name in facts.split() for name in FailedInvocation._fields[1:])
+    )
     assert [choose_failure_action(failed, has_lookup=has).name for has in (False, True)] == [
         without_lookup,
         with_lookup,

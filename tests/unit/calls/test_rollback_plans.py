@@ -78,7 +78,7 @@ def one_call(call_id):
 
 
 def released(holder=ORIGINAL_CALLER, group="rollback", **fields):
-    return HoldState(set(), last_release=HoldRelease(holder, group, is_last=True), **fields)
+    return HoldState(set(), final_release=HoldRelease(holder, group, is_last=True), **fields)
 
 
 def steps_of(scope, facts):

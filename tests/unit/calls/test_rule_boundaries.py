@@ -83,8 +83,8 @@ def test_an_empty_lookup_counts_only_from_the_last_moment_at_which_a_request_can
 
 def test_a_takeover_needs_an_open_call_that_is_younger_than_23_hours():
     tries = Attempts(lease_until_ms=7)
-    assert [attempt_state.takeover_ms(tries, age_ms=23 * HOUR_MS + more) for more in (-1, 0)] == [7, None]
-    assert attempt_state.takeover_ms(replace(tries, outcome=AttemptOutcome.UNKNOWN), age_ms=0) is None
+    assert [attempt_state.takeover_allowed_at_ms(tries, age_ms=23 * HOUR_MS + more) for more in (-1, 0)] == [7, None]
+    assert attempt_state.takeover_allowed_at_ms(replace(tries, outcome=AttemptOutcome.UNKNOWN), age_ms=0) is None
 
 
 def test_an_older_attempt_shortens_no_time_and_ends_nothing():

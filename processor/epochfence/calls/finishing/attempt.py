@@ -25,7 +25,7 @@ from typing import NamedTuple
 from epochfence.calls.finishing.attempt_report import AttemptReporter
 from epochfence.calls.finishing.lease import AttemptLease
 from epochfence.calls.finishing.opened_call import OpenedCall
-from epochfence.calls.finishing.retry_rules import FailedAttempt, FailureAction, choose_failure_action
+from epochfence.calls.finishing.retry_rules import FailedInvocation, FailureAction, choose_failure_action
 from epochfence.calls.finishing.retry_schedule import RetrySchedule, schedule_retry
 from epochfence.calls.finishing.waiting_caller import WaitingCaller
 from epochfence.calls.lookup_polling import build_lookup_argument, poll_lookup
@@ -154,9 +154,9 @@ class ToolAttempt:
             )
         return None
 
-    def _describe_failure(self, error: BaseException) -> FailedAttempt:
+    def _describe_failure(self, error: BaseException) -> FailedInvocation:
         is_result_unserializable = isinstance(error, NoBodyError)
-        return FailedAttempt(
+        return FailedInvocation(
             classify_attempt(
                 error,
                 is_declared_no_effect=isinstance(error, NoEffect),

@@ -98,7 +98,7 @@ def set_outcome(attempts: Attempts, outcome: AttemptOutcome, result_seq: int | N
 # ---- takeover: before an idempotent call times out, a new caller may replace a dead process's attempt ----------------
 
 
-def takeover_ms(attempts: Attempts, *, age_ms: int) -> int | None:
+def takeover_allowed_at_ms(attempts: Attempts, *, age_ms: int) -> int | None:
     """Return from when a call of this age may be taken over. None means never."""
     return attempts.lease_until_ms if attempts.outcome is None and age_ms < KEY_LIFETIME_MS else None
 

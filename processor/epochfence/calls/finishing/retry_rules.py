@@ -19,7 +19,7 @@ from typing import NamedTuple
 from epochfence.clients.attempt_verdict import AttemptVerdict
 
 
-class FailedAttempt(NamedTuple):
+class FailedInvocation(NamedTuple):
     verdict: AttemptVerdict
     is_earlier_attempt_in_doubt: bool
     is_last: bool
@@ -44,7 +44,7 @@ class FailureAction(Enum):
     CONTINUE = auto()
 
 
-def choose_failure_action(failure: FailedAttempt, *, has_lookup: bool) -> FailureAction:
+def choose_failure_action(failure: FailedInvocation, *, has_lookup: bool) -> FailureAction:
     if failure.verdict is AttemptVerdict.NO_EFFECT:
         return FailureAction.REPEAT if failure.can_wait_out_rate_limit and not failure.is_last else FailureAction.FAIL
     is_refused = failure.verdict is AttemptVerdict.REFUSED

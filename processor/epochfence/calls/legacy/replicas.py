@@ -183,6 +183,6 @@ def _must_wait_for_final_undo(call: UnfinishedCall) -> bool:
 def _final_undo_due_ms(call: UnfinishedCall) -> int:
     """Return the settle time after the tool's latest possible deadline, or after its last result if that is later."""
     # Until the abort, each heartbeat could restart the timeout, up to `max_duration_ms` in total.
-    timeout_ms, max_duration_ms = call.timeouts_ms
+    timeout_ms, max_duration_ms = call.timeout_limits_ms
     deadline_ms = min((call.opened_at_ms or 0) + max_duration_ms, (call.aborted_at_ms or 0) + timeout_ms)
     return max(deadline_ms, call.last_result_at_ms or 0) + call.tool.settle_ms

@@ -190,9 +190,9 @@ class _PlanBuilder:
         if call.call_id in self._ids_to_undo or loaded.is_suspended or find_permanent_blocker(loaded) is not None:
             return
         holds = queue_release(self._reader, loaded, reused.is_reused_by)
-        if holds is None or holds.last_release is None:  # I/O is queued, a holder remains, or the undo was forced
+        if holds is None or holds.final_release is None:  # I/O is queued, a holder remains, or the undo was forced
             return
-        release = holds.last_release
+        release = holds.final_release
         is_released_by_this_rollback = release.rollback_id == self._scope.rollback_id
         # If the user rolls back B twice, the first rollback made the release, but the second must cover the visa too.
         was_last_holder = reused.is_reused_by(release.holder)

@@ -88,7 +88,7 @@ class PlanRetention:
 
     async def _extend_list_of_shared_calls_to_undo(self, inputs: PlanInputs) -> None:
         """The rollback has this list only if it was the last to release a call that several callers shared."""
-        if any(call_holds.last_release is not None for call_holds in inputs.holds.values()):
+        if any(call_holds.final_release is not None for call_holds in inputs.holds.values()):
             await self._extend(holds.fully_released_ledger(self._rollback_id))
 
     async def _extend_undo_markers(self) -> None:

@@ -67,7 +67,7 @@ class LaterCallFinder:
 
     async def _find_in_skipped_log_and_memory(self, call: UnfinishedCall, target: Target, since_ms: int) -> list[str]:
         # A late result can reopen a call that ended before this replica started. Later calls may then be skipped too.
-        was_reopened = was_closed_before_undo(call) or call.reopened_by is not None
+        was_reopened = was_closed_before_undo(call) or call.late_result_after_close is not None
         may_be_skipped = was_reopened and self._log_reader.has_skipped and since_ms < self.first_caught_up_ms
         skipped = await self._skipped_calls.find_duplicates(target, since_ms) if may_be_skipped else []
         other_skipped = [call_id for call_id in skipped if call_id != call.call_id]

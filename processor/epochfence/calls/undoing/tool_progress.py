@@ -60,7 +60,7 @@ class ToolProgress:
         call = self._guard.get_call_or_raise_if_obsolete()
         tool = self._tool
         aborted_ms = call.aborted_at_ms or 0
-        timeout_ms, max_timeout_ms = call.timeouts_ms
+        timeout_ms, max_timeout_ms = call.timeout_limits_ms
         # Until the abort, each heartbeat restarted the timeout, up to `max_timeout_ms` in total.
         opened_ms = self._target.estimate_opened_ms(call)  # errs on the late side if this replica missed the opening
         hard_deadline_ms = opened_ms + max_timeout_ms + self.deadline_extension_ms

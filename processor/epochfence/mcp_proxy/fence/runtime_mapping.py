@@ -61,8 +61,8 @@ class ExtendableTimeoutTool(Tool):
     @property
     def timeout_in_log_ms(self) -> int:
         """When the log times the call out by itself, in case the proxy has died. A live proxy must get there first."""
-        linger_until_ms = self.quiet_ms + self.linger_ms
-        return max(self.longest_ms, linger_until_ms)
+        max_wait_ms = self.quiet_ms + self.linger_ms
+        return max(self.longest_ms, max_wait_ms)
 
     def timeouts_of(self, timeout_in_log_ms: int) -> tuple[int, int]:
         """Return (initial timeout, longest timeout) for a call that is recovered from the log."""

@@ -92,5 +92,5 @@ class StartTimeouts:
         # target: the undo request or, failing that, the call itself.
         for target in [*call.undo_digests, tool.target(call.logged_arguments)]:
             if target is not None:
-                call_ids += self.get_runtime().unfinished.targets.find_calls(hash_target(tool, target))
+                call_ids += self.get_runtime().unfinished.targets.find_possible_blockers(hash_target(tool, target))
         return call_ids

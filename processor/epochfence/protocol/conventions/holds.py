@@ -133,11 +133,11 @@ class HoldState:
     """Whether the call ever had a holder other than its opener."""
     is_withheld: bool = False
     is_undo_forced: bool = False
-    last_release: HoldRelease | None = None
+    final_release: HoldRelease | None = None
 
     @property
     def should_undo(self) -> bool:
-        return self.is_undo_forced or self.last_release is not None
+        return self.is_undo_forced or self.final_release is not None
 
 
 def fold(entries: Iterable[HoldsEntry], parent_id: str | None) -> HoldState:
@@ -153,7 +153,7 @@ def fold(entries: Iterable[HoldsEntry], parent_id: str | None) -> HoldState:
                 state.holders.discard(entry.holder)
             case HoldRelease():
                 state.holders.discard(entry.holder)
-                state.last_release = entry
+                state.final_release = entry
                 state.is_withheld = True
             case ForcedUndo():
                 state.is_undo_forced = True

@@ -65,7 +65,7 @@ def test_when_all_holders_release_in_any_order_exactly_one_release_is_the_last()
             [ORIGINAL_CALLER], [ORIGINAL_CALLER], [RepeatRequest("a", ADA), ADA], [RepeatRequest("b", BOB), BOB, BOB]
         )
     )
-    assert {holds.fold(entries, None).last_release.holder for entries in ends} == {ORIGINAL_CALLER, ADA, BOB}
+    assert {holds.fold(entries, None).final_release.holder for entries in ends} == {ORIGINAL_CALLER, ADA, BOB}
     for entries in ends:
         releases = [entry for entry in entries if isinstance(entry, HoldRelease)]
         assert [release.is_last for release in releases] == [False] * (len(releases) - 1) + [True]
