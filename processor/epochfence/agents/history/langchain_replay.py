@@ -56,7 +56,7 @@ class ReplayTracker:
     ) -> AIMessage | None:
         """Step 1: return the replay message for what `messages` lack, or None if there is nothing to replay.
 
-        `additions` has the logged calls that are missing entirely (`calls`), and those that are still `in_place` but
+        `additions` has the logged calls to insert with their results (`calls`), and those still `in_place` that
         lack a result. `excluded_tools` are the `return_direct` ones, whose replay would end the graph before step 3.
         """
         started = self._calls_by_agent.get(self._agent_key, {})

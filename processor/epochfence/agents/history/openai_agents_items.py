@@ -33,8 +33,8 @@ def build_history(
 
     `bookmark` is the log position that an earlier comparison reached, and `unchecked_items` are the items added since.
     Without a bookmark, they are the entire conversation. `tools` names the model's tools, or is None to allow any.
-    `is_first_request` is true for the first model request after a user message. `inserts_earlier_calls` promises that
-    the caller will put lost calls that predate that message before it.
+    `is_first_request` is true unless the request is known to continue the previous one's turn.
+    `inserts_earlier_calls` promises that the caller will put lost calls that predate the user's message before it.
     """
     calls = [item for item in full_input if item.get("type") == "function_call"]
     tool_by_id = {item["call_id"]: item["name"] for item in calls}

@@ -33,7 +33,7 @@ class RetainedHistory:
     result_counts: Counter[ToolCallKey]
     """How many results each call has."""
     messages: Sequence[Message[Any]]
-    """Starts at the bookmarked reply, if any. Optional: a custom adapter may supply only the two fields above."""
+    """Starts at the bookmarked message, if any. Optional: a custom adapter may supply only the two fields above."""
     has_all_calls: bool = False
     """Whether the framework stored every message itself, so that no call was trimmed away."""
     bookmark_position: int | None = None

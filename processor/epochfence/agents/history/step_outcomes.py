@@ -4,8 +4,8 @@ A hand-written agent loop calls `book()` inside a *step*, a named `with fence.st
 saving the result, `fence.missed` must report the booking as lost after the restart. Without a crash it must not.
 
 1. Each call goes through `wait`, which remembers the successes that it returns.
-2. Before a model request, the application calls `fence.missed`. For each new log entry, that asks `has_waiting_caller`
-   (if so, it postpones the entry) and then `is_lost`. Finally it passes the checked calls to `stop_tracking`.
+2. Before a model request, the application calls `fence.missed`. For each new step call, that asks `has_waiting_caller`
+   (if so, it postpones the call) and then `is_lost`. Finally it passes the checked calls to `stop_tracking`.
 3. When the fence closes, `record_deliveries` logs the successes that are still tracked, so that other processes do not
    report them. If the application failed, `discard_returned` runs first.
 

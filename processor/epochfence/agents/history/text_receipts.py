@@ -11,8 +11,8 @@ Before each model request, a new `FingerprintLog` is used in this order. Each st
 
 1. `find_bookmark`, if neither the history nor turn ids say where to start reading. It finds A's, before the hotel.
 2. `drop_calls_of_fingerprinted_turns`, if some results in the history may be placeholders such as "Stopped".
-3. `supersede_unsaved_attempt` and then `fetch_last_turn_end`, if calls were missed whose turn no id reveals. The end
-   tells the calls of finished turns from those of an interrupted one.
+3. `supersede_unsaved_attempt` and then `fetch_last_turn_end`, if no id reveals the turn of a call that was missed or
+   has since ended. The end tells the calls of finished turns from those of an interrupted one.
 
 Fingerprints and calls are two append-only lists. A `LedgerHead` has a list's identity and length. A bookmark is a
 string that names both a list and a position, so converting one requires the head.

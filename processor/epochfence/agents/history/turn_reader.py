@@ -46,7 +46,7 @@ class HistoryResults:
     consume_matching_result: Callable[[str, str], bool]
     """Takes a tool_call_id and a tool name. Returns False if no such result is left."""
     has_unanswered_calls: bool
-    """If so, a turn without ids takes no bookmark from the log, which could skip the calls that need a result."""
+    """If so, a turn without explicit ids takes no bookmark from the log, which could skip those calls."""
 
 
 @dataclass

@@ -11,8 +11,8 @@ the tool run again, only if no deploy could explain the difference. For a tool w
     {"row": 1}     {"row": 1, "meal": "x"}   ADDED                   ambiguous
     12             omitted, defaults to 14   DEFAULT_CHANGED         ambiguous
 
-TYPE_CHANGED also stands for any other edit to a declaration that may explain the difference: a rename or a validator.
-If the signature is unchanged, `_refine_for_unchanged_tool` is stricter than this table.
+TYPE_CHANGED also stands for a new validator, or a renamed class or secret parameter, that may explain the difference.
+If the signature is unchanged, `_refine_for_unchanged_tool` treats most differences as a new call.
 
 `iter_differences(logged_json, current_json, python_value)` makes a first guess from the JSON. It is cautious: two dates
 might be one date, re-encoded in another format. This module refines that guess with what else is logged: a digest of

@@ -15,13 +15,14 @@ verifier calls:
         skip_existing_ledgers         only if it was archived without its user data
         for each decision:
             begin_decision            the next steps follow whatever it returns
-            track_and_should_replay   or add_missing_input, if the input is deleted, erased or unreadable
+            track_and_should_replay   or add_missing_input, if the input is deleted, erased or of an unknown schema;
+                                      neither for a repair, or if an earlier decision consumed the input
             end_decision
         end_transaction
 
 A skipped call expires one retention period after it closes: `end_decision` notes the closing, and `end_transaction`
-the expiry. If it closed before the range, that time is unknown. So `begin_decision` also stops skipping such a call
-when a decision treats its id as new or unknown.
+the expiry. If it opened before the range, it may have closed there too. So `begin_decision` also stops skipping such a
+call when a decision treats its id as new or unknown.
 """
 
 from typing import Final
