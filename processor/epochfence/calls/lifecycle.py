@@ -8,7 +8,8 @@ Two replicas both request a booking with the deduplication key `order-42`. From 
    be gone, the first to ask afterwards. The starter takes its locks and runs the tool. The other request joins it.
 2. Wait until the state is no longer `Running`. A timeout aborts the call, and its undo follows in the background.
    Only with forward recovery does the wait go on, while a lookup or a retry tries to complete the call.
-3. The starter returns that outcome, even if an undo is pending. What the other request does depends on the outcome:
+3. The starter returns that outcome, even if an undo is pending. The other request goes by this table, as does a
+   starter whose run failed before the tool started:
 
        succeeded (`Committed`), or left to an operator     return it
        had no effect (`Failed`), or has been undone        go back to step 1 with the next call_id: a new *run*

@@ -45,7 +45,7 @@ async def execute_with_lookup(request: Request, context: ExecutionContext, old_v
             raise
         execution.apply(ExecutionEvent.RESULT_LOST)  # from phase RUNNING to LOOKING_UP
         # After a timeout or on a retry, a request may still be in flight, so an empty lookup is repeated. After a
-        # definite rejection of the first attempt, one is enough.
+        # definite rejection of the first attempt, one is enough, unless it is a 404 from a read that may lag.
         result = await poll_lookup(
             request.tool,
             build_lookup_argument(context, old_value, request.labels),

@@ -25,7 +25,7 @@ from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD
 
 
 class Prerequisites:
-    """Makes the writes for one request, once other calls on the same resource or target have ended."""
+    """Makes the writes for one request, after `admission` has waited for the calls that conflict with it."""
 
     def __init__(
         self, services: Services, request: Request, runs: RunSequence, admission: Admission, registration: Registration

@@ -8,7 +8,7 @@ a write by the call that it undoes.
 A claim also links to the parent calls that had claimed the same resource. Such a parent may have written after A
 without a new claim, so A cannot be undone while the parent's effect stays.
 
-A rollback calls `wait_for_parents` before it starts its undos. Each undo then calls `claim_for_undo`.
+A rollback first calls `wait_for_parents`, unless it covers a parent's nested calls. Each undo calls `claim_for_undo`.
 """
 
 import math

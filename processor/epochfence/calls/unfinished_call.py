@@ -68,7 +68,7 @@ class UnfinishedCall(CallProgress):
 
     @property
     def timeout_limits_ms(self) -> tuple[int, int]:
-        """The tool's (timeout, maximum with heartbeats). If its options have changed, both are the logged timeout."""
+        """The tool's (timeout, maximum with heartbeats), derived from the logged timeout if its options changed."""
         return self.tool.timeouts_of(self.timeout_in_log_ms)
 
     @property

@@ -8,14 +8,17 @@ Each error gets a verdict. NO_EFFECT: the tool raised `NoEffect`, and nothing ea
 rejected a request, say with a 400, but the tool may have done part of its work. Otherwise, IN_DOUBT.
 `choose_failure_action` then takes the first row that applies:
 
-    a rate limit or lagging read can be waited out   REPEAT         invoke the tool again within this attempt
+    NO_EFFECT from a rate limit (*)                  REPEAT         invoke the tool again within this attempt
     NO_EFFECT                                        FAIL           the call fails
     the error is permanent                           GIVE_UP        the call is undone, or goes to an operator
+    REFUSED by a lagging read, and no lookup (*)     REPEAT         only for an idempotent tool
     REFUSED, and no earlier attempt is in doubt      GIVE_UP
     `max_attempts` is reached                        STOP_WAITING   the caller returns, and leaves the call in doubt
     REFUSED, and the tool has no lookup              STOP_WAITING
     REFUSED                                          LOOKUP_ONLY    the caller searches for the earlier attempt's result
     IN_DOUBT                                         CONTINUE       the caller may start another attempt
+
+    (*) if the error can be waited out, and `max_attempts` is not reached
 """
 
 import asyncio

@@ -8,7 +8,7 @@ apart, the replicas share a *ledger*, an append-only list in the log:
 2. B reads these entries with `refresh`, and looks for the original in `undelivered`.
 3. If it is not there, A may still be running it or may have died. So before B starts the tool, it calls
    `record_request` for the repeat, and then `reconcile_duplicates`.
-4. If either step finds the original, B answers with its outcome, and calls `mark_delivered`.
+4. If the original is undelivered or still running, B answers with its outcome, and calls `mark_delivered`.
 
 The ledger has only hashes: `digest` of the request, `account_digest` of the client's credentials, and `identity_digest`
 of their non-secret part, which survives a token's renewal but which different users may share.

@@ -14,7 +14,8 @@ process, uses `join`. Once an attempt has failed or is overdue, the loop does wh
     WAIT                    an attempt is running, or one of the above is not due yet
     UNDO, ESCALATE          no retry or lookup is left. UNDO if the tool has an undo, or a rollback asks for it
 
-For CLOSE_NO_EFFECT, UNDO and ESCALATE, the loop only aborts the call. A background task does the rest.
+For CLOSE_NO_EFFECT, UNDO and ESCALATE, the loop aborts the call, and a background task does the rest. The first two are
+stored beforehand, so that no process starts another attempt.
 
 The log reports the call as `Running`, and then as `Committed` (succeeded) or `Failed`. An aborted call is instead
 `Compensating`, and then `Compensated` or `Escalated` to an operator. An abort is not the end: if a result turns up

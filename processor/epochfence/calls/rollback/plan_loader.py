@@ -91,7 +91,7 @@ class PlanLoader:
     # ---- calls -------------------------------------------------------------------------------------------------------
 
     async def read_call(self, candidate: RollbackCandidate) -> LoadedCall | SkipReason:
-        """Read a call without adding it to the plan. Cancel it if it was requested but has not reached the log."""
+        """Read a call without adding it to the plan. Except in a preview, cancel one that has not reached the log."""
         return await self._reader.read_or_cancel(candidate)
 
     async def _load_call(self, candidate: RollbackCandidate) -> None:

@@ -84,7 +84,7 @@ class UndoGuard:
     def leave_to_operator(self) -> NoReturn:
         """Stop retrying an undo that has failed permanently. Callers may have been told that the effect remains."""
         call = self.get_call_or_raise_if_obsolete()
-        if not call.needs_extra_epoch:  # which needs a new dispatch, so the call must stay in memory
+        if not call.needs_extra_epoch:  # otherwise the sweeper must still find the call, to request that epoch
             self.open_calls.drop(call)
         self._recovery.compensator.abandon(self.dispatch)  # never retry this dispatch
         raise NoAnswer
