@@ -14,7 +14,7 @@ from epochfence.clients.reading.decision_filter import DecisionFilter
 from epochfence.clients.reading.decision_reader import Decisions
 from epochfence.clients.reading.listing import list_decisions
 from epochfence.clients.reading.sql_view import SqlView
-from epochfence.errors import LogError
+from epochfence.errors import LogError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.settings import Settings, load_settings
 from tests.support.logs.builders import call
@@ -79,13 +79,13 @@ def insert(connection: Connection, found: CommittedDecision) -> None:
     connection.execute(text("INSERT INTO orders VALUES (:place, 'test')"), {"place": place})
 
 
-def apply_the_rest(decided: Decided, engine: Engine, view: str = "orders", times: int = 1) -> None:
+def apply_the_rest(decided: Decided, engine: Engine, view: str = "orders", times: int = 1, handler=insert) -> None:
     """In this process, to the end as it stands; several at once if asked."""
 
     async def scene() -> None:
         async with connect(decided.settings) as connection:
             one = Decisions(connection)
-            await asyncio.gather(*(one.apply(engine, insert, view=view, follow=False) for _ in range(times)))
+            await asyncio.gather(*(one.apply(engine, handler, view=view, follow=False) for _ in range(times)))
 
     asyncio.run(scene())
 
@@ -200,6 +200,20 @@ def test_at_stricter_levels_too(decided: Decided, engine: Engine, level: str) ->
     strict = engine.execution_options(isolation_level=level)
     apply_the_rest(decided, strict, times=3)
     apply_the_rest(decided, strict)
+    assert applied(engine) == decided.places()
+
+
+@pytest.mark.parametrize("level", ["AUTOCOMMIT", "READ COMMITTED"])
+def test_an_early_commit_is_refused_and_skips_no_decision(decided: Decided, engine: Engine, level: str) -> None:
+    def inserts_and_commits(connection: Connection, found: CommittedDecision) -> None:
+        insert(connection, found)
+        connection.commit()
+
+    decided.send(10)
+    with pytest.raises(UsageError, match=r"AUTOCOMMIT|must not commit"):
+        apply_the_rest(decided, engine.execution_options(isolation_level=level), handler=inserts_and_commits)
+    assert applied(engine) == []
+    apply_the_rest(decided, engine)
     assert applied(engine) == decided.places()
 
 

@@ -4,6 +4,7 @@ import asyncio
 import subprocess
 import sys
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -266,6 +267,29 @@ def test_a_use_that_cannot_be_exactly_once_is_refused(engine: Engine) -> None:
             with pytest.raises(UsageError, match="needs follow=True"):
                 await decisions.apply(engine, insert, view="orders", follow=False, shared=True)
             assert places(engine) == []
+
+    run(scene())
+
+
+def inserts_and_commits(connection: Connection, found: CommittedDecision) -> None:
+    insert(connection, found)
+    connection.commit()
+
+
+@pytest.mark.parametrize("has_position", [False, True])
+@pytest.mark.parametrize(("level", "handler"), [("AUTOCOMMIT", insert), ("SERIALIZABLE", inserts_and_commits)])
+def test_a_corrected_program_gets_the_batch_that_was_refused(engine: Engine, level, handler, has_position) -> None:
+    async def scene() -> None:
+        async with MemoryCluster(partitions=1).connect() as connection, Planner(connection) as planner:
+            apply = partial(Decisions(connection).apply, view="orders", follow=False)
+            await commit_calls(planner, "one")
+            if has_position:
+                await apply(engine, insert)
+            await commit_calls(planner, "two")
+            with pytest.raises(UsageError, match=r"AUTOCOMMIT|must not commit"):
+                await apply(engine.execution_options(isolation_level=level), handler)
+            await apply(engine, insert)
+            assert places(engine) == ["0/1", "0/2", "0/3", "0/4"]
 
     run(scene())
 

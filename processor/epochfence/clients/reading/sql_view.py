@@ -153,9 +153,11 @@ class SqlView:
         new_position: _ViewPosition,
     ) -> None:
         transaction = connection.get_transaction()
+        # The position moves before the handler runs, so any earlier commit than ours would skip the rest of the batch.
+        self._require_transaction(connection)
         if not self._compare_and_set_position(connection, partition, new_position):
             raise _PositionMovedError
-        reject_autocommit(connection)
+        sa.event.listen(connection, "commit", self._reject_commit)
         try:
             self._run_handler(connection, unapplied)
             if transaction is None or not transaction.is_active:
@@ -168,6 +170,18 @@ class SqlView:
             if is_caused_by_aborted_transaction(error) and not self._use_savepoints:
                 raise _TransactionAbortedError from None
             raise
+        finally:
+            sa.event.remove(connection, "commit", self._reject_commit)
+
+    def _require_transaction(self, connection: Connection) -> None:
+        if connection.dialect.name == "sqlite":  # its driver begins a transaction only at the first write
+            connection.execute(sa.update(self._table).where(sa.false()).values(seq=0))
+        reject_autocommit(connection)
+
+    def _reject_commit(self, connection: Connection) -> None:
+        # After a failed commit, SQLAlchemy considers the transaction finished but leaves it open in the database.
+        connection.dialect.do_rollback(connection.connection)
+        raise UsageError(f"the handler of view {self.name!r} must not commit. Its batch was rolled back")
 
     def _run_handler(self, connection: Connection, unapplied: Sequence[CommittedDecision]) -> None:
         for committed in unapplied:
