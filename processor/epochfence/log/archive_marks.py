@@ -18,7 +18,7 @@ from epochfence.protocol.conventions.state_queries import build_state_query_even
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.events import Event, Input, Timeout
 from epochfence.protocol.ledgers import LEDGER_PREFIX, LedgerResponse, is_ledger_key, to_table_key
-from epochfence.protocol.records import CallRecord, new_cancelled_record
+from epochfence.protocol.records import CallRecord, cancelled
 from epochfence.wire.codec import EventDecoder, OutputDecoder, encode_checkpoint
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.routing import partition_for_key
@@ -89,7 +89,7 @@ def reconstruct_ledger_record(response: LedgerResponse, event: Event, position: 
     """
     entry_count = response.state.entry_count - 1
     newest_entry_seq = response.previous_seq
-    record = new_cancelled_record(event, position, newest_entry_seq)
+    record = cancelled(event, position, newest_entry_seq)
     record.call_id = to_table_key(event.call_id)
     record.opened_at_ms = _UNKNOWN_TIME_MS
     record.incarnation = response.state.incarnation  # tells it from an expired ledger of the same name

@@ -34,11 +34,11 @@ from epochfence.protocol.records import (
     RememberedOrphan,
     body_digest,
     call_digest,
+    cancelled,
     copy_record,
     digest,
     has_dropped_arguments,
-    new_call_record,
-    new_cancelled_record,
+    opened,
 )
 from epochfence.protocol.vocabulary import (
     RULES_VERSION,
@@ -471,12 +471,12 @@ def fold(
     row = match_row(record, event, max_body_bytes)
     if row is R1_OPEN:
         assert type(event) is ToolCall
-        new_record = new_call_record(event, origin, seq)
+        new_record = opened(event, origin, seq)
         dispatch: Dispatch | None = _dispatch_call(new_record)
         decision = build_decision(new_record, event, origin, row.verdict, row.reason, dispatch, False, rules_version)
         return new_record, decision
     if row is R5_CANCEL_UNOPENED:
-        new_record = new_cancelled_record(event, origin, seq)
+        new_record = cancelled(event, origin, seq)
         decision = build_decision(new_record, event, origin, row.verdict, row.reason, None, False, rules_version)
         return new_record, decision
     if record is None:

@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Decision, build_stateless_rejection
 from epochfence.protocol.events import MAX_CALL_ID_BYTES, Event, Input, ToolCall
-from epochfence.protocol.records import CallRecord, body_digest, digest, new_cancelled_record
+from epochfence.protocol.records import CallRecord, body_digest, cancelled, digest
 from epochfence.protocol.vocabulary import EventType, Kind, Orphans, Policy, Reason, Status, Verdict
 
 MIN_LEDGER_RULES_VERSION: Final = 3
@@ -173,7 +173,7 @@ def _build_record(
     seq: int,
 ) -> CallRecord:
     """Encode a ledger's state as a CallRecord. `Partition.end_transaction` sets `closed_at_ms`, to time expiry."""
-    record = new_cancelled_record(event, origin, seq)  # serves as a blank record
+    record = cancelled(event, origin, seq)  # serves as a blank record
     record.call_id = to_table_key(event.call_id)
     record.tool = _PLACEHOLDER_TOOL
     record.kind = Kind.UNRECOGNIZED

@@ -283,16 +283,16 @@ def has_dropped_arguments(record: CallRecord) -> bool:
     return record.call_digest != call_digest(record.tool, None, record.idempotency_key)
 
 
-def new_call_record(event: ToolCall, origin: Input, seq: int) -> CallRecord:
+def opened(event: ToolCall, at: Input, seq: int) -> CallRecord:
     """Create the record of a new call, before its first dispatch. Its incarnation is the ToolCall's offset."""
     return CallRecord(
         call_id=event.call_id,
-        incarnation=origin.offset,
+        incarnation=at.offset,
         seq=seq,
         call_seq=1,
-        opened_at_ms=origin.timestamp_ms,
+        opened_at_ms=at.timestamp_ms,
         live_epoch=1,
-        live_since_ms=origin.timestamp_ms,
+        live_since_ms=at.timestamp_ms,
         kind=Kind.CALL,
         status=Status.INFLIGHT,
         committed_epoch=None,
@@ -324,7 +324,7 @@ def new_call_record(event: ToolCall, origin: Input, seq: int) -> CallRecord:
     )
 
 
-def new_cancelled_record(event: Event, origin: Input, seq: int) -> CallRecord:
+def cancelled(event: Event, at: Input, seq: int) -> CallRecord:
     """Create the record of a call whose Timeout arrived before its ToolCall. Nothing ran, so nothing needs undoing."""
     placeholder_call = ToolCall(
         event_id="",
@@ -340,7 +340,7 @@ def new_cancelled_record(event: Event, origin: Input, seq: int) -> CallRecord:
         source="",
         occurred_at_ms=event.occurred_at_ms,
     )
-    record = new_call_record(placeholder_call, origin, seq)
+    record = opened(placeholder_call, at, seq)
     record.incarnation = None
     record.call_digest = None
     record.live_epoch = 2  # the Timeout ended epoch 1

@@ -11,10 +11,10 @@ from epochfence.protocol.records import (
     CallRecord,
     body_digest,
     call_digest,
+    cancelled,
     copy_record,
     digest,
-    new_call_record,
-    new_cancelled_record,
+    opened,
 )
 from epochfence.protocol.vocabulary import Cause, Kind, Orphans, Policy, Status
 from tests.support.logs import builders
@@ -56,7 +56,7 @@ def test_an_opened_call_says_what_its_tool_call_said() -> None:
         runner="agent",
         arguments=b"a",
     )
-    assert as_dict(new_call_record(call, AT, 9)) == NOTHING_YET | {
+    assert as_dict(opened(call, AT, 9)) == NOTHING_YET | {
         "call_id": "7",
         "incarnation": 41,
         "seq": 9,
@@ -79,7 +79,7 @@ def test_an_opened_call_says_what_its_tool_call_said() -> None:
 
 
 def test_a_cancelled_call_knows_nothing_but_that_it_is() -> None:
-    assert as_dict(new_cancelled_record(builders.timeout(1, Cause.CANCELLED), AT, 9)) == NOTHING_YET | {
+    assert as_dict(cancelled(builders.timeout(1, Cause.CANCELLED), AT, 9)) == NOTHING_YET | {
         "call_id": "7",
         "incarnation": None,
         "seq": 9,
@@ -102,7 +102,7 @@ def test_a_cancelled_call_knows_nothing_but_that_it_is() -> None:
 
 
 def test_a_copy_is_equal_and_its_own() -> None:
-    record = new_call_record(builders.call(), AT, 9)
+    record = opened(builders.call(), AT, 9)
     copy = copy_record(record)
     assert astuple(copy) == astuple(record)
     copy.seq += 1
@@ -122,7 +122,7 @@ def test_the_digests_are_those_that_a_table_on_disk_holds() -> None:
 
 
 def test_a_reported_effect_of_rules_1_whose_arguments_are_gone_is_flagged() -> None:
-    record = new_call_record(builders.call(arguments=b"a"), AT, 9)
+    record = opened(builders.call(arguments=b"a"), AT, 9)
     late = replace(record, status=Status.COMMITTED, commit_seq=10, seq=11, remembered_orphans=("x1",), arguments=None)
     assert late.has_flagged_effect
     others = {
