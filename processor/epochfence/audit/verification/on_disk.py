@@ -126,7 +126,7 @@ class ReplayedCalls(Mapping[str, CallRecord]):
         self._delete(call_id)
 
     def drop_ledger(self, key: str) -> None:
-        """Remove a ledger between two transactions, from memory and from disk."""
+        """Remove a ledger from memory and from disk."""
         self._partition.drop_ledger(key)
         self._delete(key)
 

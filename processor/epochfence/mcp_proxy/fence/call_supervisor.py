@@ -4,12 +4,13 @@ A client calls `send_email`, which is slow. The call runtime logs the call and r
 
 1. Waits for the request to be sent. Just before that, `call.execute` calls back `_reply_if_duplicate_elsewhere`. If
    that replies with the result of the same email from another proxy daemon, nothing is sent, and the steps end here.
+   A tool with a deduplication key skips that check.
 2. Waits for the server's response. If `max_timeout_s` is set and passes, it replies "still running", and waits on.
 3. Waits for the log's decision, which says whether the call counts as a success.
 4. Combines the two into `call.outcome.status`: SUCCEEDED, FAILED or UNKNOWN.
 5. Replies, if `call.needs_reply`. That turns false when the client cancels, and with the first `send_reply`, even one
-   that says "still running". The outcome is then marked undelivered. The proxy later sends it in reply to a duplicate
-   of the call, or as a notice appended to another tool's result.
+   that says "still running". After a cancellation or "still running", the outcome is marked undelivered. The proxy
+   later sends it in reply to a duplicate of the call, or as a notice appended to another tool's result.
 
 If the status stays UNKNOWN, the runtime's last resort is the tool's undo, if one is configured.
 """

@@ -3,8 +3,8 @@
 If the server reports success after the deadline, the effect may already be getting undone. So the server's `response`
 and the proxy's `reply` to the client are separate. A call goes through these stages:
 
-1. Submitted: `runtime_call` is set. The call runtime waits for conflicting calls, invokes `read_old_state` if the
-   config names a tool for that, and logs this call.
+1. Submitted: `runtime_call` is set. The call runtime waits for conflicting calls, logs this one, then invokes
+   `read_old_state` if the config names a tool for that.
 2. Sent: the runtime invokes `execute`, which sets `execution` and forwards the request.
 3. No longer awaited: `server_wait_ended` resolves, because the tool finished or a subclass stopped waiting.
 4. Replied: the proxy passes the logged outcome to `send_reply`. A cancellation or timeout can resolve `reply` earlier.
@@ -206,7 +206,7 @@ class ProxiedCall(ABC):
         return reply
 
     def encode_response(self, response: RpcMessage) -> bytes:
-        """Encode the response to an earlier identical call, or to a task poll, under this request's id."""
+        """Encode the response to an earlier call, a lookup or a task poll under this request's id."""
         if "result" in response:
             return model_messages.encode_result_response(self.request, response["result"], self.session.sender_meta)
         return to_line(build_response(self.request["id"], error=response.get("error")))
