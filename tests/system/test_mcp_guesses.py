@@ -368,6 +368,23 @@ def test_an_existing_object_survives_if_no_read_saw_it_appear(tmp_path: Path, re
     assert len(acted.open_calls) == calls
 
 
+def test_an_existing_object_survives_if_only_a_read_by_name_shows_it(tmp_path: Path) -> None:
+    store = Store(tmp_path, "overwrites", tools=DELETE_BY_NAME)
+    with pytest.raises(EpochfenceError, match="not undone"):
+        store.probe("create_note", path="old", content=STORE["old"])
+    assert store.state == STORE
+
+
+def test_a_wrong_undo_names_every_read_that_differs(tmp_path: Path) -> None:
+    store = Store(tmp_path, "overwrites", tools=DELETE_BY_NAME)
+    acted = probe.McpProbe(store.config, "create_note", {"path": "old", "content": "other"}, lambda _: None)
+    with pytest.raises(EpochfenceError):
+        asyncio.run(acted.run_unfenced())
+    report = " ".join(str(acted.build_report()).split())
+    assert 'get {"key": "old"}' in report
+    assert 'read_note {"path": "old"}' in report
+
+
 def test_a_read_may_fail_until_the_call_creates_its_object(tmp_path: Path) -> None:
     store, reads = Store(tmp_path, tools=DELETE_BY_NAME), [ToolRequest("read_note", {"path": "new"})]
     acted = probe.McpProbe(store.config, "create_note", {"path": "new"}, lambda _: None, reads)

@@ -11,7 +11,7 @@ from typing import Any
 
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy import json_paths
-from epochfence.mcp_proxy.fence.not_found_patterns import build_message_pattern, escape_regex
+from epochfence.mcp_proxy.fence.not_found_patterns import build_message_pattern, escape_regex, looks_like_not_found
 from epochfence.mcp_proxy.fence.server_errors import get_error_text
 from epochfence.mcp_proxy.fence.undo_plan import ToolRequest
 from epochfence.mcp_proxy.json_paths import MISSING, fill_template, get_result_text, join_path, parse_result_json
@@ -96,10 +96,23 @@ def format_request(read: ToolRequest) -> str:
 
 
 def describe_difference(before: ServerState, after: ServerState) -> str | None:
-    for key, text in before.items():
-        if after[key] != text:
-            return f"{key} gave {text[:_MAX_DIFF_CHARS]!r} before, and gives {after[key][:_MAX_DIFF_CHARS]!r}"
-    return None
+    """Show the first difference and name the others, so that a harmless one, such as a counter, hides no loss."""
+    changed_reads = [key for key in before if before[key] != after[key]]
+    if not changed_reads:
+        return None
+    first, *others = changed_reads
+    text = f"{first} gave {before[first][:_MAX_DIFF_CHARS]!r} before, and gives {after[first][:_MAX_DIFF_CHARS]!r}"
+    return f"{text} (also changed: {', '.join(others)})" if others else text
+
+
+async def is_found_by_name(session: Session, reads: list[ToolRequest], arguments: dict[str, Any]) -> bool:
+    """Whether a read with exactly these arguments returns something other than an error or "not found"."""
+    for read in reads:
+        if arguments and read.arguments == arguments:
+            response = await call_tool(session, read)
+            if get_error_text(response) is None and not looks_like_not_found(get_response_text(response)):
+                return True
+    return False
 
 
 def is_listed_in(state: ServerState, arguments: dict[str, Any]) -> bool:

@@ -215,14 +215,8 @@ class UndoTrial:
         self.candidate.learn_success_pattern(arguments, response)
         if has_changed:
             self.is_effect_observed = True
-        elif _would_remove_existing_object(self.candidate.config, values, old_state):
-            reason = f"{self._tool_name} changed nothing that a tool reads"
-            raise EpochfenceError(f"{reason}, so it is not undone. Nothing is proved")
-        elif self._extra_reads and _undo_uses_only_arguments(self.candidate.config):
-            await self._check_extra_reads(old_state, new_state)
-            fix = self._recorder.results.incomplete or "Name a new object, and a --read that shows it"
-            reason = f"no --read showed an effect of {self._tool_name}, so its object may be older than the probe"
-            raise EpochfenceError(f"{reason} and is not undone. {fix}")
+        elif _undo_uses_only_arguments(self.candidate.config):
+            await self._stop_if_object_may_be_older(values, reads, old_state)
 
         # Steps 3 and 4: test further calls, then undo the first one even if they fail.
         try:
@@ -237,6 +231,23 @@ class UndoTrial:
             if not is_already_undone:
                 await self._undo_first_call(values, reads, old_state)
             self._recorder.calls_not_undone.clear()
+
+    async def _stop_if_object_may_be_older(
+        self, values: CallValues, reads: list[ToolRequest], state: ServerState
+    ) -> None:
+        """The call changed no read. It may have "created" an existing directory, which the undo would delete."""
+        target = _build_undo_or_placeholder(self.candidate.config, values).arguments
+        exists = server_state.is_listed_in(state, target)
+        if not exists and self._tools[self._tool_name].has_create_verb:  # `lock_file` rightly names an existing file
+            exists = await server_state.is_found_by_name(self._session, reads, target)
+        if exists:
+            reason = f"{self._tool_name} changed nothing that a tool reads"
+            raise EpochfenceError(f"{reason}, so it is not undone. Nothing is proved")
+        if self._extra_reads:
+            await self._check_extra_reads(state, state)
+            fix = self._recorder.results.incomplete or "Name a new object, and a --read that shows it"
+            reason = f"no --read showed an effect of {self._tool_name}, so its object may be older than the probe"
+            raise EpochfenceError(f"{reason} and is not undone. {fix}")
 
     async def _check_extra_reads(self, old_state: ServerState, new_state: ServerState) -> None:
         """Mark the report incomplete if a read that the user supplied cannot show the call's effect."""
@@ -423,13 +434,6 @@ def _require_new_object(config: ToolConfig, values: CallValues, tool: ListedTool
                 'Identify the new object with a path, such as "$.result.json.id"'
             )
         raise UsageError(f"this object seems to exist, and {config.undo} would remove it. Name a new one")
-
-
-def _would_remove_existing_object(config: ToolConfig, values: CallValues, state: ServerState) -> bool:
-    """After a call that changed nothing, like creating an existing directory: whether the undo would delete that."""
-    if not _undo_uses_only_arguments(config):
-        return False
-    return server_state.is_listed_in(state, _build_undo_or_placeholder(config, values).arguments)
 
 
 def _describe_preexisting_target(
