@@ -86,7 +86,7 @@ class Director:
         self._has_link = asyncio.Event()
         self._numbers = count()
         self._told_a_person: list[dict] = []
-        self._rivals: list[asyncio.Task] = []
+        self._rivals: dict[str, asyncio.Task] = {}
         self._asked: dict[str, asyncio.Future] = {}
         self._kill_is_due = asyncio.Event()
 
@@ -99,7 +99,7 @@ class Director:
         try:
             await self._until_both_live()
             transcripts = await self._converse_all()
-            await asyncio.gather(*self._rivals)
+            await asyncio.gather(*self._rivals.values())
             killing.cancel()
             await self._until_all_is_undone()
             await asyncio.gather(*map(self._ask_for_news, range(len(transcripts)), transcripts))
@@ -229,6 +229,9 @@ class Director:
                 return
             self._result.counts["interrupted turns"] += 1
             if chance.random() < 0.15:  # the dead replica's requests may still be on their way
+                if is_sent_twice:
+                    # This submit may have died before it superseded the first, and a plain rollback stops no run.
+                    await self._rivals[transcript.name]
                 await self._roll_back(transcript)
         raise AssertionError(f"{transcript.name} never ends: {self._result.errors[-1:]}")
 
@@ -241,7 +244,7 @@ class Director:
                 self._result.counts["superseded runs"] += is_superseded
 
         asked = self._asked[order["conversation"]] = asyncio.get_running_loop().create_future()
-        self._rivals.append(rival := asyncio.create_task(run()))
+        rival = self._rivals[order["conversation"]] = asyncio.create_task(run())
         await asyncio.wait([asked, rival], return_when=asyncio.FIRST_COMPLETED)
         self._result.counts["double submits"] += 1
 
