@@ -143,9 +143,7 @@ class CallInvariantChecker:
         if is_new and decision.call_seq != 1:
             # The gap was just reported. Adopt this decision's state to avoid follow-up findings.
             call.live_epoch = decision.live_epoch
-            call.committed_epoch = decision.committed_epoch
-            if decision.verdict is Verdict.COMMIT:
-                call.committed_epoch = None
+            call.committed_epoch = None if decision.verdict is Verdict.COMMIT else decision.committed_epoch
         return call
 
     def _check_result(

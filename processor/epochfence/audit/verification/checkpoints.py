@@ -20,22 +20,21 @@ from epochfence.wire.codec import OutputDecoder
 class CheckpointChecker:
     """Checks the checkpoints of one partition. `last` is the last decision of a transaction, which carries one."""
 
-    def __init__(self, topic_layout: TopicLayout, findings: PartitionFindings) -> None:
-        self._topic_layout = topic_layout
+    def __init__(self, layout: TopicLayout, findings: PartitionFindings) -> None:
+        self._layout = layout
         self._findings = findings
         self._reported_topics: set[str] = set()
 
     def check_topics(self, last: LoggedDecision, checkpoint: Checkpoint) -> None:
         """Check that the checkpoint belongs to these topics. Run this first: a mismatch explains later findings."""
-        topic_layout = self._topic_layout
+        layout = self._layout
         detail = "the topics had another partition count"
-        self._check_equal(last, detail, "partition_count", checkpoint.partition_count, topic_layout.partition_count)
+        self._check_equal(last, detail, "partition_count", checkpoint.partition_count, layout.partition_count)
         names = tuple(position.topic for position in checkpoint.inputs)
-        self._check_equal(last, "it is of other inputs", "inputs", names, topic_layout.input_topics)
-        current_ids = dict(zip(topic_layout.input_topics, topic_layout.input_topic_ids, strict=True))
-        current_ids[topic_layout.decisions_topic] = topic_layout.decisions_topic_id
-        logged_ids = checkpoint.topic_ids(topic_layout.decisions_topic)
-        for topic, topic_id in logged_ids.items():
+        self._check_equal(last, "it is of other inputs", "inputs", names, layout.input_topics)
+        current_ids = dict(zip(layout.input_topics, layout.input_topic_ids, strict=True))
+        current_ids[layout.decisions_topic] = layout.decisions_topic_id
+        for topic, topic_id in checkpoint.topic_ids(layout.decisions_topic).items():
             if topic_id != current_ids.get(topic, topic_id) and topic not in self._reported_topics:
                 self._reported_topics.add(topic)
                 detail = f"{topic} is not the topic that was decided: it was deleted and created again"
@@ -45,7 +44,7 @@ class CheckpointChecker:
         self, last: LoggedDecision, checkpoint: Checkpoint, seq: int, next_offsets: Sequence[int]
     ) -> None:
         self._check_equal(last, "its seq is not that of its decision", "seq", checkpoint.seq, seq)
-        offset_by_topic = dict(zip(self._topic_layout.input_topics, next_offsets, strict=True))
+        offset_by_topic = dict(zip(self._layout.input_topics, next_offsets, strict=True))
         for position in checkpoint.inputs:
             offset = offset_by_topic.get(position.topic, position.next_offset)
             detail = "its next offset is not that after its decisions"
@@ -53,7 +52,7 @@ class CheckpointChecker:
 
     def get_next_offsets(self, checkpoint: Checkpoint) -> list[int]:
         offset_by_topic = {position.topic: position.next_offset for position in checkpoint.inputs}
-        return [offset_by_topic.get(topic, 0) for topic in self._topic_layout.input_topics]
+        return [offset_by_topic.get(topic, 0) for topic in self._layout.input_topics]
 
     def _check_equal(self, last: LoggedDecision, detail: str, name: str, logged: object, expected: object) -> None:
         if logged != expected:

@@ -59,10 +59,10 @@ def check_export_head(end: ReplayEnd, manifest_head: ChainHead | None, findings:
 def check_table_position(end: ReplayEnd, table: TableChecker, table_topic: str, findings: PartitionFindings) -> None:
     """Report a table that is ahead of or behind the decisions, or that could not be compared.
 
-    The table is a snapshot as of `table_seq`. The replay has `compared` it if a transaction ended at that seq.
+    The table holds the state as of `table_seq`. The replay has `compared` it if a transaction ended at that seq.
     """
-    position = f"{table_topic}[{end.partition}] ends at seq {table.checkpoint_seq}"
     table_seq = table.checkpoint_seq
+    position = f"{table_topic}[{end.partition}] ends at seq {table_seq}"
     is_before_verified_part = table_seq is not None and 0 < table_seq <= end.start_seq
     is_seq_unmatched = not table.compared and end.is_consistent  # and no earlier finding explains why
     if table_seq is None:
@@ -80,7 +80,7 @@ def check_table_position(end: ReplayEnd, table: TableChecker, table_topic: str, 
     elif table.is_behind(end.seq):  # truncated, as opposed to lagging normally
         detail = "it is behind the last decision: its newest records were lost"
         findings.add_for_table(call_id=None, detail=detail, field="seq", logged=table_seq, computed=end.seq)
-    elif is_seq_unmatched and is_before_verified_part:  # harmless: the replay started after the snapshot
+    elif is_seq_unmatched and is_before_verified_part:  # harmless: the replay started after that seq
         findings.add_unverified(f"{position}, before the verified part: it was not compared")
     elif not table.compared:  # a fault that is already reported may be the reason
         findings.mark_partly_checked({FindingKind.TABLE})
@@ -138,7 +138,6 @@ def record_unverified(
 
 
 def record_erased(findings: PartitionFindings, partition: int, erased_count: int) -> None:
-    """Explain which checks were limited because archiving erased the payloads."""
     if erased_count:
         findings.mark_partly_checked(CHECKS_NEEDING_PAYLOADS)
         findings.add_unverified(f"{partition}: {erased_count:,} decisions {NOT_RECOMPUTED}")

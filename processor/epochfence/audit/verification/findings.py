@@ -396,9 +396,9 @@ def format_field_value(name: str, value: Any) -> str:
 class PartitionFindings:
     """Adds the findings of one partition to a proof."""
 
-    def __init__(self, proof: Proof, topic_metadata: TopicLayout, partition: int) -> None:
+    def __init__(self, proof: Proof, layout: TopicLayout, partition: int) -> None:
         self._proof = proof
-        self._topic_metadata = topic_metadata
+        self._layout = layout
         self._partition = partition
 
     def add(
@@ -412,7 +412,7 @@ class PartitionFindings:
         computed: str | None = None,
     ) -> None:
         """Report a fault in a record of `decisions`, or in the whole topic."""
-        topic = self._topic_metadata.decisions_topic
+        topic = self._layout.decisions_topic
         call_id = None if decision is None else decision.call_id
         seq = None if decision is None else decision.seq
         self._proof.add(Finding(kind, topic, self._partition, offset, call_id, detail, seq, field, logged, computed))
@@ -429,6 +429,6 @@ class PartitionFindings:
     def add_for_table(
         self, call_id: str | None, detail: str, field: str | None, logged: object, computed: object
     ) -> None:
-        topic = self._topic_metadata.table_topic
+        topic = self._layout.table_topic
         diff = {} if field is None else describe_difference(field, logged, computed)._asdict()
         self._proof.add(Finding(FindingKind.TABLE, topic, self._partition, None, call_id, detail, **diff))

@@ -2,9 +2,6 @@
 
 Each decision names the topic and offset of the record that it answers. Within an input topic, records must be decided
 in offset order. The checkpoint at the end of each transaction stores the next offset of every input topic.
-
-Faults in a decision are reported through `findings`. Totals, and inputs that have no decision, go directly into the
-`Proof`, the result of the whole verification.
 """
 
 from epochfence.audit.verification.findings import Finding, FindingKind, PartitionFindings, Proof, describe_difference
@@ -18,15 +15,10 @@ class InputChecker:
     """Pairs each decision with its input record, and reports inputs that are missing, skipped or decided twice."""
 
     def __init__(
-        self,
-        partition: int,
-        metadata: TopicLayout,
-        matcher: InputMatcher,
-        findings: PartitionFindings,
-        proof: Proof,
+        self, partition: int, layout: TopicLayout, matcher: InputMatcher, findings: PartitionFindings, proof: Proof
     ) -> None:
         self._partition = partition
-        self._topics = metadata.input_topics
+        self._topics = layout.input_topics
         self._matcher = matcher
         self._findings = findings
         self._proof = proof
@@ -35,7 +27,7 @@ class InputChecker:
     def consume_input(self, logged: LoggedDecision, decision: Decision) -> tuple[ReplayInput | None, bool]:
         """Advance to the decision's input, and return (input, is_lost). One already consumed gives (None, False)."""
         ref = decision.input
-        topic_index = self._matcher.find_topic_index(decision.input)
+        topic_index = self._matcher.find_topic_index(ref)
         expected_offset = 0 if topic_index is None else self._matcher.inputs.next_offsets[topic_index]
         status, matched_input, skipped = self._matcher.match(decision)
         self.report_undecided(skipped)
@@ -96,11 +88,7 @@ class RepairChecker:
     """Checks the REPAIRED decisions with which `epochfence repair` skips inputs that were deleted while undecided."""
 
     def __init__(
-        self,
-        partition: int,
-        matcher: InputMatcher,
-        input_checker: InputChecker,
-        findings: PartitionFindings,
+        self, partition: int, matcher: InputMatcher, input_checker: InputChecker, findings: PartitionFindings
     ) -> None:
         self._partition = partition
         self._matcher = matcher

@@ -53,8 +53,7 @@ class DiskDict(MutableMapping[Key, Value]):
             self._db.execute("INSERT INTO evicted VALUES (?, ?)", (evicted_key, pickle.dumps(evicted_value)))
 
     def __delitem__(self, key: Key) -> None:
-        # Move the entry into the cache, or raise KeyError.
-        self[key]
+        self[key]  # moves the entry into the cache, or raises KeyError
         del self._cache[key]
 
     def __len__(self) -> int:
@@ -103,19 +102,16 @@ class ReplayedCalls(Mapping[str, CallRecord]):
         return [(closed_at_ms, key.decode()) for closed_at_ms, key in rows]
 
     def commit(self, changes: TableChanges) -> None:
-        if self._db is not None:
-            self._store(changes)
-        self._partition.commit()
-
-    def _store(self, changes: TableChanges) -> None:
         """Store the calls that a transaction closed, and delete those that it reopened or expired."""
-        for call_id in (*changes.expired, *changes.changed):
-            record = changes.changed.get(call_id)
-            if record is None or record.closed_at_ms is None:
-                self._delete(call_id)
-            else:
-                row = call_id.encode(), record.closed_at_ms, encode_record(record)
-                self._execute("INSERT OR REPLACE INTO closed VALUES (?, ?, ?)", *row)
+        if self._db is not None:
+            for call_id in (*changes.expired, *changes.changed):
+                record = changes.changed.get(call_id)
+                if record is None or record.closed_at_ms is None:
+                    self._delete(call_id)
+                else:
+                    row = call_id.encode(), record.closed_at_ms, encode_record(record)
+                    self._execute("INSERT OR REPLACE INTO closed VALUES (?, ?, ?)", *row)
+        self._partition.commit()
 
     def _delete(self, call_id: str) -> None:
         self._execute("DELETE FROM closed WHERE key = ?", call_id.encode())
@@ -126,7 +122,6 @@ class ReplayedCalls(Mapping[str, CallRecord]):
         self._delete(call_id)
 
     def drop_ledger(self, key: str) -> None:
-        """Remove a ledger from memory and from disk."""
         self._partition.drop_ledger(key)
         self._delete(key)
 

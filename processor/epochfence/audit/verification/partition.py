@@ -85,8 +85,7 @@ class DecisionCounter:
             counts["dispatches"] += 1
         timestamp_ms = decision.input.timestamp_ms
         if decision.reason is Reason.REPAIRED:
-            # A repair has no input record, and so no timestamp.
-            return
+            return  # a repair has no input record, and so no timestamp
         if timestamp_ms < self.newest_ms:
             self._out_of_order_count += 1
             self._max_out_of_order_ms = max(self._max_out_of_order_ms, self.newest_ms - timestamp_ms)
@@ -100,23 +99,18 @@ class DecisionCounter:
 
 class PartitionVerifier:
     def __init__(
-        self,
-        log: LogSource,
-        partition: int,
-        decoders: tuple[EventDecoder, ...],
-        proof: Proof,
-        on_disk: bool,
+        self, log: LogSource, partition: int, decoders: tuple[EventDecoder, ...], proof: Proof, on_disk: bool
     ) -> None:
         """With `on_disk`, the checkers keep their per-call state in temporary files, to save memory."""
         self._log = log
-        topic_layout = self._topic_layout = log.facts
+        layout = self._layout = log.facts
         self._partition = partition
         self._proof = proof
-        findings = self._findings = PartitionFindings(proof, topic_layout, partition)
+        findings = self._findings = PartitionFindings(proof, layout, partition)
         self._initial_contradiction_count = proof.contradictions
 
         self._counter = DecisionCounter(proof)
-        self._checkpoints = CheckpointChecker(topic_layout, findings)
+        self._checkpoints = CheckpointChecker(layout, findings)
         self._chain = ChainChecker(log, findings)
         self._replay = ReplayChecker(log.lookup, findings, on_disk)
         self._invariants = CallInvariantChecker(on_disk)
@@ -126,12 +120,12 @@ class PartitionVerifier:
         # A processor may be running. Read the table, then the end offset of the decisions, then those of the inputs, so
         # that whatever one refers to is present in the next.
         self._table = TableChecker(log, partition, findings.add_for_table, on_disk)
-        self._bounds = log.partition(partition).bounds(topic_layout.decisions_topic)
+        self._bounds = log.partition(partition).bounds(layout.decisions_topic)
         history = log.partition(partition)
-        topics = topic_layout.input_topics
+        topics = layout.input_topics
         self._cursors = InputCursors(history, topics, [history.bounds(topic) for topic in topics])
-        matcher = InputMatcher(partition, topic_layout, self._cursors, decoders, recheck_undecodable=True)
-        self._inputs = InputChecker(partition, topic_layout, matcher, findings, proof)
+        matcher = InputMatcher(partition, layout, self._cursors, decoders, recheck_undecodable=True)
+        self._inputs = InputChecker(partition, layout, matcher, findings, proof)
         self._repairs = RepairChecker(partition, matcher, self._inputs, findings)
         self._encoded_topics = tuple(topic.encode() for topic in topics)
         self._checkpoint_offsets = [0] * len(topics)
@@ -214,9 +208,8 @@ class PartitionVerifier:
         self._proof.counts["transactions"] += 1
         if self._replay.state_machine.seq == self._table.checkpoint_seq:
             is_checkpoint_valid = self._proof.findings_by_kind[FindingKind.CHECKPOINT] == checkpoint_faults_before
-            self._proof.table_calls += self._replay.compare_stored_state(
-                self._table, checkpoint if is_checkpoint_valid else None
-            )
+            expected = checkpoint if is_checkpoint_valid else None
+            self._proof.table_calls += self._replay.compare_stored_state(self._table, expected)
 
     def _replay_transaction(self, transaction: list[LoggedDecision], checkpoint: Checkpoint) -> None:
         """Check each decision, expire calls as the processor did, then check the hash chain and the expiry clock."""
@@ -242,9 +235,8 @@ class PartitionVerifier:
         newest_ms = max(logged.decision.input.timestamp_ms for logged in transaction if logged.decision is not None)
         expired_ids = replay.end_transaction(checkpoint, parameters, newest_ms)
         self._invariants.evict(expired_ids)
-        self._chain.check_and_advance(
-            transaction, checkpoint, has_deleted_inputs=self._inputs.deleted_count > deleted_before
-        )
+        has_deleted_inputs = self._inputs.deleted_count > deleted_before
+        self._chain.check_and_advance(transaction, checkpoint, has_deleted_inputs)
         replay.check_stream_time(last, checkpoint, newest_ms, clock_ms)
 
     def _check_decision(self, logged: LoggedDecision) -> None:
@@ -252,7 +244,7 @@ class PartitionVerifier:
         assert decision is not None
         if decision.rules_version > RULES_VERSION:
             raise UsageError(
-                f"{self._topic_layout.decisions_topic}[{self._partition}]@{logged.offset} was decided under "
+                f"{self._layout.decisions_topic}[{self._partition}]@{logged.offset} was decided under "
                 f"rules_version {decision.rules_version}, but this version supports up to {RULES_VERSION}: use a newer "
                 "epochfence to verify it"
             )
@@ -303,8 +295,8 @@ class PartitionVerifier:
         if end.seq:
             proof.heads.append(end.head)
         check_export_head(end, self._log.partitions[self._partition].ends_at, self._findings)
-        check_table_position(end, self._table, self._topic_layout.table_topic, self._findings)
-        topic = self._topic_layout.decisions_topic
+        check_table_position(end, self._table, self._layout.table_topic, self._findings)
+        topic = self._layout.decisions_topic
         deleted_inputs = self._inputs.deleted_count
         record_unverified(
             self._findings, end, topic, replay.filter.skipped_calls, deleted_inputs, replay.inputs_by_unknown_schema

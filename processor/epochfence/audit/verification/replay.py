@@ -150,9 +150,8 @@ class ReplayChecker:
 
     def compare_stored_state(self, stored: TableChecker, checkpoint: Checkpoint | None) -> int:
         """Compare the processor's stored state with the replayed one, and return the number of records compared."""
-        return stored.compare(
-            checkpoint, self._replayed_records, self._has_unknown_state, self.filter.complete_after_seq
-        )
+        base_seq = self.filter.complete_after_seq
+        return stored.compare(checkpoint, self._replayed_records, self._has_unknown_state, base_seq)
 
     def _has_unknown_state(self, key: str) -> bool:
         return key in self._diverged_keys or self.filter.is_skipped(key)

@@ -7,22 +7,9 @@ range or one of its inputs is missing.
 The same goes for a ledger, a named list that clients append to. The id of an expired call or ledger can be reused. Each
 use is an incarnation, identified by the offset of the request that created it.
 
-The log has one decision per input (a request, result or timeout), numbered by `seq` and written in transactions. The
-verifier calls:
-
-    start_after                       only if the beginning of the log is missing
-    for each transaction:
-        skip_existing_ledgers         only if it was archived without its user data
-        for each decision:
-            begin_decision            the next steps follow whatever it returns
-            track_and_should_replay   or add_missing_input, if the input is deleted, erased or of an unknown schema;
-                                      neither for a repair, or if an earlier decision consumed the input
-            end_decision
-        end_transaction
-
-A skipped call expires one retention period after it closes: `end_decision` notes the closing, and `end_transaction`
-the expiry. If it opened before the range, it may have closed there too. So `begin_decision` also stops skipping such a
-call when a decision treats its id as new or unknown.
+`ReplayChecker` (replay.py) drives it. A skipped call expires one retention period after it closes: `end_decision` notes
+the closing, and `end_transaction` the expiry. If it opened before the range, it may have closed there too. So
+`begin_decision` also stops skipping such a call when a decision treats its id as new or unknown.
 """
 
 from typing import Final
@@ -105,7 +92,7 @@ class ReplayFilter:
         return True
 
     def add_missing_input(self, decision: Decision) -> None:
-        """Skip the decision's call or ledger from now on."""
+        """Skip the decision's call or ledger from now on: its input is deleted, erased or of an unknown schema."""
         if _is_about_call(decision):
             self.skipped_calls.add_missing_input(decision.call_id, self._replayed_records.get(decision.call_id))
         elif _is_about_ledger(decision):

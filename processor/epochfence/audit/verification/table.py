@@ -119,9 +119,8 @@ class TableChecker:
         except DecodeError as error:
             self._report(call_id, f"its record cannot be read: {error}", None, None, None)
             return True
-        predates_replay = replayed is None and record.seq <= base_seq
-        if predates_replay:
-            return False
+        if replayed is None and record.seq <= base_seq:
+            return False  # it last changed before the replay started
         if is_reconstructed(record):
             return False  # it was rebuilt from a partly archived history, so it cannot match a full replay
         if replayed is None:

@@ -1,7 +1,7 @@
 """Implements `epochfence audit verify`: replays a log in one pass and reports every inconsistency.
 
-The processor writes one decision per input event, computed by a pure function. So if a bug or an edit
-made the log accept a late result, running that function over the same inputs exposes it.
+The processor writes one decision per input event, computed by a pure function. So if a bug or an edit made the log
+accept a late result, running that function over the same inputs exposes it.
 
 `prove` runs a `PartitionVerifier` on each partition, and then checks the order of undos across partitions. All faults
 are collected in one `Proof`. `verify_in_parallel` does the same with a pool of worker processes.
@@ -82,8 +82,8 @@ def _check_undos(proof: Proof, topic: str) -> None:
     proof.undos = []  # working state, which the returned proof should not keep in memory
     for undo, earlier in find_duplicate_undos(undos):
         add_finding(FindingKind.UNDONE_TWICE, undo, f"the same success was taken back at seq {earlier.seq}")
-    for undo, later in find_premature_undos(undos):
-        detail = f"it began at {undo.opened_ms} ms, and {later.call_id!r} was not over before {later.open_until_ms} ms"
+    for undo, newer in find_premature_undos(undos):
+        detail = f"it began at {undo.opened_ms} ms, and {newer.call_id!r} was not over before {newer.open_until_ms} ms"
         add_finding(FindingKind.UNDONE_EARLY, undo, detail)
 
 
