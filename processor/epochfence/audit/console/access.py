@@ -44,10 +44,8 @@ class AccessRules:
         host = headers.get("host", "")
         origin = headers.get("origin")
         if self._token is None and not is_loopback(_parse_hostname(host)):
-            return (
-                HTTPStatus.FORBIDDEN,
-                f"Open the console as localhost. To use another host name, set {TOKEN_VARIABLE}.",
-            )
+            message = f"Open the console as localhost. To use another host name, set {TOKEN_VARIABLE}."
+            return HTTPStatus.FORBIDDEN, message
         is_cross_origin = headers.get("sec-fetch-site") in ("cross-site", "same-site")
         is_navigation = headers.get("sec-fetch-dest") == "document"
         if origin not in (None, f"http://{host}", f"https://{host}") or (is_cross_origin and not is_navigation):

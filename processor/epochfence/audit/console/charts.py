@@ -81,7 +81,7 @@ def _build_time_chart(
     for start_ms, counts in buckets.items():
         bars[start_ms - start_ms % bar_ms].update(counts)
     starts_ms = range(first_ms - first_ms % bar_ms, last_ms + 1, bar_ms)
-    chart = next(build_outcome_chart(title, states, bars, starts_ms), None)
+    chart = build_outcome_chart(title, states, bars, starts_ms)
     return None if chart is None else TimeChart(chart, bar_ms, _build_ticks(starts_ms[0], len(starts_ms) * bar_ms))
 
 

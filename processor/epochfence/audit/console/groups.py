@@ -1,7 +1,6 @@
 """Group calls by tool and cause, so that an outage takes a few dashboard rows however many calls it affects.
 
-An escalated call is one that needs an operator. A cause may have several *variants*:
-different forms of its error message.
+An escalated call is one that needs an operator. The *variants* of a cause are the different forms of its error message.
 """
 
 from collections import defaultdict

@@ -159,8 +159,7 @@ class PageRenderer:
         history = read_timeline(log, call_id)
         if history is None:
             raise NotFoundError(f"no call found with the id {call_id!r:.300}")
-        history_with_commands = history.shown(self._log_options)
-        return timeline.page(history_with_commands, served=True)
+        return timeline.page(history.shown(self._log_options), served=True)
 
     def render_error(self, text: str, query: Query, *, is_search: bool) -> str:
         return self._render(text[:1].upper() + text[1:], [], [], form_values=query, is_search=is_search)

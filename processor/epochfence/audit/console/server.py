@@ -32,8 +32,6 @@ _AUTH_CHALLENGE = {"WWW-Authenticate": 'Basic realm="epochfence", charset="UTF-8
 
 
 class Console:
-    """The web application. `app` is its ASGI entry point."""
-
     def __init__(self, pages: PageRenderer, open_log: Callable[[], LogSource], access: AccessRules) -> None:
         self._pages = pages
         self._open_log = open_log
@@ -78,7 +76,6 @@ class Console:
             self._pending_reads -= 1
 
     def _render_from_log(self, path: str, query: Query) -> str:
-        """Render a page with this thread's own log reader, opening it on first use."""
         if not hasattr(self._thread_local, "log"):
             self._thread_local.log = self._open_log()
         return self._log_routes[path](self._thread_local.log, query)

@@ -47,7 +47,7 @@ def get_dispatch_receiver(moment: Moment) -> Speaker:
 
 def _render_moment(row: MomentRow) -> Iterator[str]:
     moment = row.moment
-    decision = row.moment.decision
+    decision = moment.decision
     source = "" if moment.source is None else f" by {escape_mermaid(truncate(moment.source, _MAX_NAME_CHARS))}"
     arrow = "-x" if row.is_rejected else "->>"
     yield f"    {moment.speaker}{arrow}{_PROCESSOR}: {escape_mermaid(row.event)}{source}"

@@ -165,9 +165,9 @@ def suggest_commands(
 ) -> list[SuggestedCommand]:
     """Suggest a command for each of the tools with the most affected calls."""
     steps = []
+    log_flags = f" {log_options}".rstrip()
     for tool in sorted(filter(None, count_by_tool), key=lambda tool: (-count_by_tool[tool], tool))[:_MAX_NAMES_SHOWN]:
         tool_flag = format_tool_option(tool)
-        log_flags = f" {log_options}".rstrip()
         list_command = f"epochfence audit find --outcome needs-a-person {tool_flag}{log_flags}"
         if tool in without_undo:
             purpose = f"{_format_tool(tool)} has no undo. To list its calls, and close each with --done or --keep"
@@ -191,11 +191,9 @@ def format_alert(
     resolvable = {tool: count for tool, count in count_by_tool.items() if count > manual_undos_by_tool.get(tool, 0)}
     steps = suggest_commands(resolvable, without_undo, log_options)
     sentences = [format_outstanding_effects(count_by_tool), *(f"{step.when}: `{step.command}`" for step in steps)]
-    return ". ".join(
-        [*sentences, format_manual_undo_advice(sum(manual_undos_by_tool.values()))]
-        if manual_undos_by_tool
-        else sentences
-    )
+    if manual_undos_by_tool:
+        sentences.append(format_manual_undo_advice(sum(manual_undos_by_tool.values())))
+    return ". ".join(sentences)
 
 
 def format_manual_undo_advice(count: int) -> str:

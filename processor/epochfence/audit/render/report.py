@@ -23,6 +23,7 @@ from epochfence.errors import build_write_error
 from epochfence.wire.routing import partition_for_key
 
 MAX_CALLS_PER_LIST = 50
+_MAX_SLUG_CHARS = 40
 
 TimelineLinks = Mapping[str, str]
 """call_id -> the percent-encoded URL of its timeline."""
@@ -38,14 +39,11 @@ def render_report_page(
         sections=build_report_sections(report, MAX_CALLS_PER_LIST, log_options),
         links=links,
         warnings=warnings,
-        outcome_charts=list(build_outcome_charts(report.outcomes_over_time, report.over_time.width_ms)),
-        charts=list(build_decision_charts(report, buckets)),
+        outcome_charts=build_outcome_charts(report.outcomes_over_time, report.over_time.width_ms),
+        charts=build_decision_charts(report, buckets),
         verdicts=VERDICTS,
         by_verdict=[(bucket.start_ms, count_by_verdict(bucket.counts)) for bucket in buckets],
     )
-
-
-_MAX_SLUG_CHARS = 40
 
 
 def write_pages(

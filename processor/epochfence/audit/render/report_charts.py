@@ -1,12 +1,11 @@
 """Computes stacked bar charts over time for the report and the console. The template parts.html draws them as SVG.
 
 Each bar is a time bucket, one unit wide, with a segment per series (a verdict, rejection reason or call state). Empty
-charts are omitted, which is why the builders return iterators.
+charts are omitted.
 """
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from functools import partial
 from typing import NamedTuple
 
 from epochfence.audit.report import Bucket, DecisionCounts, Report
@@ -19,7 +18,7 @@ _MAX_REASON_SERIES = 6
 """The most frequent rejection reasons get their own colour. The rest are combined."""
 _HEIGHT = 100
 _MAX_BARS = 300
-"""Older buckets are dropped, so that one very old call does not stretch the chart."""
+"""A report drops older buckets, so that one very old call does not stretch the chart."""
 _GAP = 0.15
 """The gap between bars, as a fraction of a bar's width."""
 
@@ -53,53 +52,59 @@ class Chart(NamedTuple):
     axis_labels_ms: list[int]
 
 
-def build_decision_charts(report: Report, buckets: Sequence[Bucket]) -> Iterator[Chart]:
+def build_decision_charts(report: Report, buckets: Sequence[Bucket]) -> list[Chart]:
     rejections = [str(reason) for (verdict, reason), _ in report.decided.most_common() if verdict is Verdict.REJECT]
     top_reasons = rejections[:_MAX_REASON_SERIES]
-    for title, names, count_series in (
-        ("Decisions by verdict", [str(verdict) for verdict in VERDICTS], count_by_verdict),
-        ("Rejections by reason", [*top_reasons, "others"], partial(_count_by_reason, top_reasons)),
-    ):
-        counts_by_start = {bucket.start_ms: count_series(bucket.counts) for bucket in buckets}
-        yield from _build_chart(title, names, [f"part-{index}" for index in range(len(names))], counts_by_start)
+    by_verdict = {bucket.start_ms: count_by_verdict(bucket.counts) for bucket in buckets}
+    by_reason = {bucket.start_ms: _count_by_reason(top_reasons, bucket.counts) for bucket in buckets}
+    charts = (
+        _build_chart("Decisions by verdict", list(map(str, VERDICTS)), by_verdict),
+        _build_chart("Rejections by reason", [*top_reasons, "others"], by_reason),
+    )
+    return [chart for chart in charts if chart is not None]
 
 
-def build_outcome_charts(buckets: Mapping[int, Counter[State]], width_ms: int) -> Iterator[Chart]:
+def build_outcome_charts(buckets: Mapping[int, Counter[State]], width_ms: int) -> list[Chart]:
     """Chart calls by state. A second chart omits successful calls, which would dwarf the others."""
     if not buckets:
-        return
+        return []
     last_ms = max(buckets)
     starts_ms = range(max(min(buckets), last_ms - _MAX_BARS * width_ms), last_ms + 1, width_ms)
     others = [state for state in State if state is not State.DONE]
-    for title, states in (("Calls by outcome", [State.DONE, *others]), ("Without the done calls", others)):
-        yield from build_outcome_chart(title, states, buckets, starts_ms)
+    charts = (
+        build_outcome_chart("Calls by outcome", [State.DONE, *others], buckets, starts_ms),
+        build_outcome_chart("Without the done calls", others, buckets, starts_ms),
+    )
+    return [chart for chart in charts if chart is not None]
 
 
 def build_outcome_chart(
     title: str, states: Sequence[State], buckets: Mapping[int, Counter[State]], starts_ms: Sequence[int]
-) -> Iterator[Chart]:
+) -> Chart | None:
     counts = {start_ms: [buckets.get(start_ms, Counter())[state] for state in states] for start_ms in starts_ms}
     styles = [f"of-state {state.replace(' ', '-')}" for state in states]
-    return _build_chart(title, list(map(str, states)), styles, counts)
+    return _build_chart(title, list(map(str, states)), counts, styles)
 
 
 def _build_chart(
-    title: str, names: Sequence[str], styles: Sequence[str], counts_by_start: Mapping[int, Sequence[int]]
-) -> Iterator[Chart]:
+    title: str, names: Sequence[str], counts_by_start: Mapping[int, Sequence[int]], styles: Sequence[str] = ()
+) -> Chart | None:
     """`counts_by_start` maps each bar's start time to its counts, in the order of `names` and `styles`."""
     max_total = max(map(sum, counts_by_start.values()), default=0)
     if not max_total:
-        return
+        return None
+    styles = styles or [f"part-{index}" for index in range(len(names))]
     totals = map(sum, zip(*counts_by_start.values(), strict=True))
     legend = [entry for entry in map(_LegendEntry._make, zip(styles, names, totals, strict=True)) if entry.total]
     bars = []
     for index, (start_ms, counts) in enumerate(counts_by_start.items()):
         if any(counts):
-            tooltip = f"{format_timestamp(start_ms)}: {_format_counts(names, counts)}"
+            parts = (f"{name} {count:,}" for name, count in zip(names, counts, strict=True) if count)
+            tooltip = f"{format_timestamp(start_ms)}: {', '.join(parts)}"
             bars.append(_Bar(tooltip, list(_stack_segments(index, counts, styles, max_total))))
     starts_ms = list(counts_by_start)
     axis_labels_ms = [starts_ms[0], starts_ms[-1]] if len(starts_ms) > 1 else starts_ms
-    yield Chart(title, max_total, legend, bars, len(starts_ms), _HEIGHT, axis_labels_ms)
+    return Chart(title, max_total, legend, bars, len(starts_ms), _HEIGHT, axis_labels_ms)
 
 
 def _stack_segments(index: int, counts: Sequence[int], styles: Sequence[str], max_total: int) -> Iterator[_Rectangle]:
@@ -109,10 +114,6 @@ def _stack_segments(index: int, counts: Sequence[int], styles: Sequence[str], ma
             height = max(_HEIGHT * count / max_total, 0.7)  # so that one among thousands is visible
             top = max(top - height, 0)
             yield _Rectangle(style, f"{index + _GAP / 2:g}", f"{top:g}", f"{1 - _GAP:g}", f"{height:g}")
-
-
-def _format_counts(names: Sequence[str], counts: Sequence[int]) -> str:
-    return ", ".join(f"{name} {count:,}" for name, count in zip(names, counts, strict=True) if count)
 
 
 def count_by_verdict(counts: DecisionCounts) -> list[int]:

@@ -80,12 +80,11 @@ def _format_headline(report: Report) -> str:
     by_tool = report.may_stand_by_tool + earlier
     if not by_tool:
         return ""
-    if not earlier:
-        return format_outstanding_effects(by_tool)
-    return f"{format_outstanding_effects(by_tool)}. That includes {earlier.total():,} escalated before this range"
+    suffix = f". That includes {earlier.total():,} escalated before this range" if earlier else ""
+    return format_outstanding_effects(by_tool) + suffix
 
 
-def _suggest_commands(report: Report, log_options: str = "") -> list[SuggestedCommand]:
+def _suggest_commands(report: Report, log_options: str) -> list[SuggestedCommand]:
     """Suggest commands for the effects that may still stand, except those flagged for a manual undo."""
     flagged_calls = {waiting.call for waiting in report.flagged}
     tools = Counter(waiting.call.tool for waiting in report.may_stand if waiting.call not in flagged_calls)
@@ -192,21 +191,17 @@ def _build_call_lists(report: Report, max_rows: int) -> Iterator[CallList]:
     yield build_list("orphaned effects", caption, report.orphaned_effects, _PROBLEM_COLUMNS, _format_problem)
     caption = "A compensator ran twice for one key. It is not idempotent."
     yield build_list("double compensations", caption, report.double_compensations, _PROBLEM_COLUMNS, _format_problem)
-    caption = _describe_ghost_writes(report)
+    ghosts = report.ghost_writes
+    caption = (
+        "Without epochs, these late successes would have overwritten the results of compensations. Rejected here: "
+        f"{ghosts.rejected:,}. Accepted here, because they answered a live epoch: {ghosts.accepted:,}."
+    )
     title = "ghost writes of a planner without epochs"
-    yield build_list(title, caption, report.ghost_writes.calls, _PROBLEM_COLUMNS, _format_problem)
+    yield build_list(title, caption, ghosts.calls, _PROBLEM_COLUMNS, _format_problem)
     caption = _describe_late_results(report)
     yield build_list("late results", caption, report.late_results.calls, _LATE_COLUMNS, _format_late)
     caption = f"{_format_percentiles('From open to commit', report.open_to_commit)}."
     yield build_list("slowest calls", caption, report.slowest, _SLOW_COLUMNS, _format_slow)
-
-
-def _describe_ghost_writes(report: Report) -> str:
-    ghosts = report.ghost_writes
-    return (
-        "Without epochs, these late successes would have overwritten the results of compensations. Rejected here: "
-        f"{ghosts.rejected:,}. Accepted here, because they answered a live epoch: {ghosts.accepted:,}."
-    )
 
 
 def _describe_late_results(report: Report) -> str:

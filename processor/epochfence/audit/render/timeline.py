@@ -17,6 +17,8 @@ from epochfence.audit.timeline import Moment, Speaker, Timeline
 from epochfence.protocol.vocabulary import Action, Status, Verdict
 from epochfence.wire.jsonl import to_json
 
+_BODY_FIELDS = ("arguments", "payload", "evidence")
+
 
 def page(timeline: Timeline, *, served: bool = False) -> str:
     """Render the timeline as HTML, including the call's arguments and result. `served` adds console navigation."""
@@ -37,20 +39,15 @@ def page(timeline: Timeline, *, served: bool = False) -> str:
     )
 
 
-_BODY_FIELDS = ("arguments", "payload", "evidence")
-
-
 def _flatten_fields(prefix: str, value: Any) -> Iterator[tuple[str, str]]:
     """Yield (dotted name, text) for every field, recursively. Bodies are shown only by their length."""
-    values = to_json(value)
-    for name, json_value in values.items():
+    for name, json_value in to_json(value).items():
         raw = getattr(value, name)
         if name in _BODY_FIELDS:
             yield prefix + name, "none" if raw is None else f"{len(raw)} bytes"
         elif name == "checkpoint":
             yield prefix + name, "none" if raw is None else f"at seq {raw.seq}"
-        # Labels: a plain dict with client-chosen keys, not a nested record.
-        elif isinstance(raw, dict):
+        elif isinstance(raw, dict):  # labels, whose keys the client chose
             yield from ((f"{prefix}{name}.{label}", text) for label, text in raw.items())
         elif isinstance(json_value, dict):
             yield from _flatten_fields(f"{prefix}{name}.", raw)
@@ -136,9 +133,8 @@ def _layout_rows(timeline: Timeline, x_by_lane: dict[str, int]) -> Iterator[_Row
         style = "rejected" if moment_row.is_rejected else "said"
         arrow = _layout_arrow(style, x_by_lane[moment.speaker], processor_x, y, text, crossed=moment_row.is_rejected)
         box_style = _BOX_STYLES.get(moment.decision.verdict, "box")
-        box = _DecisionBox(
-            box_style, processor_x - _BOX_WIDTH // 2, y + _BOX_MARGIN, _BOX_WIDTH, _BOX_HEIGHT, processor_x
-        )
+        box_x = processor_x - _BOX_WIDTH // 2
+        box = _DecisionBox(box_style, box_x, y + _BOX_MARGIN, _BOX_WIDTH, _BOX_HEIGHT, processor_x)
         dispatch = moment.decision.dispatch
         dispatch_arrow = None
         height = _ROW_HEIGHT
@@ -184,8 +180,7 @@ def _layout_bands(rows: Sequence[_RowLayout]) -> Iterator[_Band]:
         decision = row.content.moment.decision
         middle_y = row.top + _ROW_HEIGHT // 2
         if decision.status is None:  # the decision carries no state of the call
-            name = ""
-            style = "none"
+            name, style = "", "none"
         else:
             style = _choose_band_style(row.content.moment, current)
             suffix = f", incarnation {decision.incarnation}" if len(incarnations) > 1 else ""

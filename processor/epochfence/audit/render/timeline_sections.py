@@ -26,19 +26,17 @@ class MomentRow(NamedTuple):
 
 def build_moment_rows(timeline: Timeline) -> list[MomentRow]:
     start_ms = timeline.moments[0].decision.input.timestamp_ms
-    return [_build_row(moment, start_ms) for moment in timeline.moments]
-
-
-def _build_row(moment: Moment, start_ms: int) -> MomentRow:
-    decision = moment.decision
-    return MomentRow(
-        moment,
-        elapsed_ms=decision.input.timestamp_ms - start_ms,
-        event=moment.said if moment.token == "none" else f"{moment.said} under {moment.token}",
-        verdict=format_verdict(decision.verdict, decision.reason),
-        sentence=explain_decision(decision),
-        is_rejected=decision.verdict is Verdict.REJECT,
-    )
+    return [
+        MomentRow(
+            moment,
+            elapsed_ms=moment.decision.input.timestamp_ms - start_ms,
+            event=moment.said if moment.token == "none" else f"{moment.said} under {moment.token}",
+            verdict=format_verdict(moment.decision.verdict, moment.decision.reason),
+            sentence=explain_decision(moment.decision),
+            is_rejected=moment.decision.verdict is Verdict.REJECT,
+        )
+        for moment in timeline.moments
+    ]
 
 
 def describe_timeline_range(timeline: Timeline) -> str | None:
