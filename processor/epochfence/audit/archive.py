@@ -64,8 +64,8 @@ class Archive(Protocol):
 LogSource = Archive  # `Archive` is the released name and must stay. Internal code uses `LogSource`.
 
 
-def default_extents(topic_metadata: TopicLayout) -> Mapping[int, Extent]:
-    return dict.fromkeys(range(topic_metadata.partition_count), Extent())
+def default_extents(layout: TopicLayout) -> Mapping[int, Extent]:
+    return dict.fromkeys(range(layout.partition_count), Extent())
 
 
 def create_decision_reader(log: LogSource, partition: int) -> DecisionReader:
@@ -110,7 +110,8 @@ def fetch_expected_seqs(log: LogSource, partition: int, bounds: Bounds) -> SeqRa
             first = extent.begins_after.seq + 1
         elif topic_bounds.earliest == 0:
             first = 1  # the topic was never truncated
-    last = None if extent.ends_at is None or bounds.high_watermark < topic_bounds.high_watermark else extent.ends_at.seq
+    reaches_end = bounds.high_watermark >= topic_bounds.high_watermark
+    last = extent.ends_at.seq if reaches_end and extent.ends_at is not None else None
     return SeqRange(first, last)
 
 

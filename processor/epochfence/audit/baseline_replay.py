@@ -17,9 +17,7 @@ from epochfence.errors import LogError
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.partition import Partition
-from epochfence.protocol.vocabulary import (
-    Reason,
-)
+from epochfence.protocol.vocabulary import Reason
 from epochfence.replay.input_matching import (
     InputCursors,
     InputMatcher,
@@ -62,7 +60,7 @@ def create_state_machine(start: Checkpoint | None) -> Partition:
 
 
 class BaselineReplay:
-    """For each of `transactions`, find each decision's input, replay or skip it, then `end_transaction_on_each`."""
+    """For each decision in `transactions`: `find_input`, then replay or skip it. Then `end_transaction_on_each`."""
 
     def __init__(self, log: LogSource, partition: int) -> None:
         self._partition = partition
@@ -78,8 +76,7 @@ class BaselineReplay:
         inputs = InputCursors(history, input_topics, [history.bounds(topic) for topic in input_topics])
         self.matcher = InputMatcher(partition, self.topics, inputs, build_event_decoders(self._schemas))
 
-        self.start_checkpoint = log.partitions[partition].begins_after
-        """None if the replay starts at the very beginning of the log."""
+        self.start_checkpoint = log.partitions[partition].begins_after  # None at the very beginning of the log
         if self.start_checkpoint is None and first is not None and first.decisions[0].seq > 1:
             # The log is truncated. Skip the first transaction, whose inputs and parameters are only partly known.
             self.start_checkpoint = first.checkpoint
@@ -92,8 +89,7 @@ class BaselineReplay:
     def find_input(self, decision: Decision) -> ReplayInput | None:
         """Return the decision's decoded input record, or None if it was deleted or erased, or its schema is lost."""
         if decision.reason is Reason.REPAIRED:
-            # This decision only records that an operator skipped deleted inputs.
-            return None
+            return None  # it only records that an operator skipped deleted inputs
         status, decoded, _ = self.matcher.match(decision)
         if status is InputStatus.MISSING:
             # The input may have been written after the end offsets were fetched.

@@ -5,7 +5,8 @@ A booking whose undo was lost from the log would look as if it had never been un
 expires, `call_seq` starts again for that new incarnation. It is 0 if the processor has no record of the call.
 """
 
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Sequence
+from contextlib import suppress
 from itertools import pairwise
 
 from epochfence.audit.archive import (
@@ -28,12 +29,10 @@ def read_call_decisions(
     log: LogSource, partition: int, keys: Container[bytes | None], within: TimeRange
 ) -> tuple[list[tuple[LogRecord, Decision]], MissingDecision | None]:
     """Return the decisions with these keys, and the last gap in the scanned range."""
-    history = log.partition(partition)
     topic = log.facts.decisions_topic
-    bounds = fetch_offset_bounds(history, topic, within.checked())
+    bounds = fetch_offset_bounds(log.partition(partition), topic, within.checked())
     decoder = OutputDecoder(log.lookup)
     gap_detector = GapDetector(log, partition, bounds)
-    # This omits the decisions of incomplete transactions, which no checkpoint follows.
     records = read_checkpointed_records(log, partition, bounds)
     decisions = []
     for record in records:
@@ -44,26 +43,20 @@ def read_call_decisions(
     return decisions, gap_detector.last_gap
 
 
-def read_input_events(
-    log: LogSource, partition: int, decisions: Sequence[Decision]
-) -> Iterator[tuple[Event | None, str | None]]:
-    """For each decision, yield (its input event, None), or (None, why the event is unavailable)."""
-    history = log.partition(partition)
-    topics = log.facts.input_topics
-    input_refs = [decision.input for decision in decisions]
-    records = {
-        (topic, record.offset): record
-        for topic in topics
-        for record in read_records_at(history, topic, (ref.offset for ref in input_refs if ref.topic == topic))
-    }
-    decoders = dict(zip(topics, build_event_decoders(log.lookup), strict=True))
-    for ref in input_refs:
-        record = records.get((ref.topic, ref.offset))
-        if record is None:
-            yield None, "it was deleted"
-        else:
-            event = decoders[ref.topic](record.key, record.value)
-            yield event, "it does not decode" if event is None else None
+def fetch_events(
+    log: LogSource, partition: int, decisions: Sequence[Decision], ignore: tuple[type[Exception], ...] = ()
+) -> dict[tuple[str, int], Event | None]:
+    """Return the decisions' input events by (topic, offset). A deleted one is left out, and an undecodable one is None.
+
+    An error in `ignore` leaves out the remaining events of its topic.
+    """
+    events = {}
+    for topic, decode in zip(log.facts.input_topics, build_event_decoders(log.lookup), strict=True):
+        offsets = [decision.input.offset for decision in decisions if decision.input.topic == topic]
+        with suppress(*ignore):
+            for record in read_records_at(log.partition(partition), topic, offsets):
+                events[topic, record.offset] = decode(record.key, record.value)
+    return events
 
 
 def has_first_decision(log: LogSource, partition: int) -> bool:
@@ -90,9 +83,7 @@ def describe_numbering_gaps(decisions: Iterable[Decision]) -> list[str]:
         is_next = decision.call_seq == previous.call_seq + 1 and decision.incarnation == previous.incarnation
         starts_incarnation = decision.call_seq == 1
         if decision.seq <= previous.seq or not (is_next or starts_incarnation):
-            suffix = ""
-            if decision.incarnation != previous.incarnation:
-                suffix = f" of {_format_incarnation(previous)}"
+            suffix = "" if decision.incarnation == previous.incarnation else f" of {_format_incarnation(previous)}"
             current = f"call_seq {decision.call_seq} of {_format_incarnation(decision)}"
             problems.append(f"{current} follows call_seq {previous.call_seq}{suffix}")
     return problems

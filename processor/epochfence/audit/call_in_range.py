@@ -55,9 +55,8 @@ class CallInRange:
         self.escalation_wait = _update_wait_start(view.status is Status.ESCALATED, self.escalation_wait, now)
         # The view knows of a reported effect only from the decision that reports it, so that is in the range.
         exactly_now = WaitStart(decided.timestamp_ms, may_predate_range=False)
-        self.operator_undo_wait = _update_wait_start(
-            view.reported_in_epoch is not None, self.operator_undo_wait, exactly_now
-        )
+        is_reported = view.reported_in_epoch is not None
+        self.operator_undo_wait = _update_wait_start(is_reported, self.operator_undo_wait, exactly_now)
 
     def add_waits_to(self, report: Report) -> None:
         """Add the call to the report's list for each wait that has not ended."""
@@ -72,9 +71,8 @@ class CallInRange:
             if start is not None:
                 since_ms, may_predate_range = start
                 wait_ms = report.as_of_ms - since_ms
-                calls.append(
-                    WaitingCall(self.reported_id, view.status, view.live_epoch, since_ms, wait_ms, may_predate_range)
-                )
+                call = WaitingCall(self.reported_id, view.status, view.live_epoch, since_ms, wait_ms, may_predate_range)
+                calls.append(call)
 
     @property
     def reported_id(self) -> ReportedCallId:

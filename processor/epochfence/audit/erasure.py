@@ -129,7 +129,7 @@ class _ErasedHistory:
             elif topic in self._event_decoders:
                 yield self._erase_input_record(topic, record)
             else:
-                yield self._erase_decision_record(record)
+                yield _replace_decision(record, erase_decision(self._output_decoder.decode_decision(record.value)))
 
     def _erase_input_record(self, topic: str, record: LogRecord) -> LogRecord:
         event = self._event_decoders[topic](record.key, record.value)
@@ -137,6 +137,3 @@ class _ErasedHistory:
             return record._replace(key=None, value=None)
         event = erase_event(event)
         return record._replace(key=event.call_id.encode(), value=encode_event(event))
-
-    def _erase_decision_record(self, record: LogRecord) -> LogRecord:
-        return _replace_decision(record, erase_decision(self._output_decoder.decode_decision(record.value)))

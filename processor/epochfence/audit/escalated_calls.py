@@ -80,17 +80,16 @@ class EscalatedCalls:
 
     def _load_from_table(self, partition: int) -> int:
         """Queue the table's escalated calls. The table lags, so return an offset from before its last write."""
-        log = self._log
         checkpoint_ms = 0
-        for record, call in read_unfinished_calls(log, partition):
+        for record, call in read_unfinished_calls(self._log, partition):
             if record.key == CHECKPOINT_KEY:
                 checkpoint_ms = 0 if record.value is None else record.timestamp_ms
             elif call is not None and state_of_record(call) is State.NEEDS_A_PERSON:
                 self._calls_to_load[call.call_id] = call.opened_at_ms
             else:
                 self._calls_to_load.pop((record.key or b"").decode(errors="replace"), None)
-        history = log.partition(partition)
-        topic = log.facts.decisions_topic
+        history = self._log.partition(partition)
+        topic = self._log.facts.decisions_topic
         since_ms = max(0, checkpoint_ms - _MAX_TABLE_LAG_MS)
         return max(history.bounds(topic).earliest, fetch_offset_for_time(history, topic, since_ms))
 
@@ -167,7 +166,9 @@ def read_unfinished_calls(log: LogSource, partition: int) -> Iterator[tuple[LogR
         records = history.read_unfinished()
     else:
         records = history.read(topic, *history.bounds(topic))
-    for record in (record for record in records if not is_ledger_row(record.key or b"")):
+    for record in records:
+        if is_ledger_row(record.key or b""):
+            continue
         is_call = record.value is not None and record.key != CHECKPOINT_KEY
         try:
             yield record, decoder.decode_record(record.value) if is_call else None
@@ -184,8 +185,8 @@ def find_tools_without_undo(log: LogSource, calls: Iterable[tuple[str | None, st
     Each call is given as (tool, call_id, any timestamp within its lifetime). At most _MAX_SAMPLED_TOOLS are checked.
     """
     newest_by_tool = {tool: (call_id, time_ms) for tool, call_id, time_ms in sorted(calls, key=lambda call: call[2])}
-    samples = dict(list(newest_by_tool.values())[:_MAX_SAMPLED_TOOLS])
+    time_by_call_id = dict(list(newest_by_tool.values())[:_MAX_SAMPLED_TOOLS])
     with suppress(EpochfenceError):
-        since_ms = max(0, min(samples.values(), default=0) - MAX_CLOCK_SKEW_MS)
-        return {summary.tool for summary in read_summaries(log, samples, since_ms) if not summary.has_undo}
+        since_ms = max(0, min(time_by_call_id.values(), default=0) - MAX_CLOCK_SKEW_MS)
+        return {summary.tool for summary in read_summaries(log, time_by_call_id, since_ms) if not summary.has_undo}
     return set()

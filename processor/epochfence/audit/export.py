@@ -34,7 +34,7 @@ from epochfence.audit.export_manifest import (
 from epochfence.audit.time_ranges import TimeRange, fetch_offset_bounds
 from epochfence.audit.verification.table import is_table_truncated
 from epochfence.errors import LogError, UsageError
-from epochfence.log.interface import Bounds, LogRecord, TopicLayout
+from epochfence.log.interface import Bounds, LogRecord
 from epochfence.log.topics import DECISIONS, EPOCH_TABLE, INPUT_TOPICS, SCHEMAS, topic_name
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.seal import SealHead
@@ -72,6 +72,7 @@ def export(
         raise UsageError(f"there is no partition {requested.partition}: there are {available}")
     TimeRange(requested.since_ms, requested.until_ms).checked()
     partition_ids = list(log.partitions) if requested.partition is None else [requested.partition]
+    input_topic_ids = dict(zip(INPUT_TOPICS, log.facts.input_topic_ids, strict=True))
     lookup = _RecordingSchemaLookup(log.lookup, on_unknown_schema)
     try:
         _create_empty_directory(directory)
@@ -85,7 +86,7 @@ def export(
             rules_version=max((exported.rules_version for exported in partition_exports), default=RULES_VERSION),
             prefix=log.prefix,
             partition_count=log.facts.partition_count,
-            topic_ids=_get_topic_ids(log.facts),
+            topic_ids={**input_topic_ids, DECISIONS: log.facts.decisions_topic_id},
             asked=requested,
             registry_schemas=lookup.registry_schemas,
             partitions=[exported.manifest_entry for exported in partition_exports],
@@ -95,11 +96,6 @@ def export(
     except OSError as error:
         raise UsageError(f"cannot write {error.filename or directory}: {error.strerror}") from None
     return manifest
-
-
-def _get_topic_ids(topic_metadata: TopicLayout) -> dict[str, str]:
-    input_ids = dict(zip(INPUT_TOPICS, topic_metadata.input_topic_ids, strict=True))
-    return {**input_ids, DECISIONS: topic_metadata.decisions_topic_id}
 
 
 def _create_empty_directory(directory: Path) -> None:
@@ -179,23 +175,20 @@ class _PartitionExport:
         self._requested = requested
         self._writer = writer
         self._history = log.partition(partition)
-        self._topic_metadata = log.facts
-        # The seq that a verifier will require the table to reach. Normally that of the last decision that it reflects.
-        self._required_table_seq: int | None = None
-        # Set by `_export_decisions`: the checkpoints just before and at the end of the exported decisions, and the
-        # highest version of the protocol's rules among those decisions.
-        self._start_checkpoint: Checkpoint | None = None
-        self._end_checkpoint: Checkpoint | None = None
-        self.rules_version = 1
+        self._layout = log.facts
+        self._required_table_seq: int | None = None  # the manifest's `table_seq`
+        self._start_checkpoint: Checkpoint | None = None  # just before the exported decisions
+        self._end_checkpoint: Checkpoint | None = None  # advances as the writer consumes `_read_decisions`
+        self.rules_version = 1  # the highest among the exported decisions
 
     @property
     def manifest_entry(self) -> ExportedPartition:
-        begins_after = None if self._start_checkpoint is None else to_manifest_checkpoint(self._start_checkpoint)
-        ends_at = None
-        if self._end_checkpoint is not None and is_valid_checkpoint(self._end_checkpoint, self._topic_metadata):
-            ends_at = to_manifest_head(self._end_checkpoint)
+        start, end = self._start_checkpoint, self._end_checkpoint
         return ExportedPartition(
-            number=self._partition, begins_after=begins_after, ends_at=ends_at, table_seq=self._required_table_seq
+            number=self._partition,
+            begins_after=None if start is None else to_manifest_checkpoint(start),
+            ends_at=to_manifest_head(end) if end is not None and is_valid_checkpoint(end, self._layout) else None,
+            table_seq=self._required_table_seq,
         )
 
     def run(self) -> "_PartitionExport":
@@ -204,21 +197,15 @@ class _PartitionExport:
         The processor may be appending meanwhile, so otherwise a file could refer to records that the export lacks.
         """
         is_open_ended = self._requested.until_ms is None and self._requested.to_offset is None
-        table_bounds = self._history.bounds(self._topic_metadata.table_topic)
+        table_bounds = self._history.bounds(self._layout.table_topic)
         if is_open_ended:
-            self._export_table(table_bounds)
-        self._export_decisions()
+            self._writer.write(EPOCH_TABLE, self._partition, table_bounds, self._read_table(table_bounds))
+        bounds, self._start_checkpoint = self._find_decision_range()
+        self._end_checkpoint = self._start_checkpoint
+        self._writer.write(DECISIONS, self._partition, bounds, self._read_decisions(bounds))
         self._record_table_truncation(table_bounds)
         self._export_inputs(is_open_ended)
         return self
-
-    def _export_table(self, bounds: Bounds) -> None:
-        self._writer.write(EPOCH_TABLE, self._partition, bounds, self._read_table(bounds))
-
-    def _export_decisions(self) -> None:
-        bounds, self._start_checkpoint = self._find_decision_range()
-        self._end_checkpoint = self._start_checkpoint  # advances as the writer consumes `_read_decisions`
-        self._writer.write(DECISIONS, self._partition, bounds, self._read_decisions(bounds))
 
     def _record_table_truncation(self, table_bounds: Bounds) -> None:
         """If the table has lost its newest records, make sure that verifying the export reports it.
@@ -228,19 +215,19 @@ class _PartitionExport:
         """
         if self._required_table_seq is None or self._end_checkpoint is None:
             return
-        topic = self._topic_metadata.table_topic
+        topic = self._layout.table_topic
         last_seq = self._end_checkpoint.seq
         if is_table_truncated(self._history, topic, table_bounds.high_watermark, self._required_table_seq, last_seq):
             self._required_table_seq = last_seq
 
     def _export_inputs(self, is_open_ended: bool) -> None:
-        for topic_index, (topic, name) in enumerate(zip(self._topic_metadata.input_topics, INPUT_TOPICS, strict=True)):
+        for topic_index, (topic, name) in enumerate(zip(self._layout.input_topics, INPUT_TOPICS, strict=True)):
             bounds = self._fetch_input_bounds(topic_index, topic, is_open_ended)
             self._writer.write(name, self._partition, bounds, self._history.read(topic, *bounds))
 
     def _read_table(self, bounds: Bounds) -> Iterator[LogRecord]:
         checkpoint_bytes: bytes | None = None
-        for record in self._history.read(self._topic_metadata.table_topic, *bounds):
+        for record in self._history.read(self._layout.table_topic, *bounds):
             if record.key == CHECKPOINT_KEY:
                 checkpoint_bytes = record.value
             yield record
@@ -250,7 +237,7 @@ class _PartitionExport:
     def _find_decision_range(self) -> tuple[Bounds, Checkpoint | None]:
         """Return the offsets to export, widened back to the start of a transaction, and the checkpoint before them."""
         requested = self._requested
-        topic = self._topic_metadata.decisions_topic
+        topic = self._layout.decisions_topic
         earliest, end = self._history.bounds(topic)
         start, stop = fetch_offset_bounds(self._history, topic, TimeRange(requested.since_ms, requested.until_ms))
         start = min(end, max(start, requested.from_offset or 0))
@@ -260,11 +247,10 @@ class _PartitionExport:
             stop = min(stop, requested.to_offset)
         preceding = self._find_checkpoint_before(earliest, start)
         if preceding is None:
-            # Start where the source does. It supplies a checkpoint only if it lacks the beginning of the log, e.g.
-            # because that was archived.
+            # `begins_after` is None unless the source itself lacks the beginning of the log, e.g. after archiving.
             return Bounds(earliest, max(start, stop)), self._log.partitions[self._partition].begins_after
         offset, checkpoint = preceding
-        if not is_valid_checkpoint(checkpoint, self._topic_metadata):
+        if not is_valid_checkpoint(checkpoint, self._layout):
             raise LogError(
                 f"{topic}[{self._partition}]@{offset}: the checkpoint before the range is damaged, so the beginning of "
                 "the range is unknown. Export the whole partition. `epochfence audit verify` shows more"

@@ -34,7 +34,6 @@ from epochfence.wire.varint import read_branch, read_length, read_long, write_lo
 # Implemented by hand, because Avro libraries decode each datum into a dict and we need its exact bytes. The codec is
 # deflate, which every Avro implementation supports.
 
-
 _MAGIC = b"Obj\x01"
 _SYNC_BYTES = 16
 CODEC = "deflate"
@@ -116,19 +115,18 @@ class ContainerReader:
         with path.open("rb") as file:
             try:
                 metadata = self._parse_header(file.read(_READ_AHEAD_BYTES))
-                schema = json.loads(metadata[b"avro.schema"])
+                self.schema: Any = json.loads(metadata[b"avro.schema"])
             except (DecodeError, ValueError, KeyError, IndexError, RecursionError) as error:
                 raise self._build_error(f"its header cannot be read ({type(error).__name__})") from None
         if metadata.get(b"avro.codec", b"null") != CODEC.encode():
             raise self._build_error(f"its codec is not {CODEC}")
-        self.schema: Any = schema
 
     def _parse_header(self, data: bytes) -> dict[bytes, bytes]:
         """Return the file's metadata, and set the sync marker and the position of the first block."""
+        if not data.startswith(_MAGIC):
+            raise ValueError("no magic")
         metadata = {}
         cursor = len(_MAGIC)
-        if data[:cursor] != _MAGIC:
-            raise ValueError("no magic")
         while True:
             count, cursor = read_long(data, cursor)
             if count == 0:
@@ -180,7 +178,6 @@ def _read_bytes(data: bytes, cursor: int) -> tuple[bytes, int]:
 
 
 # ---- record encoding -------------------------------------------------------------------------------------------------
-
 
 VALUE_SCHEMAS: dict[str, tuple[str, ...]] = {
     **{topic: (schema,) for topic, schema in EVENT_SCHEMAS.items()},

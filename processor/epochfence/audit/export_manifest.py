@@ -131,7 +131,6 @@ class Manifest(_ManifestPart):
         )
 
     def extent(self, partition: ExportedPartition) -> Extent:
-        """Return the part of the partition's history that the export covers."""
         begins_after = None if partition.begins_after is None else self._to_checkpoint(partition.begins_after)
         ends_at = None
         if partition.ends_at is not None:
@@ -141,12 +140,12 @@ class Manifest(_ManifestPart):
         return Extent(begins_after, ends_at, has_table, partition.table_seq or 0)
 
     def _to_checkpoint(self, stored: StatedCheckpoint) -> Checkpoint:
-        metadata = self.facts()
+        layout = self.facts()
         head = stored.head
         return Checkpoint(
             seq=head.seq,
-            inputs=tuple(map(InputPosition, metadata.input_topics, metadata.input_topic_ids, stored.next_offsets)),
-            decisions_topic_id=metadata.decisions_topic_id,
+            inputs=tuple(map(InputPosition, layout.input_topics, layout.input_topic_ids, stored.next_offsets)),
+            decisions_topic_id=layout.decisions_topic_id,
             partition_count=self.partition_count,
             stream_time_ms=stored.stream_time_ms,
             retention_ms=stored.retention_ms,
@@ -159,11 +158,11 @@ def get_file_path(topic: str, partition: int) -> Path:
     return Path(topic) / f"{partition}.avro"
 
 
-def is_valid_checkpoint(checkpoint: Checkpoint, topic_metadata: TopicLayout) -> bool:
+def is_valid_checkpoint(checkpoint: Checkpoint, layout: TopicLayout) -> bool:
     """Whether the checkpoint is well-formed enough for a manifest. `audit verify` reports those that are not."""
     seq_and_offsets = (checkpoint.seq, *(position.next_offset for position in checkpoint.inputs))
     return (
-        tuple(position.topic for position in checkpoint.inputs) == topic_metadata.input_topics
+        tuple(position.topic for position in checkpoint.inputs) == layout.input_topics
         and min(seq_and_offsets) >= 0
         and all(len(digest) == len(INITIAL_CHAIN.decisions) for digest in checkpoint.chain)
     )

@@ -20,8 +20,6 @@ from epochfence.text.formatting import pluralize
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.fingerprint import fingerprint_key, matches_schema_key
 
-_EMPTY_BOUNDS = Bounds(0, 0)
-
 
 class ExportHistory:
     """One partition of an export. A topic that was not exported reads as empty."""
@@ -36,7 +34,7 @@ class ExportHistory:
 
     def bounds(self, topic: str) -> Bounds:
         file = self._get_reader(topic)
-        return _EMPTY_BOUNDS if file is None else file.bounds
+        return Bounds(0, 0) if file is None else file.bounds
 
     def read(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
         file = self._get_reader(topic)
@@ -54,8 +52,7 @@ class ExportFileReader:
         self._manifest_entry = manifest_entry
         self.bounds = Bounds(manifest_entry.first_offset, manifest_entry.next_offset)
         self._container: ContainerReader | None = None
-        self._block_index: list[_BlockStart] = []
-        """The blocks seen so far, so that later reads can seek."""
+        self._block_index: list[_BlockStart] = []  # the blocks seen so far, so that later reads can seek
         try:
             file_stat = self._path.stat()
         except OSError as error:
@@ -76,17 +73,15 @@ class ExportFileReader:
         except ValueError as error:
             raise LogError(f"{self._path}: {error}") from None
         # Seek to the last indexed block that starts at or before `start`.
-        index_slot = bisect_right(self._block_index, (start, sys.maxsize)) - 1
-        if index_slot >= 0:
-            offset, position = self._block_index[index_slot]
-        else:
-            offset = -1
-            position = container.first_block_position
-        is_from_start = index_slot <= 0
-        previous_offset = offset - 1
+        block_number = bisect_right(self._block_index, (start, sys.maxsize)) - 1
+        seek_to = _BlockStart(offset=-1, byte_position=container.first_block_position)
+        if block_number >= 0:
+            seek_to = self._block_index[block_number]
+        is_from_start = block_number <= 0
+        previous_offset = seek_to.offset - 1
         count = 0
         try:
-            for block in container.read_blocks(position):
+            for block in container.read_blocks(seek_to.byte_position):
                 for index, record in enumerate(decoder.decode_block(block)):
                     if index == 0:
                         self._index_block(record.offset, block.position)

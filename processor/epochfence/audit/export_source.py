@@ -17,8 +17,8 @@ class ExportSource:
         """Raises UsageError if this version cannot read the export, LogError if a file is incomplete."""
         manifest = read_manifest(directory)
         self.prefix = manifest.prefix
-        self.facts = manifest.facts()  # the topic metadata, which identifies the log
-        self.partitions: Mapping[int, Extent] = {  # the part of each partition's history that is covered
+        self.facts = manifest.facts()
+        self.partitions: Mapping[int, Extent] = {
             partition.number: manifest.extent(partition)
             for partition in sorted(manifest.partitions, key=lambda partition: partition.number)
         }

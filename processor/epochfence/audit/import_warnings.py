@@ -23,7 +23,7 @@ def count_skipped_offsets(manifest: Manifest) -> int:
 
 
 def find_kafka_import_blocker(export: LogSource, manifest: Manifest) -> str | None:
-    """Return why Kafka cannot take the export, or None. Only a gap of one before the first record is a problem."""
+    """Return why Kafka cannot take the export, or None. It can reproduce any gap except a first record at offset 1."""
     for file in _get_input_files(manifest):
         if file.records != file.next_offset:
             records = export.partition(file.partition).read(manifest.prefix + file.topic, 0, 2)

@@ -71,10 +71,7 @@ class LastWriterWins:
     """The number of call_ids."""
     rejected: int = 0
     accepted: int = 0
-    """`rejected` and `accepted` count the ghost writes by the processor's actual verdict.
-
-    It accepts one that answers the call's current attempt.
-    """
+    """`rejected` and `accepted` count the ghost writes by the processor's verdict. It accepts a retry's success."""
     differing: list[LastWriterCall] = field(default_factory=list)
     """In the order of their first ghost writes."""
 
@@ -154,7 +151,7 @@ class _PartitionSimulation:
 
     def _apply(self, decided: Decided) -> None:
         decision = decided.decision
-        call_id = decided.decision.call_id
+        call_id = decision.call_id
         if decision.is_question or is_ledger_decision(decision):  # a state query, or the clients' bookkeeping
             return
         self._result.decisions += 1
@@ -176,9 +173,8 @@ class _PartitionSimulation:
             self._result.rejected += 1
         else:
             self._result.accepted += 1
-        if decision.call_id not in self._differing_calls:
-            self._differing_calls[decision.call_id] = LastWriterCall(self._partition, decision.call_id, decision.seq)
-        call = self._differing_calls[decision.call_id]
+        new_call = LastWriterCall(self._partition, decision.call_id, decision.seq)
+        call = self._differing_calls.setdefault(decision.call_id, new_call)
         call.count += 1
         if len(call.ghosts) < MAX_GHOSTS_PER_CALL:
             position = Position(decision.input.topic, decision.input.partition, decision.input.offset)
@@ -187,10 +183,9 @@ class _PartitionSimulation:
 
     def _compare_final_states(self) -> None:
         for call_id, (seq, state) in self._committed.items():
-            if call_id not in self._differing_calls and self._last_writer.states.get(call_id) is not state:
-                self._differing_calls[call_id] = LastWriterCall(self._partition, call_id, seq)
-            if call_id in self._differing_calls:
-                self._differing_calls[call_id].committed_end = state
+            if call_id in self._differing_calls or self._last_writer.states.get(call_id) is not state:
+                call = self._differing_calls.setdefault(call_id, LastWriterCall(self._partition, call_id, seq))
+                call.committed_end = state
         for call_id, call in self._differing_calls.items():
             call.naive_end = self._last_writer.states.get(call_id)
         self._result.calls += len(self._last_writer.states)

@@ -72,7 +72,6 @@ class FileSource:
         }
         directory = self._log.get_metadata(ARCHIVE_DIRECTORY_KEY)
         self.archive_directory = None if directory is None else Path(directory)
-        """Where `epochfence archive` moved the old records, or None."""
 
     def _read_extent(self, partition: int) -> Extent:
         checkpoint_hex = self._log.get_metadata(archived_checkpoint_key(partition))

@@ -12,10 +12,7 @@ from typing import Generic, TypeVar
 
 from epochfence.audit.archive import Extent, LogSource
 from epochfence.audit.erasure import mark_erased
-from epochfence.audit.segmented_archive import (
-    ArchivedHistory,
-    SegmentedArchive,
-)
+from epochfence.audit.segmented_archive import ArchivedHistory, SegmentedArchive
 from epochfence.log.file.history import FileHistory
 from epochfence.log.interface import Bounds, LogRecord, PartitionHistory, TopicLayout
 from epochfence.log.kafka.reader import KafkaHistory
@@ -47,18 +44,18 @@ class LogWithArchive:
 
 
 class _JoinedHistory(Generic[LiveHistoryT]):
-    def __init__(self, archived: ArchivedHistory, live: LiveHistoryT, topic_metadata: TopicLayout) -> None:
+    def __init__(self, archived: ArchivedHistory, live: LiveHistoryT, layout: TopicLayout) -> None:
         self._archived = archived
-        self._topic_metadata = topic_metadata
+        self._layout = layout
         self._live: LiveHistoryT = live
 
     def _extend_bounds(self, topic: str, live_bounds: Bounds) -> Bounds:
         """Extend the live bounds back to the start of the archive, unless retention left a gap between them."""
-        if topic not in (self._topic_metadata.decisions_topic, *self._topic_metadata.input_topics):
+        if topic not in (self._layout.decisions_topic, *self._layout.input_topics):
             return live_bounds
         archived_bounds = self._archived.bounds(topic)
         has_gap = archived_bounds.high_watermark < live_bounds.earliest
-        if has_gap and topic != self._topic_metadata.decisions_topic:  # missing decisions fail the read instead
+        if has_gap and topic != self._layout.decisions_topic:  # missing decisions fail the read instead
             return live_bounds
         return live_bounds._replace(earliest=min(live_bounds.earliest, archived_bounds.earliest))
 
@@ -121,8 +118,8 @@ class _JoinedFileHistory(_JoinedHistory[FileHistory]):
             elif retained.key == record.key:
                 yield retained
             else:
-                # Erasure also replaces a key that is user data (the name of a ledger, a client's list in the log). Flag
-                # the original, so that verification does not compare it with its erased input.
+                # The key was a ledger's name, which erasure replaces too. Mark the original, so that verification does
+                # not compare it with its erased input.
                 yield mark_erased(retained, self._decoder)
 
     def read_by_keys(self, topic: str, start: int, end: int, keys: Collection[bytes]) -> Iterator[LogRecord]:

@@ -17,7 +17,7 @@ import sqlite3
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS
 from epochfence.errors import UsageError
@@ -142,22 +142,23 @@ class CallIndex:
         """Apply the next decision. A call is indexed only if its state changes within the range."""
         if decision.status is None:  # not about a known call
             return
-        if decision.committed_outcome is Outcome.SUCCESS:
-            if decision.verdict is not Verdict.COMMIT:
-                return  # the call had already succeeded, and a duplicate or late event must not count it again
-            is_recovered = parse_result_source(decision) is not None
-            if not is_recovered:
-                self._add_plain_success(decision)
-                return
-        self._update_call(decision)
+        if decision.committed_outcome is not Outcome.SUCCESS:
+            self._update_call(decision)
+        elif decision.verdict is not Verdict.COMMIT:
+            return  # the call had already succeeded, and a duplicate or late event must not count it again
+        elif parse_result_source(decision) is None:
+            self._add_plain_success(decision)
+        else:  # the result was recovered after a timeout or crash
+            self._update_call(decision)
 
     def _update_call(self, decision: Decision) -> None:
         key = decision.call_id, _NEVER_OPENED if decision.incarnation is None else decision.incarnation
-        if decision.incarnation is None and _is_first_of_call(decision):
+        is_first_of_call = decision.call_seq == 1
+        if decision.incarnation is None and is_first_of_call:
             # An expired call with this id may never have opened either, and would be overwritten. Give it a negative
             # incarnation that no other call has.
             self._rekey_previous(key, _NEVER_OPENED - decision.seq)
-        call = self._pop_or_load_call(key, decision) or CallView(decision.call_id)
+        call = CallView(decision.call_id) if is_first_of_call else self._pop_or_load_call(key)
         call.take(decision)
         if not call.has_state:  # no decision in the range has changed its state yet
             return
@@ -185,15 +186,15 @@ class CallIndex:
         if len(self._pending_successes) >= _BATCH_SIZE:
             self._flush()
 
-    def _pop_or_load_call(self, key: tuple[str, int], decision: Decision) -> CallView | None:
-        if _is_first_of_call(decision):
-            return None
-        call = self._running.pop(decision.call_id, None) or self._pending_stopped_calls.get(key)
+    def _pop_or_load_call(self, key: tuple[str, int]) -> CallView:
+        """Return the call as indexed so far, or a new one if it opened before the range."""
+        call_id, _ = key
+        call = self._running.pop(call_id, None) or self._pending_stopped_calls.get(key)
         if call is not None:
             return call
         rows = self._execute("SELECT pickled_call FROM stopped_calls WHERE call_id = ? AND incarnation = ?", *key)
         # Safe to unpickle: only this object writes to the database.
-        return pickle.loads(rows[0][0]) if rows else None
+        return cast(CallView, pickle.loads(rows[0][0])) if rows else CallView(call_id)
 
     def _flush(self) -> None:
         rows = ((*key, *_to_columns(call)) for key, call in self._pending_stopped_calls.items())
@@ -295,12 +296,7 @@ class CallIndex:
         return newest, total
 
 
-def _is_first_of_call(decision: Decision) -> bool:
-    return decision.call_seq == 1
-
-
 def _to_columns(call: CallView) -> tuple[object, ...]:
-    """Return the non-key columns of a row in `stopped_calls`."""
     return (
         call.tool,
         call.state,

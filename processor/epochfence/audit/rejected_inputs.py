@@ -5,12 +5,12 @@ in partitions that were added after the partition count was pinned, so they neve
 """
 
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any, NamedTuple
 
-from epochfence.audit.archive import LogSource, read_checkpointed_records, read_records_at
+from epochfence.audit.archive import LogSource, read_checkpointed_records
+from epochfence.audit.call_history import fetch_events
 from epochfence.audit.export_reading import get_live_log
 from epochfence.audit.live_sources import ClusterSource
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange, fetch_offset_bounds
@@ -77,7 +77,7 @@ def read_rejected(log: LogSource, ranges: OffsetRanges) -> Iterator[RejectedInpu
             continue
         decisions = _read_sender_faults(log, partition, bounds)
         while batch := list(islice(decisions, _BATCH_SIZE)):
-            yield from _fetch_events(log, partition, batch)
+            yield from _classify_batch(log, partition, batch)
 
 
 def _read_sender_faults(log: LogSource, partition: int, bounds: Bounds) -> Iterator[Decision]:
@@ -101,13 +101,9 @@ def _may_be_rejection(record: LogRecord) -> bool:
     return read_long(value, position)[0] == _REJECT_AVRO_INDEX
 
 
-def _fetch_events(log: LogSource, partition: int, decisions: list[Decision]) -> Iterator[RejectedInput]:
-    events: dict[tuple[str, int], Event | None] = {}
-    for topic, decode in zip(log.facts.input_topics, build_event_decoders(log.lookup), strict=True):
-        offsets = [decision.input.offset for decision in decisions if decision.input.topic == topic]
-        with suppress(AccessError, ClusterError):  # without the event, only the sender's name is missing
-            for record in read_records_at(log.partition(partition), topic, offsets):
-                events[topic, record.offset] = decode(record.key, record.value)
+def _classify_batch(log: LogSource, partition: int, decisions: list[Decision]) -> Iterator[RejectedInput]:
+    # Without its event, a rejection lacks only the sender's name.
+    events = fetch_events(log, partition, decisions, ignore=(AccessError, ClusterError))
     for decision in decisions:
         event = events.get((decision.input.topic, decision.input.offset))
         kind = classify_rejection(decision.reason, decision.input.topic, event)

@@ -161,9 +161,9 @@ class Rejections:
         }
         for state, remedy in advice.items():
             calls = sorted({success.result.call_id for success in self.successes if success.state is state})
-            more = f" and {len(calls) - _MAX_CALLS_SHOWN:,} more" if len(calls) > _MAX_CALLS_SHOWN else ""
             if calls:
                 examples = format_call_ids(calls[:_MAX_CALLS_SHOWN])
+                more = f" and {len(calls) - _MAX_CALLS_SHOWN:,} more" if len(calls) > _MAX_CALLS_SHOWN else ""
                 yield state, f"a possible success was rejected for {examples}{more}. {remedy}"
 
     def to_json(self) -> dict[str, Any]:

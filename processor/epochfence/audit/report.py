@@ -7,7 +7,7 @@ then the call is `unsettled`. If the undo keeps failing, the call is `escalated`
 After an outage, the operator's first question is which such effects may still stand. `Report.may_stand` answers it.
 
 Three enums are counted: the `Outcome` of one result (SUCCESS), the processor's `Status` of a call (COMMITTED), and the
-`State` that users see ("undone"). The field names are public API.
+`State` that users see ("undone").
 """
 
 from collections import Counter
@@ -20,9 +20,6 @@ from epochfence.audit.time_ranges import TimeRange
 from epochfence.protocol.vocabulary import Outcome, Reason, Status, Verdict
 from epochfence.stories.states import State
 from epochfence.stories.story import CallSummary
-
-# ---- counts over time -------------------------------------------------------------------------------------------
-
 
 DecisionCounts = Counter[tuple[Verdict, Reason]]
 
@@ -81,9 +78,6 @@ class Buckets:
             self._counts.setdefault(index // factor, Counter()).update(counts)
 
 
-# ---- durations --------------------------------------------------------------------------------------------------
-
-
 _EXACT_BELOW_MS = 1_000
 _SIGNIFICANT_DIGITS = 3
 
@@ -127,9 +121,6 @@ def _round_duration(duration_ms: int) -> int:
     if abs(duration_ms) < _EXACT_BELOW_MS:
         return duration_ms
     return round(duration_ms, _SIGNIFICANT_DIGITS - len(str(abs(duration_ms))))
-
-
-# ---- the report -------------------------------------------------------------------------------------------------
 
 
 class ReportedCallId(NamedTuple):
@@ -352,8 +343,9 @@ class Report:
         seen = set()
         for calls in lists:
             for entry, _ in zip(calls, range(most), strict=False):
-                if (entry.call.partition, entry.call.call_id) not in seen:
-                    seen.add((entry.call.partition, entry.call.call_id))
+                key = entry.call.partition, entry.call.call_id
+                if key not in seen:
+                    seen.add(key)
                     yield entry.call
 
     def to_json(self) -> dict[str, Any]:
@@ -371,7 +363,8 @@ class Report:
             },
             "lacks": self.lacks,
             "outcomes": [
-                {"tool": tool, "by_outcome": _state_counts_to_json(counts)} for tool, counts in self.outcomes.items()
+                {"tool": tool, "by_outcome": {str(state): counts[state] for state in State}}
+                for tool, counts in self.outcomes.items()
             ],
             "groups": list(map(_group_to_json, self.groups)),
             "may_still_stand": _tool_counts_to_json(self.may_stand_by_tool),
@@ -425,10 +418,6 @@ def sort_call_lists(report: Report) -> None:
 
 def count_occurrences(entries: Iterable[CallProblem]) -> int:
     return sum(call.times for call in entries)
-
-
-def _state_counts_to_json(counts: Counter[State]) -> dict[str, int]:
-    return {str(state): counts[state] for state in State}
 
 
 def _group_to_json(group: Group) -> dict[str, Any]:

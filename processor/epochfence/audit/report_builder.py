@@ -63,7 +63,7 @@ def make_report(
         report.groups = call_index.count_by_reason()
         report.outcomes_over_time = call_index.count_over_time(report.over_time.width_ms)
     ends_ms = [end_ms for end_ms in (within.until_ms, now_ms) if end_ms is not None]
-    report.as_of_ms = min(ends_ms) if ends_ms else report.last_ms or 0
+    report.as_of_ms = min(ends_ms, default=report.last_ms or 0)
     for tally in tallies:
         tally.finish()
     report.not_final = count_successes_after_undo(archive, [tally.problems for tally in tallies])
@@ -94,7 +94,7 @@ def add_earlier_escalations(archive: LogSource, report: Report) -> None:
 
 
 class _PartitionTally:
-    """Call `add` with each decision in log order, then `finish`. Every call stays in memory until then."""
+    """Every call stays in memory until `finish`."""
 
     def __init__(self, report: Report, partition: int) -> None:
         self.partition = partition

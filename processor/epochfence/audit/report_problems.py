@@ -16,13 +16,7 @@ from collections.abc import Iterable, Sequence
 
 from epochfence.audit.archive import Decided, LogSource
 from epochfence.audit.call_in_range import CallInRange
-from epochfence.audit.report import (
-    CallProblem,
-    LateCall,
-    Report,
-    ReportedCallId,
-    SuccessesAfterUndo,
-)
+from epochfence.audit.report import CallProblem, LateCall, Report, ReportedCallId, SuccessesAfterUndo
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import EventType, Reason, Verdict
 from epochfence.simulation.last_writer import LastWriter

@@ -66,8 +66,10 @@ def find_calls(
 ) -> SearchResult:
     """Find the calls with `text` in an event of the range or, without a text, all calls that changed in it.
 
-    Matching is case-insensitive. If there are whole-word matches, substring matches are omitted unless `anywhere` is
-    set. Raises UsageError for an overlong text or an unknown tool, and the errors of `read_decisions`.
+    Matching is case-insensitive. A whole-word match, even one that `call_filter` rejects, hides all substring matches
+    unless `anywhere` is set. `limit` must be positive.
+
+    Raises UsageError for an overlong text or an unknown tool, and the errors of `read_decisions`.
     """
     uuid = parse_call_uuid(text)
     uuid_matches = [] if uuid is None else list(_scan_for_uuid(log, uuid, within))
@@ -78,7 +80,9 @@ def find_calls(
         else:
             _index_call_states(index, log, within)
             candidates = _Candidates(*index.find_newest(call_filter, limit))
-    summaries = _read_filtered_summaries(log, candidates.newest, call_filter)
+    since_ms = max(0, min((timestamp_ms for _, timestamp_ms in candidates.newest), default=0) - MAX_CLOCK_SKEW_MS)
+    call_ids = [call_id for call_id, _ in candidates.newest]
+    summaries = list(filter(call_filter.matches, read_summaries(log, call_ids, since_ms)))
     uuid_call_ids = {call_id for call_id, _, _ in uuid_matches}
     # Summaries are read by call_id, which a new call can reuse after expiry. A search by UUID means just one of them.
     summaries = [summary for summary in summaries if summary.call_id not in uuid_call_ids or summary.uuid == uuid]
@@ -112,13 +116,6 @@ def _pick_newest_matches(
         _index_call_states(index, log, TimeRange(within.since_ms))
         newest, total = index.find_newest(call_filter, limit, whole_word=whole_word)
     return _Candidates(newest, total, partial_matches)
-
-
-def _read_filtered_summaries(
-    log: LogSource, calls: list[tuple[str, int]], call_filter: OutcomeFilter
-) -> list[CallSummary]:
-    since_ms = max(0, min((timestamp_ms for _, timestamp_ms in calls), default=0) - MAX_CLOCK_SKEW_MS)
-    return list(filter(call_filter.matches, read_summaries(log, [call_id for call_id, _ in calls], since_ms)))
 
 
 def _index_call_states(index: CallIndex, log: LogSource, within: TimeRange) -> None:

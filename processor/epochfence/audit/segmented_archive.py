@@ -51,16 +51,15 @@ class SegmentedArchive:
         self._directory = directory
         self._open_segment = lru_cache(maxsize=None)(ExportSource)
         paths = list_segments(directory)
-        first = self._open_segment(paths[0])
+        first = self.first_segment = self._open_segment(paths[0])
         last = self._open_segment(paths[-1])
         self.prefix = last.prefix
-        self.facts = last.facts  # the topic metadata, which identifies the log
+        self.facts = last.facts
         self.lookup = last.lookup
         self.partitions: Mapping[int, Extent] = {
             partition: extent._replace(begins_after=first.partitions[partition].begins_after)
             for partition, extent in last.partitions.items()
         }
-        self.first_segment = first
 
     def partition(self, number: int) -> PartitionHistory:
         return ArchivedHistory(self, number)
@@ -75,8 +74,6 @@ class SegmentedArchive:
 
 
 class ArchivedHistory:
-    """Reads one partition across all segments."""
-
     def __init__(self, archive: SegmentedArchive, partition: int) -> None:
         self._archive = archive
         self._partition = partition
@@ -98,7 +95,6 @@ class ArchivedHistory:
         return Bounds(self.find_earliest_offset(topic), last.partition(self._partition).bounds(topic).high_watermark)
 
     def find_offset_by_time(self, topic: str, timestamp_ms: int) -> int:
-        """Return the offset of the first record at or after `timestamp_ms`."""
         for _, segment in reversed(list(self._archive.iter_segments())):
             history = segment.partition(self._partition)
             first = next(history.read(topic, *history.bounds(topic)), None)

@@ -38,11 +38,12 @@ def read_snapshot_escalations(log: ClusterSource, partition: int) -> SnapshotEsc
     """Summarize the escalated calls in the newest snapshot. None if it is missing or partial. Raises ClusterError."""
     with closing(log.open_point_lookup()) as point_lookup:
         latest = point_lookup.fetch_newest_snapshot(partition)
-        if latest is None or _is_truncated(latest):
+        # If some calls did not fit into the snapshot, it covers only the decisions before `read_from_seq`.
+        if latest is None or latest.snapshot.read_from_seq < latest.snapshot.seq:
             return None
-        unfinished = fetch_snapshot_work(
-            _extend_to_carrying_decision(latest), partial(point_lookup.fetch_decisions, partition)
-        )
+        # Also fetch the decision that carries the snapshot, because the caller resumes after it.
+        extended = latest._replace(snapshot=latest.snapshot._replace(read_from_seq=latest.snapshot.seq + 1))
+        unfinished = fetch_snapshot_work(extended, partial(point_lookup.fetch_decisions, partition))
         if unfinished is None:
             return None
         escalated = _group_escalated_calls(unfinished.decisions)
@@ -76,16 +77,6 @@ def _summarize_calls(
         if merged is not None:
             summary_by_id[summary.call_id] = merged
     return summary_by_id
-
-
-def _is_truncated(located: LocatedSnapshot) -> bool:
-    """Whether some calls did not fit. A snapshot ends at `read_from_seq`, from where the log must be read."""
-    return located.snapshot.read_from_seq < located.snapshot.seq
-
-
-def _extend_to_carrying_decision(located: LocatedSnapshot) -> LocatedSnapshot:
-    """Also cover the decision that carries the snapshot, because the caller resumes after it."""
-    return LocatedSnapshot(located.snapshot._replace(read_from_seq=located.snapshot.seq + 1), located.offset)
 
 
 def _group_escalated_calls(decisions: list[CommittedDecision]) -> list[list[CommittedDecision]]:

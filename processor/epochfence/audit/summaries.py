@@ -1,8 +1,7 @@
 """Answer "what happened to this call?" for the audit commands, from the log alone, even after the call has expired.
 
 Say a booking succeeded on Monday and was rolled back on Tuesday. The log has two calls, the booking and a separate
-*undo call*, each with several decisions. The operator wants one summary: "undone". `read_summaries` builds
-it:
+*undo call*, each with several decisions. The operator wants one summary, "undone", which `read_summaries` builds:
 
 1. `_read_unmerged` reads the decisions of both calls, and `build_summaries` folds them into one summary each.
 2. `merge_undos` merges the undo call's summary into the booking's.
@@ -20,6 +19,7 @@ from math import inf
 from urllib.parse import quote
 
 from epochfence.audit.archive import LogSource, read_checkpointed_records, read_records_at, require_decision
+from epochfence.audit.call_history import fetch_events
 from epochfence.audit.time_ranges import TimeRange, fetch_offset_bounds
 from epochfence.errors import AccessError
 from epochfence.log.interface import SearchableHistory
@@ -229,13 +229,7 @@ def fetch_input_events(
     log: LogSource, partition: int, decisions: list[Decision]
 ) -> Iterator[tuple[Decision, Event | None]]:
     """Pair each decision with its input event, or with None if that is not needed, deleted or denied by ACLs."""
-    events: dict[tuple[str, int], Event | None] = {}
-    input_refs = [decision.input for decision in decisions if _needs_event(decision)]
-    for topic, decode in zip(log.facts.input_topics, build_event_decoders(log.lookup), strict=True):
-        offsets = [input_ref.offset for input_ref in input_refs if input_ref.topic == topic]
-        with suppress(AccessError):
-            for record in read_records_at(log.partition(partition), topic, offsets):
-                events[topic, record.offset] = decode(record.key, record.value)
+    events = fetch_events(log, partition, list(filter(_needs_event, decisions)), ignore=(AccessError,))
     for decision in decisions:
         yield decision, events.get((decision.input.topic, decision.input.offset))
 

@@ -143,8 +143,7 @@ def fetch_offset_bounds(history: PartitionHistory, topic: str, within: TimeRange
     unreachable.
     """
     earliest, end = history.bounds(topic)
-    start = earliest
-    stop = end
+    start, stop = earliest, end
     if within.since_ms is not None:
         start = min(end, max(earliest, fetch_offset_for_time(history, topic, within.since_ms)))
     if within.until_ms is not None:

@@ -21,10 +21,10 @@ from epochfence.audit.archive import LogSource
 from epochfence.audit.call_history import (
     describe_missing_start,
     describe_numbering_gaps,
+    fetch_events,
     has_first_decision,
     has_last_decision,
     read_call_decisions,
-    read_input_events,
 )
 from epochfence.audit.erasure import is_marked_erased
 from epochfence.audit.render.messages import explain_decision, format_dispatch
@@ -186,7 +186,6 @@ class Timeline:
 
     def to_json(self) -> dict[str, Any]:
         """The whole timeline as JSON data, including bodies."""
-        moments = [moment.to_json() for moment in self.moments]
         return {
             "type": "timeline",
             "call_id": self.call_id,
@@ -194,7 +193,7 @@ class Timeline:
             "range": self.within._asdict(),
             "lacks": self.lacks,
             "story": None if self.story is None else self.story.to_json(bodies=True),
-            "moments": moments,
+            "moments": [moment.to_json() for moment in self.moments],
         }
 
 
@@ -217,10 +216,15 @@ def read_timelines(
 ) -> dict[str, Timeline]:
     """Read several timelines in one scan of a partition. Calls with nothing but status queries are omitted."""
     decisions, gap = read_call_decisions(archive, partition, {call_id.encode() for call_id in call_ids}, within)
-    events = read_input_events(archive, partition, [decision for _, decision in decisions])
+    events = fetch_events(archive, partition, [decision for _, decision in decisions])
     moments_by_call: dict[str, list[Moment]] = {}
-    for (record, decision), (event, missing_event_reason) in zip(decisions, events, strict=True):
-        moment = Moment(decision, record.offset, record.timestamp_ms, event, missing_event_reason)
+    for record, decision in decisions:
+        position = decision.input.topic, decision.input.offset
+        event = events.get(position)
+        lost = None
+        if event is None:
+            lost = "it does not decode" if position in events else "it was deleted"
+        moment = Moment(decision, record.offset, record.timestamp_ms, event, lost)
         moments_by_call.setdefault((record.key or b"").decode(), []).append(moment)
     begins_with_log = has_first_decision(archive, partition)
     timelines = {}

@@ -73,8 +73,6 @@ def _is_closed(decision: Decision, undone_epoch: int | None) -> bool:
 
 
 class UnreplayableCalls:
-    """One partition's unreplayable calls."""
-
     def __init__(self, on_disk: bool = False) -> None:
         self._calls: MutableMapping[str, _UnreplayableCall] = create_mapping(on_disk)
         self._expiry_queue: deque[tuple[int, str]] = deque()

@@ -329,7 +329,7 @@ def what_if(archive: LogSource, change: Change) -> WhatIf:
     partition_ids = tuple(sorted(affected or archive.partitions))
     result = WhatIf(archive.prefix, change, partition_ids, describe_missing_data(archive, partition_ids))
     for partition in result.partitions:
-        _PartitionComparison(archive, partition, change, result).run()
+        _PartitionComparison(archive, partition, result).run()
     result.differing.sort(key=lambda call: (call.first_seq, call.partition))
     return result
 
@@ -341,9 +341,9 @@ class _PartitionComparison:
     moved earlier is read ahead and decided, and the outcome waits in `_early_decision` for the logged one.
     """
 
-    def __init__(self, archive: LogSource, partition: int, change: Change, result: WhatIf) -> None:
+    def __init__(self, archive: LogSource, partition: int, result: WhatIf) -> None:
         self._partition = partition
-        self._change = change
+        change = self._change = result.change
         self._result = result
         self._baseline = BaselineReplay(archive, partition)
         self._computed_state = create_state_machine(self._baseline.start_checkpoint)
@@ -403,8 +403,8 @@ class _PartitionComparison:
             self._replay_moved_event(move.what)
         self._baseline.replay_or_raise(decision, decoded)
         self._result.decisions += 1
-        is_first_of_call = decision.call_seq == 1
-        self._result.calls += is_first_of_call
+        if decision.call_seq == 1:  # the call's first decision
+            self._result.calls += 1
         _add_to_totals(self._result.logged, decision)
 
         is_moved = move is not None and position == move.what
@@ -464,10 +464,8 @@ def _build_difference(
     logged: Decision, logged_fields: ComparedFields, computed_fields: ComparedFields | None
 ) -> DecisionDifference:
     position = Position(logged.input.topic, logged.input.partition, logged.input.offset)
-    outcome_or_cause = logged.outcome or logged.cause
-    return DecisionDifference(
-        logged.seq, position, logged.event, logged.epoch, outcome_or_cause, logged_fields, computed_fields
-    )
+    said = logged.outcome or logged.cause
+    return DecisionDifference(logged.seq, position, logged.event, logged.epoch, said, logged_fields, computed_fields)
 
 
 def _to_compared_fields(decision: Decision) -> ComparedFields:
