@@ -32,19 +32,16 @@ class FileCommittedLog:
         self._log.close()
 
     def fetch_full_spans(self, partitions: Sequence[int]) -> dict[int, Span]:
-        """Return each partition's current offset range."""
         return {
             partition: Span(self._log.start_offset(self._name, partition), self._log.end_offset(self._name, partition))
             for partition in partitions
         }
 
     def fetch_tail_spans(self, partitions: Sequence[int]) -> dict[int, Span]:
-        """Return an empty span at the end of each partition, for following only new records."""
         ends = {partition: self._log.end_offset(self._name, partition) for partition in partitions}
         return {partition: Span(end, end) for partition, end in ends.items()}
 
     def read(self, spans: Mapping[int, Span], *, follow: bool = False) -> Iterator[CommittedRecord]:
-        """Yield the records in `spans` in timestamp order. With `follow`, keep tailing until `stop` returns True."""
         with translate_file_errors(self._log.path):
             yield from self._read_merged(spans)
             positions = {partition: span.end for partition, span in spans.items()}

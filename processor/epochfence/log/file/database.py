@@ -1,4 +1,4 @@
-"""Store the log's topics in a SQLite file. All of its SQL is here and in records.py.
+"""Store the log's topics in a SQLite file. records.py handles the events and decisions.
 
 Each topic-partition is a table, such as `tool-calls-0`, with the columns offset, timestamp, key and value. There are no
 transaction markers, so a decision's offset is its sequence number minus 1. Only the processor writes; WAL mode lets
@@ -29,11 +29,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from epochfence.errors import ClusterError, EpochfenceError, LogError, UsageError, tag_not_found
-from epochfence.log.file.legacy_format import migrate_format_1
 from epochfence.log.file.packs import BackReference
 from epochfence.log.file.packs import Row as Row
 from epochfence.log.file.processor_lock import LOCK_SUFFIX
-from epochfence.log.file.records import MAX_OFFSET, PACKS_FORMAT, InputOffsetsParser, RecordStore
+from epochfence.log.file.records import MAX_OFFSET, PACKED_TOPICS, PACKS_FORMAT, InputOffsetsParser, RecordStore
 from epochfence.log.file.sqlite_fork_lock import sqlite_fork_guard
 from epochfence.log.file.sqlite_side_files import SideFiles, is_deleted_wal_in_use
 from epochfence.log.interface import TopicLayout
@@ -207,11 +206,16 @@ class LogFile:
         return int(self._query_value("PRAGMA user_version"))
 
     def upgrade(self) -> None:
-        """Migrate to format 2 in the open transaction. Renames `timestamp_ms` to `time_ms`; packs nothing."""
+        """Migrate from format 1 to format 2 in the open transaction. Packs nothing."""
         if self.format >= FORMAT:
             return
-        partitions = self._query_value("SELECT partitions FROM topics WHERE name = 'decisions'")
-        migrate_format_1(self._db, self._records, partitions)
+        for partition in range(self._query_value("SELECT partitions FROM topics WHERE name = 'decisions'")):
+            self._records.create_pack_tables(partition)
+            self._db.execute(f'ALTER TABLE "epoch-table-{partition}" ADD COLUMN loan BLOB')
+            # A 0.2.0 reader may still have the file open. Renaming a column makes it fail instead of silently missing
+            # the packed records.
+            for topic in (*PACKED_TOPICS, "epoch-table"):
+                self._db.execute(f'ALTER TABLE "{topic}-{partition}" RENAME COLUMN timestamp_ms TO time_ms')
         self._db.execute(f"PRAGMA user_version = {FORMAT}")
 
     def _load_topic_metadata(self) -> None:
@@ -420,7 +424,6 @@ class LogFile:
         return self._records.start_offset(topic, partition)
 
     def end_offset(self, topic: str, partition: int) -> int:
-        """Return the offset after the newest record."""
         return self._records.end_offset(topic, partition)
 
     def read_rows(

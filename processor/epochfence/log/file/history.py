@@ -49,7 +49,6 @@ class FileHistory:
         return map(LogRecord._make, rows)
 
     def read_unfinished(self) -> Iterator[LogRecord]:
-        """Yield the `epoch-table` records, skipping closed calls unless they have a late effect."""
         return map(LogRecord._make, self._log.read_unfinished(self._partition))
 
 

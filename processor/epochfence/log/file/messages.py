@@ -109,7 +109,10 @@ class MessageParser:
         self._buffer = bytearray()
 
     def feed(self, chunk: bytes | memoryview) -> Iterator[SocketMessage]:
-        """Add received bytes and yield each complete message. Raises ClusterError for a malformed frame."""
+        """Add received bytes and yield each complete message. Nothing is added until the result is iterated.
+
+        Raises ClusterError if a frame has an unknown kind, is too long, or is too short for its header.
+        """
         self._buffer += chunk
         buffer = self._buffer
         position = 0

@@ -122,7 +122,7 @@ def _spawn(path: Path, options: ProcessorOptions, lock_fd: int) -> str:
 
 
 def _iter_import_paths() -> Iterator[str]:
-    """Yield the processor's PYTHONPATH: epochfence's location, then sys.path without the script's directory."""
+    """Yield the processor's PYTHONPATH: epochfence's location, then all of sys.path but the first (script) entry."""
     package_root = str(Path(__file__).resolve().parents[3])
     yield package_root
     for directory in sys.path[1:]:
@@ -133,7 +133,7 @@ def _iter_import_paths() -> Iterator[str]:
 def connect_to_processor(path: Path, options: ProcessorOptions) -> socket.socket:
     """Connect to the log's processor, starting one if none is running. Blocks.
 
-    Raises the errors of `start_processor`, or ClusterError on timeout.
+    Raises the errors of `start_processor`, or ClusterError if the holder of the log's lock does not answer in time.
     """
     deadline_s = time.monotonic() + _START_TIMEOUT_S
     killed_count = 0

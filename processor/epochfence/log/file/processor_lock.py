@@ -50,11 +50,10 @@ class ProcessorLock:
 
     def release(self) -> None:
         """Release the lock and delete its file."""
-        if self.descriptor >= 0:
-            if is_same_file(self._path, self.descriptor):
-                # Unlink while still locked, so that whoever locks this inode next sees that it is stale.
-                self._path.unlink(missing_ok=True)
-            self.close_descriptor()
+        if self.descriptor >= 0 and is_same_file(self._path, self.descriptor):
+            # Unlink while still locked, so that whoever locks this inode next sees that it is stale.
+            self._path.unlink(missing_ok=True)
+        self.close_descriptor()
 
 
 def _lock_path(path: Path) -> Path:

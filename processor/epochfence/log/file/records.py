@@ -109,7 +109,6 @@ class RecordStore:
             return max(int(loose_end), self._packed_end_offset(topic, partition))
 
     def start_offset(self, topic: str, partition: int) -> int:
-        """Return the first offset that is not archived."""
         with self.read_transaction():
             key = _start_offset_key(topic, partition)
             stored = self._db.execute("SELECT value FROM about WHERE name = ?", (key,)).fetchall()
@@ -161,7 +160,7 @@ class RecordStore:
             start = max(0, end - step)
             yield from reversed(list(self.read_rows(topic, partition, start, end, [key])))
             end = start
-            step = 2 * step
+            step *= 2
 
     def read_value(self, topic: str, partition: int, offset: int) -> bytes | None:
         """Return one record's value, or None. Tries the loose table first, the usual case on this hot path."""
@@ -306,7 +305,7 @@ class RecordStore:
     # ---- packing ----------------------------------------------------------------------------------------------------
 
     def create_pack_tables(self, partition: int) -> None:
-        """Create the tables. A batch's id is the end offset of its decisions."""
+        """A batch's id (`round`) is the end offset of its decisions."""
         for topic in PACKED_TOPICS:
             self._db.execute(
                 f'CREATE TABLE "{topic}-{partition}-packs" ("end" INTEGER PRIMARY KEY, start INTEGER NOT NULL, '
