@@ -57,11 +57,11 @@ def is_for_noop_timeout(decision: Decision) -> bool:
 
 
 def read_cut_checkpoints(
-    history: PartitionHistory, topic_metadata: TopicLayout, decode_timeout: EventDecoder, output_decoder: OutputDecoder
+    history: PartitionHistory, layout: TopicLayout, decode_timeout: EventDecoder, output_decoder: OutputDecoder
 ) -> Iterator[Checkpoint]:
     """Yield the cuts named by a partition's no-op timeouts, skipping those that belong to another log."""
-    topic = topic_metadata.input_topics[TIMEOUTS_INDEX]
-    decisions_topic = topic_metadata.decisions_topic
+    topic = layout.input_topics[TIMEOUTS_INDEX]
+    decisions_topic = layout.decisions_topic
     for _, _, key, value in history.read(topic, *history.bounds(topic)):
         if not (key or b"").startswith(_NOOP_CALL_ID_PREFIX.encode()):
             continue
@@ -69,7 +69,7 @@ def read_cut_checkpoints(
         if event is not None and event.event_id.startswith(_CUT_EVENT_ID_PREFIX):
             with suppress(DecodeError, ValueError):
                 cut = output_decoder.decode_checkpoint(bytes.fromhex(event.event_id.removeprefix(_CUT_EVENT_ID_PREFIX)))
-                if cut.topic_ids(decisions_topic)[decisions_topic] == topic_metadata.decisions_topic_id:
+                if cut.topic_ids(decisions_topic)[decisions_topic] == layout.decisions_topic_id:
                     yield cut
 
 

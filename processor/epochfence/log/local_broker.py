@@ -126,14 +126,16 @@ class BrokerDirectory:
 
 def is_broker_process(pid: int, token: str) -> bool:
     """Check that `pid` has the broker's unique token in its command line, since pids get reused."""
-    _reap(pid)
+    with suppress(ChildProcessError):
+        os.waitpid(pid, os.WNOHANG)  # reap the broker if it is this process's child and has exited
     return token in _read_command_line(pid)
 
 
 def _read_command_line(pid: int) -> str:
     """Return the process's command line, or an empty string if it has exited."""
     if not Path("/proc/self").exists():
-        return _read_command_line_with_ps(pid)
+        command = ["ps", "-ww", "-o", "command=", "-p", str(pid)]
+        return subprocess.run(command, capture_output=True, text=True, timeout=_PS_TIMEOUT_S, check=False).stdout
     deadline = time.monotonic() + _EXEC_TIMEOUT_S
     while True:
         try:
@@ -147,13 +149,3 @@ def _read_command_line(pid: int) -> str:
         if arguments or state in "ZX" or time.monotonic() >= deadline:
             return arguments.decode("utf-8", "replace")
         time.sleep(_EXEC_POLL_S)
-
-
-def _read_command_line_with_ps(pid: int) -> str:
-    command = ["ps", "-ww", "-o", "command=", "-p", str(pid)]
-    return subprocess.run(command, capture_output=True, text=True, timeout=_PS_TIMEOUT_S, check=False).stdout
-
-
-def _reap(pid: int) -> None:
-    with suppress(ChildProcessError):
-        os.waitpid(pid, os.WNOHANG)

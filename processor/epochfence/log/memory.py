@@ -19,18 +19,16 @@ class MemoryLog:
     As in Kafka, transaction markers and aborted records use up offsets but are invisible to readers.
     """
 
-    def __init__(self, topic_metadata: TopicLayout) -> None:
-        names = (*topic_metadata.input_topics, topic_metadata.decisions_topic, topic_metadata.table_topic)
-        self._decisions_topic = topic_metadata.decisions_topic
-        self._table_topic = topic_metadata.table_topic
+    def __init__(self, layout: TopicLayout) -> None:
+        names = (*layout.input_topics, layout.decisions_topic, layout.table_topic)
+        self._decisions_topic = layout.decisions_topic
+        self._table_topic = layout.table_topic
         self.topics: dict[str, list[LogRecord]] = {name: [] for name in names}
         """The committed records of each topic, by its full name."""
         self.end_offsets = dict.fromkeys(names, 0)
         """The high watermark of each topic."""
-        self.pending: list[tuple[str, bytes, bytes | None]] = []
-        """(topic, key, value) of each record in the open transaction."""
-        self._snapshots: dict[int, bytes] = {}
-        """Snapshot headers by index in `pending`."""
+        self.pending: list[tuple[str, bytes, bytes | None]] = []  # the open transaction's (topic, key, value)
+        self._snapshots: dict[int, bytes] = {}  # by index in `pending`
 
     def bounds(self, topic: str) -> Bounds:
         return Bounds(0, self.end_offsets[topic])

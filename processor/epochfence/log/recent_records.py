@@ -23,12 +23,10 @@ class RecentRecords:
 
     def __init__(self, decode: Callable[[CommittedRecord], CommittedDecision]) -> None:
         self._decode = decode
-        self._eviction_order: deque[int] = deque()
-        """The partition of each record in the tail, oldest first."""
+        self._eviction_order: deque[int] = deque()  # the partition of each record in the tail, oldest first
         self._tail_by_partition: defaultdict[int, deque[CommittedRecord]] = defaultdict(deque)
         self._tail_by_key: dict[tuple[int, bytes | None], list[CommittedRecord]] = {}
-        self._search_results: OrderedDict[object, tuple[Any, int]] = OrderedDict()
-        """Cache key -> (result, size in bytes), oldest first."""
+        self._search_results: OrderedDict[object, tuple[Any, int]] = OrderedDict()  # (result, bytes), oldest first
         self._tail_bytes = self._search_bytes = 0
 
     def append(self, record: CommittedRecord) -> None:

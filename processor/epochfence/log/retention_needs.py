@@ -49,10 +49,10 @@ def find_retention_needs(
     for call in open_calls:
         records = [table[key] for key in get_dependency_keys(call) if key in table]
         if is_undo(call.call_id):
-            if records:
+            if records:  # the call that it undoes
                 needs.append(RetentionNeed(min(call.opened_at_ms, records[0].opened_at_ms), call.call_id))
-            # The target has expired, but was still retained when the undo opened, which bounds its age.
             elif retention_ms != RETAIN_UNTIL_ARCHIVED_MS:
+                # That call has expired, but was still retained when the undo opened, which bounds its age.
                 needs.append(RetentionNeed(call.opened_at_ms - retention_ms - call.timeout_ms, call.call_id))
         elif ledger_open_times := [record.opened_at_ms for record in records if to_ledger_state(record).entry_count]:
             needs.append(RetentionNeed(min(call.opened_at_ms, *ledger_open_times), call.call_id))
@@ -77,5 +77,4 @@ def _parse_conversation_id(rollback: CallRecord) -> str:
     try:
         return str(json.loads(rollback.arguments or b"")["conversation"])
     except (ValueError, KeyError, TypeError):
-        # Not a real rollback: some other sender chose a call id that looks like one.
-        return ""
+        return ""  # not a real rollback: some other sender chose a call id that looks like one

@@ -65,9 +65,9 @@ class SealFilter:
         void = seal.drain_void()
         if void:
             self._record_void(partition, void)
-        if sealed and seal.lost_seq is not None:
-            raise lost_decisions_error(self._topic, partition, seal.lost_seq)
         if sealed:
+            if seal.lost_seq is not None:
+                raise lost_decisions_error(self._topic, partition, seal.lost_seq)
             self._partitions_with_void_tail.discard(partition)
         self._update_buffered_bytes(record, len(seal.unsealed))
         start = self._start_offsets.get(partition, 0)

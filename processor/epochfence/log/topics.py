@@ -73,7 +73,7 @@ class TopicSpec(_StrictModel):
     config: dict[str, str | int | float | bool]
 
     def topic_config(self, replication: int) -> dict[str, str]:
-        """Return the Kafka topic config for this replication factor."""
+        """Return the Kafka topic config. Only a replication factor of 1 gets the `laptop` min.insync.replicas."""
         min_isr = self.min_insync_replicas.laptop if replication == 1 else self.min_insync_replicas.cluster
         config = {**self.config, "min.insync.replicas": min_isr}
         return {name: _format_config_value(value) for name, value in config.items()}

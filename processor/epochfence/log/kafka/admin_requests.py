@@ -172,8 +172,7 @@ def lost_topic_error(topic: str, reason: str) -> ClusterError | UsageError:
     now_s = time.monotonic()
     first_s, last_s = _missing_topics.get(topic, (now_s, now_s))
     if now_s - last_s > _MISSING_TOPIC_GRACE_S:
-        # The last report is old, so this is a new outage.
-        first_s = now_s
+        first_s = now_s  # the last report is old, so this is a new outage
     _missing_topics[topic] = first_s, now_s
     message = f"{topic} no longer exists: {reason}. See `epochfence topics check`"
     return UsageError(message) if now_s - first_s > _MISSING_TOPIC_GRACE_S else ClusterError(message)

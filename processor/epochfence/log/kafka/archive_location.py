@@ -11,15 +11,13 @@ from epochfence.log.kafka.schemas import read_schemas
 from epochfence.log.topics import DECISIONS, SCHEMAS
 
 
-def archive_location_key(topic_metadata: TopicLayout) -> str:
+def archive_location_key(layout: TopicLayout) -> str:
     """Return the record's key. It includes the topic id, because an import copies `schemas` to another log."""
-    return f"archive folder of {topic_metadata.decisions_topic_id}"
+    return f"archive folder of {layout.decisions_topic_id}"
 
 
-def fetch_archive_directory(
-    admin: AdminClient, reader_config: Mapping[str, Any], topic_metadata: TopicLayout
-) -> Path | None:
+def fetch_archive_directory(admin: AdminClient, reader_config: Mapping[str, Any], layout: TopicLayout) -> Path | None:
     """Return the directory that `epochfence archive` last wrote, on whichever machine it ran. Raises ClusterError."""
-    topic = topic_metadata.decisions_topic.removesuffix(DECISIONS) + SCHEMAS
-    directory = read_schemas(admin, reader_config, topic).get(archive_location_key(topic_metadata))
+    topic = layout.decisions_topic.removesuffix(DECISIONS) + SCHEMAS
+    directory = read_schemas(admin, reader_config, topic).get(archive_location_key(layout))
     return Path(directory) if directory else None

@@ -65,8 +65,7 @@ class AsyncCommittedReader:
             with translate_thread_start_error():
                 closing = asyncio.get_running_loop().run_in_executor(self._executor, self._consumer.close)
         except ClusterError:
-            # The thread never started, so no fetch can be running.
-            self._consumer.close()
+            self._consumer.close()  # the thread never started, so no fetch can be running
         else:
             await asyncio.shield(closing)
         self._executor.shutdown(wait=False)

@@ -37,11 +37,7 @@ _MAX_BUFFERED_BYTES = 4 << 20
 
 
 class CommittedLog:
-    """The Kafka implementation of CommittedTopic.
-
-    Reads poll `stop` at least every 100 ms and end when it returns True. `notify` receives a user-facing message when a
-    read has to wait. Raises UsageError if the topic is missing, and ClusterError if no broker responds.
-    """
+    """The Kafka implementation of CommittedTopic. `open_topic` in committed_topic.py describes the arguments."""
 
     def __init__(
         self,

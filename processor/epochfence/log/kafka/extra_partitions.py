@@ -25,18 +25,18 @@ class StrayRecords(NamedTuple):
         return self.bounds.high_watermark - self.bounds.earliest
 
 
-def find_extra_partitions(admin: AdminClient, topic_metadata: TopicLayout) -> list[TopicPartition]:
+def find_extra_partitions(admin: AdminClient, layout: TopicLayout) -> list[TopicPartition]:
     """Return the extra partitions of the input topics. Raises ClusterError or UsageError."""
     return [
         TopicPartition(topic.name, partition)
-        for topic in fetch_topic_descriptions(admin, topic_metadata.input_topics)
-        for partition in range(topic_metadata.partition_count, len(topic.partitions))
+        for topic in fetch_topic_descriptions(admin, layout.input_topics)
+        for partition in range(layout.partition_count, len(topic.partitions))
     ]
 
 
-def find_stray_records(admin: AdminClient, topic_metadata: TopicLayout) -> list[StrayRecords]:
+def find_stray_records(admin: AdminClient, layout: TopicLayout) -> list[StrayRecords]:
     """Return the range of each non-empty extra partition, up to its last stable offset."""
-    extras = find_extra_partitions(admin, topic_metadata)
+    extras = find_extra_partitions(admin, layout)
     if not extras:
         return []
     action = "ask for the offsets of the extra partitions"

@@ -133,8 +133,7 @@ class InputTopics:
         """Return the error to raise for a failed delivery. A ClusterError is retriable."""
         topic = record.topic
         code = error.code()
-        # The permission may have been revoked.
-        self._write_verified_at_s.pop(topic, None)
+        self._write_verified_at_s.pop(topic, None)  # the permission may have been revoked
         if code == KafkaError.MSG_SIZE_TOO_LARGE:
             return self._too_large_error(topic, record.size)
         if code in UNKNOWN_TOPIC_CODES:

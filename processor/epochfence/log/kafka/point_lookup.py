@@ -73,12 +73,12 @@ class PointLookup:
         self,
         settings: Settings,
         bootstrap: str,
-        topic_metadata: TopicLayout,
+        layout: TopicLayout,
         schema_lookup: SchemaLookup,
         admin: AdminClient | None = None,
     ) -> None:
-        self._decisions_topic = topic_metadata.decisions_topic
-        self._tool_calls_topic = topic_metadata.input_topics[INPUT_TOPICS.index("tool-calls")]
+        self._decisions_topic = layout.decisions_topic
+        self._tool_calls_topic = layout.input_topics[INPUT_TOPICS.index("tool-calls")]
         self._lock = threading.Lock()
         self._config = lookup_config(settings, bootstrap)
         self._admin = open_admin(settings, bootstrap) if admin is None else admin

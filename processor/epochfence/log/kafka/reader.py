@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 from confluent_kafka import IsolationLevel, KafkaError, Message, TopicPartition
 from confluent_kafka.admin import AdminClient, OffsetSpec
 
-from epochfence.errors import EpochfenceError, LogError
+from epochfence.errors import LogError
 from epochfence.log.interface import (
     SNAPSHOT_HEADER,
     Bounds,
@@ -56,15 +56,13 @@ def raise_unless_transient(error: KafkaError, topic: str, partition: int | None,
     if is_transient_error(error, partition, is_standalone=not group):
         return
     location = f"{topic}[{partition}]"
-    is_group_error = error.code() == KafkaError.GROUP_AUTHORIZATION_FAILED
-    required_acl = f"READ on the group {group}" if is_group_error else f"READ on the topic {topic}"
     if error.code() in MISSING_OFFSET_CODES:
         raise LogError(f"{location}: records were deleted while they were read: {error.str()}")
     if error.code() in UNKNOWN_TOPIC_CODES:
-        translated: EpochfenceError = lost_topic_error(topic, error.str())
-    else:
-        translated = translate_kafka_error(f"read {location}", error, required_acl)
-    raise translated
+        raise lost_topic_error(topic, error.str())
+    is_group_error = error.code() == KafkaError.GROUP_AUTHORIZATION_FAILED
+    required_acl = f"READ on the group {group}" if is_group_error else f"READ on the topic {topic}"
+    raise translate_kafka_error(f"read {location}", error, required_acl)
 
 
 class FetchedBatch(NamedTuple):
@@ -215,7 +213,6 @@ class KafkaHistory:
         return Bounds(self._fetch_offset(topic, EARLIEST), self._fetch_offset(topic, LATEST))
 
     def find_offset_by_time(self, topic: str, timestamp_ms: int) -> int:
-        """Return the first offset at or after this timestamp, or the high watermark if there is none."""
         latest = self._fetch_offset(topic, LATEST)  # read first, so that records that arrive meanwhile are not lost
         offset = self._fetch_offset(topic, OffsetSpec.for_timestamp(timestamp_ms))
         if offset >= 0:
@@ -223,15 +220,12 @@ class KafkaHistory:
         # The broker searches only the first segment that reaches this timestamp. It finds nothing if that segment's
         # records were deleted but its file still exists, so check the first remaining record.
         earliest = self._fetch_offset(topic, EARLIEST)
-        first = None
-        if earliest:
-            first = next(self.read(topic, earliest, self.fetch_stable_offset(topic)), None)
+        first = next(self.read(topic, earliest, self.fetch_stable_offset(topic)), None) if earliest else None
         if first is not None and first.timestamp_ms >= timestamp_ms:
             return earliest
         return latest
 
     def fetch_stable_offset(self, topic: str) -> int:
-        """Return the last stable offset, up to which `read` never waits."""
         return self._fetch_offset(topic, LATEST, IsolationLevel.READ_COMMITTED)
 
     def _fetch_offset(
@@ -242,7 +236,6 @@ class KafkaHistory:
         return list_offsets(action, self._admin, {tp: spec}, isolation, self._response_timeout_s)[tp]
 
     def read(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
-        """Yield the committed records in [start, end), waiting for any open transactions in that range."""
         # Ignore headers on other topics, where senders may set anything.
         is_decisions = topic.endswith("decisions")
         with closing(self._read_batches(topic, start, end)) as batches:
