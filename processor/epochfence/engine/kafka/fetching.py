@@ -30,7 +30,7 @@ _SLICE_SIZE: Final = 250
 """A batch is consumed in slices that fit in the CPU cache."""
 _BUFFERED_MAX_RECORDS: Final = 400_000
 _BUFFERED_MAX_BYTES: Final = 256 << 20
-"""The limit for all merges of the process together."""
+"""Both limits are for all merges of the process together."""
 
 
 class Fetcher:
@@ -48,9 +48,9 @@ class Fetcher:
         self._group = group
         self._topics = input_topics
         self._index_by_topic = {topic: input_index for input_index, topic in enumerate(input_topics)}
-        self._connection_watch = StallDetector()
+        self._stall_detector = StallDetector()
         self._paused: set[InputKey] = set()  # for backpressure
-        self._faulted_partitions: set[int] = set()
+        self._halted_partitions: set[int] = set()
         self.ends = EndTracker(consumer, input_topics, reader_config)
         self._fetched_at_s = time.monotonic()
 
@@ -67,7 +67,7 @@ class Fetcher:
         if fetched < _BATCH_SIZE:
             self.ends.queue_drained_at_s = now_s
         if now_s - previous_s > PROCESS_FREEZE_S:
-            self._connection_watch.on_process_suspended()
+            self._stall_detector.on_process_suspended()
             log.info("the process stood still: asking for the ends of all inputs again")
             self.ends.request_fresh_eofs(tasks, now_s)
         return fetched
@@ -94,22 +94,21 @@ class Fetcher:
 
     def _check_connection(self, tasks: Tasks) -> None:
         """Raise ClusterError if this consumer is cut off from a cluster that a new consumer can reach."""
-        if not self._connection_watch.is_due:
+        if not self._stall_detector.is_due:
             return
         inputs = [(input_index, task) for task in tasks.values() for input_index in range(len(self._topics))]
         positions = {
             (self._topics[input_index], task.partition_id): self.ends.get_fetched_offset(task, input_index)
             for input_index, task in inputs
-            if (input_index, task.partition_id) not in self._paused
-            and task.partition_id not in self._faulted_partitions
+            if (input_index, task.partition_id) not in self._paused and task.partition_id not in self._halted_partitions
         }
-        reason = self._connection_watch.detect_stall(self._consumer, positions, self._reader_config)
+        reason = self._stall_detector.detect_stall(self._consumer, positions, self._reader_config)
         if reason is not None:
             raise ClusterError(f"the consumer has lost the cluster: {reason}. Restart the processor to reconnect")
 
     def _route_messages(self, tasks: Tasks, messages: list[Message]) -> None:
         rewound: set[InputKey] = set()
-        """Inputs rewound after an error. Their later messages in this batch follow a gap and are dropped."""
+        """Inputs rewound after an error. Their later records and EOFs in this batch follow a gap and are dropped."""
         for message in messages:
             partition = message.partition() or 0
             task = tasks.get(partition)
@@ -118,10 +117,8 @@ class Fetcher:
                     rewound |= self._handle_error(task, message)
                 elif task is not None:
                     input_index = self._index_by_topic[message.topic() or ""]
-                    if (input_index, partition) in rewound:
-                        # This EOF predates the seek.
-                        continue
-                    self.ends.on_eof(task, input_index, message.offset() or 0)
+                    if (input_index, partition) not in rewound:
+                        self.ends.on_eof(task, input_index, message.offset() or 0)
             elif task is not None:
                 input_index = self._index_by_topic[message.topic() or ""]
                 if not rewound or (input_index, partition) not in rewound:
@@ -130,11 +127,13 @@ class Fetcher:
 
     def _handle_error(self, task: PartitionTask | None, message: Message) -> set[InputKey]:
         """Handle an error event: ignore it, raise, or seek back to retry. Return the rewound input, if any."""
-        fault = classify_fetch_error(message, self._group)  # None if the error can be ignored
-        if fault is None or (task is None and isinstance(fault, PartitionFaultError)):
+        fault = classify_fetch_error(message, self._group)
+        if fault is None:
             return set()
-        if task is None or not isinstance(fault, PartitionFaultError):
+        if not isinstance(fault, PartitionFaultError):
             raise fault
+        if task is None:
+            return set()
         # The batch seems damaged. If a new consumer can read it, the broker's copy is intact.
         input_index = self._index_by_topic[message.topic() or ""]
         input_key = input_index, task.partition_id
@@ -180,21 +179,21 @@ class Fetcher:
                     if records > max_records or size > max_bytes:
                         self._consumer.pause([self._to_topic_partition(input_key)])
                         self._paused.add(input_key)
-                        self._connection_watch.on_pause((self._topics[input_index], task.partition_id))
+                        self._stall_detector.on_pause((self._topics[input_index], task.partition_id))
                 elif records < max_records // 4 and size < max_bytes // 4:
                     self._consumer.resume([self._to_topic_partition(input_key)])
                     self._paused.discard(input_key)
 
     def on_assignment(self, partitions: Iterable[int] = ()) -> None:
         self._paused.clear()
-        self._faulted_partitions.clear()
-        self._connection_watch = StallDetector()
+        self._halted_partitions.clear()
+        self._stall_detector = StallDetector()
         self._fetched_at_s = time.monotonic()
         self.ends.on_assignment(partitions, self._fetched_at_s)
 
     def on_rewind(self, partition: int) -> None:
         """Reset a partition's state after the worker has cleared its merge and rewound it to the last commit."""
-        self._connection_watch = StallDetector()
+        self._stall_detector = StallDetector()
         paused = [input_key for input_key in self._paused if input_key[1] == partition]
         if paused:
             self._consumer.resume([self._to_topic_partition(input_key) for input_key in paused])
@@ -203,7 +202,7 @@ class Fetcher:
 
     def stop_partition(self, partition: int) -> None:
         self._consumer.pause([TopicPartition(topic, partition) for topic in self._topics])
-        self._faulted_partitions.add(partition)
+        self._halted_partitions.add(partition)
 
     def _to_topic_partition(self, input_key: InputKey) -> TopicPartition:
         return TopicPartition(self._topics[input_key[0]], input_key[1])

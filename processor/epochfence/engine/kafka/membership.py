@@ -54,7 +54,7 @@ class Membership:
         self._config, self._slot, self._get_member_id = admin_config(settings, bootstrap), slot, get_member_id
         self._group = processor_consumer_config(settings, bootstrap, slot)["group.id"]
         self._unassigned_since_s: float | None = time.monotonic()
-        """None once assigned. `raise_if_evicted` restarts it, to space out its requests."""
+        """None once assigned. `raise_if_evicted` resets this time, to space out its requests."""
         self._times_unlisted = 0
         self._session_timeout_s = settings.session_timeout_ms / 1000
 

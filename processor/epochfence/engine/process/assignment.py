@@ -112,8 +112,7 @@ def ends_with_last_commit(
             return last_row is None and table_seq == 0
         return last_row.value is not None and output_decoder.decode_checkpoint(last_row.value).seq == table_seq
     except DecodeError:
-        # The full restore will report the error.
-        return False
+        return False  # the full restore will report the error
 
 
 def build_group_offsets(topic_metadata: TopicLayout, task: PartitionTask) -> list[TopicPartition]:
@@ -149,8 +148,8 @@ class Restorer:
         reader_config: dict[str, Any],
         should_stop: Callable[[], bool],
         metrics: Metrics,
-        open_store: Callable[[int], StoredTable | None] = lambda partition: None,
-        snapshot_restores: BackgroundRestores | None = None,
+        open_store: Callable[[int], StoredTable | None],
+        snapshot_restores: BackgroundRestores,
     ) -> None:
         self._topics = topic_metadata
         self._output_topics = (topic_metadata.decisions_topic, topic_metadata.table_topic)
@@ -174,7 +173,7 @@ class Restorer:
         self._gained_restore: _GainedRestore | None = None
 
     def restore(self, assigned: list[TopicPartition], previous_tasks: dict[int, PartitionTask]) -> Assignment:
-        """Reuse what it can of `previous_tasks`, which is emptied. If nothing is reusable, restore all partitions now.
+        """Take over the tasks that are still current, emptying `previous_tasks`. If none is, restore all partitions.
 
         Raises LogError, ClusterError, FencedError, UsageError or Stopped.
         """
@@ -183,8 +182,7 @@ class Restorer:
         self._metrics.on_assigned(partitions)
         tasks = self._find_reusable({key: previous_tasks[key] for key in partitions if key in previous_tasks})
         previous_tasks.clear()  # free the other tasks before restoring new ones
-        if self._snapshot_restores is not None:
-            self._snapshot_restores.stop(exclude=tasks)
+        self._snapshot_restores.stop(exclude=tasks)
         if not tasks:
             self._cancel_gained_restore()
             return self._restore_all(partitions)
@@ -310,7 +308,7 @@ class Restorer:
         """Return the task to continue with after the worker has aborted a transaction and reset `task` in memory.
 
         That is usually the same task. But a delayed commit request for the previous transaction can commit part of the
-        aborted one. The partition is then restored from the log, which can raise TransactionAbortedError again.
+        aborted one (docs/protocol.md, "The seal"). Restoring a new task can then raise TransactionAbortedError again.
         """
         partition = task.partition_id
         last_decisions, last_rows = self._fetch_last_outputs([partition], should_stop=lambda: False)
@@ -380,9 +378,7 @@ class Restorer:
             store=self._open_store(partition),
             group_seq=position.checkpoint_seq,
         ).run()
-        # A snapshot lists each unfinished call's earlier decisions, which the writer must first restore from the log.
-        restores = self._snapshot_restores
-        snapshots = None if restores is None else SnapshotWriter(partial(restores.start, partition))
+        snapshots = SnapshotWriter(partial(self._snapshot_restores.start, partition))
         task = PartitionTask(
             partition, self._topics, self._parameters, self._decoders, recovered.state, snapshots=snapshots
         )
@@ -440,7 +436,7 @@ def _trim_heap() -> None:
 def split_table_rewrite(
     rewrite: TableRewrite, max_bytes: Callable[[], int] = lambda: REWRITE_MAX_BYTES
 ) -> Iterator[list[KeyValueRow]]:
-    """Split a table rewrite into batches of rows, one per transaction.
+    """Split a table rewrite into batches of rows, one per transaction. `max_bytes` can change between batches.
 
     The first row deletes the checkpoint and the last writes the new one, so a crash in between forces a rebuild.
     """

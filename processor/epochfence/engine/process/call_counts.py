@@ -44,9 +44,9 @@ class CallCounts:
         """Tools that ever had an unwanted effect. They keep being reported, as 0, so that alerts resolve."""
         self._observe(records, is_restored=True)
 
-    def on_commit(self, table_changes: TableChanges, exhausted_attempts: Iterable[tuple[str, int]] = ()) -> None:
-        """Apply a committed transaction. `exhausted_attempts` has a (call_id, epoch) per ESCALATE decision."""
-        self._last_escalation_epochs.update(exhausted_attempts)
+    def on_commit(self, table_changes: TableChanges, escalations: Iterable[tuple[str, int]] = ()) -> None:
+        """Apply a committed transaction. `escalations` has a (call_id, epoch) per ESCALATE decision."""
+        self._last_escalation_epochs.update(escalations)
         self._observe(table_changes.changed.values(), is_restored=False)
         for call_id in table_changes.expired:  # only closed calls expire
             self._tool_by_unwanted_call.pop(call_id, None)

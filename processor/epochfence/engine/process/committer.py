@@ -1,14 +1,11 @@
 """Commits the decisions of all of a worker's tasks (one per partition) in one Kafka transaction.
 
-A task consumes events and produces one decision for each. The worker drives a transaction as follows:
+1. The worker decides events and calls `on_decided`, until the commit `is_due`.
+2. To cut latency, it may call `send_offsets_early`, and let the events that arrive during that round trip join.
+3. `commit` *seals* each task: it ends the task's decisions with a checkpoint of its input offsets.
 
-1. It calls `on_decided` after deciding events, and goes on until the commit `is_due`.
-2. It may call `send_offsets_early`, and then decide the events that arrived during that round trip. These join this
-   transaction instead of waiting for the next, so the consumer group's offsets can lag behind the decisions.
-3. `commit` ends each task's decisions with a *checkpoint* of its true input offsets. A restart resumes from there.
-
-Each task also has a *table*, the changelog of its state. Most commits do not flush it, because a restart can replay
-what it lacks. A commit that does flush one also brings the group's offsets up to date.
+A restart resumes from that checkpoint, so two other things may lag behind it. One is the consumer group's offsets,
+after step 2. The other is the task's *table*, the changelog of its state, which most commits do not *flush* (write).
 """
 
 import time
@@ -34,10 +31,7 @@ from epochfence.system.clock import wall_clock_ms
 
 
 class Committer:
-    """Decides when to commit, and what.
-
-    If a partition cannot write, `halted.halt` stops it and raises TransactionAbortedError. The worker then rolls back.
-    """
+    """Decides when to commit, and what. Raises TransactionAbortedError for the worker to roll back."""
 
     def __init__(
         self,
@@ -57,8 +51,7 @@ class Committer:
         self._observers = observers
         self._metrics = metrics
         self._interval = compute_commit_interval(settings.commit_interval_ms, settings.transaction_timeout_ms)
-        # A state store on disk must never be ahead of the table, so with one, every commit flushes.
-        self._defers_table_writes = settings.store_directory is None
+        self._defers_table_writes = settings.store_directory is None  # with a store on disk, `task.seal` always flushes
         self._first_decision_at_s: float | None = None
         self._early_offsets_duration_s = 0.0
         self.table_scheduler = TableFlushScheduler()
@@ -87,7 +80,7 @@ class Committer:
         self._first_decision_at_s = None
 
     def is_due(self, has_backlog: Callable[[], bool], *, force: bool) -> bool:
-        """The worker sets `force` when its inputs run dry. A backlog clears sooner with fewer commits."""
+        """Due if forced or full, or after the commit interval, which is longer under a backlog."""
         if self._first_decision_at_s is None:
             return False
         open_s = time.monotonic() - self._first_decision_at_s
@@ -112,33 +105,31 @@ class Committer:
         try:
             self._transactions.begin_with_offsets(offsets, self.group_metadata)
         except RecordTooLargeError as error:
-            self._halted.halt(error.partition, str(error))
+            self._halted.halt(error.partition, str(error))  # raises
         self._early_offsets_duration_s = time.monotonic() - started_at
 
-    def commit(self, *, all_tables: bool = False) -> None:
-        """Commit all decisions, and the tables that are due. `all_tables` flushes all, even without new decisions."""
+    def commit(self, *, flush_all: bool = False) -> None:
+        """Commit all decisions, and the tables that are due. `flush_all` flushes all, even without new decisions."""
         tasks = self._select_writable_tasks()
-        due_tables = set(tasks) if all_tables else self._select_due_tables(tasks)
+        partitions_to_flush = set(tasks) if flush_all else self._select_due_flushes(tasks)
         participants = [
             task
             for partition, task in tasks.items()
-            if task.has_uncommitted or (partition in due_tables and task.is_table_behind)
+            if task.has_uncommitted or (partition in partitions_to_flush and task.is_table_behind)
         ]
         if participants:
-            self._commit_tasks(participants, due_tables)
+            self._commit_tasks(participants, partitions_to_flush)
         self.schedule_table_flushes(tasks.values())
         self._first_decision_at_s = None
 
-    def _select_due_tables(self, tasks: dict[int, PartitionTask]) -> set[int]:
+    def _select_due_flushes(self, tasks: dict[int, PartitionTask]) -> set[int]:
         backlogs = {partition: task.table_backlog for partition, task in tasks.items()}
         return self.table_scheduler.select_due(backlogs, self._transactions.record_count, time.monotonic())
 
     def _select_writable_tasks(self) -> dict[int, PartitionTask]:
-        """Return all tasks by partition, except those that are:
+        """Exclude tasks that are `unflushable`, or `unverified` after an abort, which may have left them outdated.
 
-        - `unverified`: their last commit seemed to fail. If it did succeed, their state in memory is outdated.
-        - `unflushable`: they were halted, and then failed to write their table too. Other halted tasks must still
-          flush, or retention could delete the inputs that a replay would need.
+        Other halted tasks must still flush, or retention could delete the inputs that a replay needs.
         """
         excluded = self._halted.unflushable | self._partitions.unverified
         return {partition: task for partition, task in self._partitions.tasks.items() if partition not in excluded}
@@ -147,17 +138,17 @@ class Committer:
         behind = {task.partition_id for task in tasks if task.is_table_behind}
         self.table_scheduler.on_commit(behind, time.monotonic())
 
-    def _commit_tasks(self, tasks: list[PartitionTask], due_tables: set[int]) -> None:
+    def _commit_tasks(self, tasks: list[PartitionTask], partitions_to_flush: set[int]) -> None:
         now_ms = wall_clock_ms()
         for task in tasks:
-            write_checkpoint = partial(task.seal, now_ms, self._sink, with_table=task.partition_id in due_tables)
-            self._halted.run_or_halt(task, write_checkpoint)
+            with_table = task.partition_id in partitions_to_flush
+            self._halted.run_or_halt(task, partial(task.seal, now_ms, self._sink, with_table=with_table))
         offsets = self.build_offsets(tasks)
         started_at = time.monotonic()
         try:
-            self._transactions.commit(offsets, self.group_metadata, offsets_may_lag=not due_tables)
+            self._transactions.commit(offsets, self.group_metadata, offsets_may_lag=not partitions_to_flush)
         except RecordTooLargeError as error:
-            self._halted.halt(error.partition, str(error))
+            self._halted.halt(error.partition, str(error))  # raises
         self._metrics.observe_commit_duration(self._early_offsets_duration_s + time.monotonic() - started_at)
         self._early_offsets_duration_s = 0.0
         for task in tasks:

@@ -153,12 +153,11 @@ class WorkerHealth:
             streak = self._get_abort_streak()
             if streak is not None and not self._halted:  # a halt also aborts, and is reported above
                 reasons.append(f"the last transaction was aborted: {streak.last_reason}")
-            body: dict[str, object] = {"ready": not reasons, "slot": self._slot, "partitions": sorted(self._partitions)}
+            body: dict[str, object] = {"ready": True, "slot": self._slot, "partitions": sorted(self._partitions)}
         if throttled := self.throttled_clients:
             body["throttled"] = throttled
-        live = self.live()
-        if not live.ok:
-            reasons.append(str(live.body["why"]))
+        if (problem := self.find_liveness_problem()) is not None:
+            reasons.append(problem)
         if reasons:
             body |= {"ready": False, "why": reasons}
         return HealthStatus(not reasons, body)

@@ -2,16 +2,14 @@
 
 Counters include only committed decisions: each task reports its counts on commit and drops them on abort. Gauges are
 sampled by the worker's own thread, because its data is not thread-safe, and rarely enough to cost under 1% of its time.
-Scrapes read the last sample.
-
-A *standing* call was aborted, but its side effect may still exist.
+Scrapes read the last sample. call_counts.py defines the states in which calls are counted, such as `unsettled`.
 """
 
 import threading
 import time
 from collections import Counter
-from collections.abc import Container, Iterable, Iterator, Mapping
-from typing import NamedTuple
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from typing import Any, NamedTuple
 
 from prometheus_client import CollectorRegistry, Histogram, ProcessCollector
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily, Metric
@@ -42,13 +40,16 @@ TopicPartitionKey = tuple[str, int]
 class _PartitionSample(NamedTuple):
     calls: int
     open: int
-    unsettled: int  # calls with a late effect that is not undone yet
-    escalated: int  # calls that ran out of attempts
-    unwanted_effects_by_tool: Mapping[str, int]  # both of those, plus late effects that are only reported
+    unsettled: int
+    escalated: int
+    unwanted_effects_by_tool: Mapping[str, int]  # exported as "standing" calls
     oldest_open_since_ms: int | None
     blocked: bool  # the next record is waiting for its schema
-    needs_operator_by_tool: Mapping[str, int]  # the unwanted effects that are not being undone
+    needs_operator_by_tool: Mapping[str, int]
     timeout_held_since_s: float | None  # a Timeout event waits, as an open Kafka transaction may hide a result
+
+    def oldest_age_s(self, now_ms: int) -> float:
+        return 0 if self.oldest_open_since_ms is None else max(0, now_ms - self.oldest_open_since_ms) / 1000
 
 
 class BlockingProducer(NamedTuple):
@@ -99,10 +100,9 @@ class Metrics(Collector):
 
     # ---- called by the worker ----------------------------------------------------------------------------------------
 
-    def set_restore_progress(self, partition: int, progress: float) -> None:
-        """Set the fraction (0 to 1) of the current topic that the partition's restore has read."""
+    def set_restore_progress(self, partition: int, fraction_of_topic: float) -> None:
         with self._lock:
-            self._restore_progress[partition] = progress
+            self._restore_progress[partition] = fraction_of_topic
 
     def on_assigned(self, partitions: list[int]) -> None:
         """Drop the partition gauges until the new assignment is restored."""
@@ -236,10 +236,7 @@ class Metrics(Collector):
         halted = self.health.halted_by_partition
         text = "Number of partitions that this worker has stopped processing because of an error."
         yield GaugeMetricFamily("epochfence_halted_partitions", text, sum(halted.values()))
-        halted_gauge = _make_partition_gauge("partition_halted", "1 if an error halted the partition, otherwise 0.")
-        for partition, is_halted in halted.items():
-            halted_gauge.add_metric([str(partition)], int(is_halted))
-        yield halted_gauge
+        yield _make_partition_gauge("partition_halted", "1 if an error halted the partition, otherwise 0.", halted)
         text = "Records (counted in offsets) in partitions added after the log was created. They are not processed."
         yield GaugeMetricFamily("epochfence_extra_partition_records", text, self.stray_offsets)
         text = "Time since the last iteration of the worker's main loop."
@@ -270,20 +267,11 @@ class Metrics(Collector):
             decided.add_metric(labels, count)
         yield decided
         text = "Input records rejected because their sender is misconfigured."
-        rejected = CounterMetricFamily("epochfence_rejected_inputs", text, labels=("reason",))
-        for reason, count in self._rejection_counts.items():
-            rejected.add_metric([reason], count)
-        yield rejected
+        yield _make_counter("rejected_inputs", text, "reason", self._rejection_counts)
         text = "In-doubt calls resolved without an undo: finished or kept automatically, or kept by an operator."
-        doubts = CounterMetricFamily("epochfence_doubts_ended", text, labels=("how",))
-        for resolution, count in self._doubt_resolutions.items():
-            doubts.add_metric([resolution.value], count)
-        yield doubts
+        yield _make_counter("doubts_ended", text, "how", self._doubt_resolutions)
         text = "Time that the worker's producer or consumer was throttled by a Kafka quota."
-        throttled = CounterMetricFamily("epochfence_throttled_seconds", text, labels=("client",))
-        for client, seconds in self._throttled_s.items():
-            throttled.add_metric([client], seconds)
-        yield throttled
+        yield _make_counter("throttled_seconds", text, "client", self._throttled_s)
         for name, text, count in (
             ("double_compensations", "Undos that ran again for the same idempotency key.", self._double_compensations),
             ("orphaned_effects", "Rejected tool results that may have left a side effect.", self._orphaned_effects),
@@ -299,31 +287,25 @@ class Metrics(Collector):
             yield CounterMetricFamily(f"epochfence_{name}", text, count)
 
     def _collect_partition_gauges(self) -> Iterator[Metric]:
-        calls = _make_partition_gauge("calls", "Calls in the epoch table, including finished ones not yet expired.")
-        open_ = _make_partition_gauge("open_calls", "Calls waiting for the result of a tool or an undo.")
-        text = "Calls with a rejected result whose effect is not undone yet. Part of epochfence_standing_calls."
-        unsettled = _make_partition_gauge("unsettled_calls", text)
-        text = "Escalated calls that have no final outcome. Part of epochfence_calls_needing_a_person."
-        escalated = _make_partition_gauge("escalated_calls", text)
-        text = "Age of the oldest tool or undo attempt that has no result yet, or 0 if there is none."
-        age = _make_partition_gauge("oldest_open_epoch_age_seconds", text)
-        text = "1 if the partition is waiting for the schema registry or the schemas topic, otherwise 0."
-        blocked = _make_partition_gauge("blocked_partitions", text)
-        text = "Progress of loading the partition's state, from 0 to 1. Starts over for each topic that is read."
-        restore = _make_partition_gauge("restore_progress_ratio", text)
         now_ms = wall_clock_ms()
-        for partition, sample in sorted(self._samples.items()):
-            label = [str(partition)]
-            calls.add_metric(label, sample.calls)
-            open_.add_metric(label, sample.open)
-            unsettled.add_metric(label, sample.unsettled)
-            escalated.add_metric(label, sample.escalated)
-            since_ms = sample.oldest_open_since_ms
-            age.add_metric(label, 0 if since_ms is None else max(0, now_ms - since_ms) / 1000)
-            blocked.add_metric(label, int(sample.blocked))
-        for partition, progress in sorted(self._restore_progress.items()):
-            restore.add_metric([str(partition)], progress)
-        yield from (calls, open_, unsettled, escalated, age, blocked, restore)
+        text = "Calls in the epoch table, including finished ones not yet expired."
+        yield self._sampled_gauge("calls", text, lambda sample: sample.calls)
+        text = "Calls waiting for the result of a tool or an undo."
+        yield self._sampled_gauge("open_calls", text, lambda sample: sample.open)
+        text = "Calls with a rejected result whose effect is not undone yet. Part of epochfence_standing_calls."
+        yield self._sampled_gauge("unsettled_calls", text, lambda sample: sample.unsettled)
+        text = "Escalated calls that have no final outcome. Part of epochfence_calls_needing_a_person."
+        yield self._sampled_gauge("escalated_calls", text, lambda sample: sample.escalated)
+        text = "Age of the oldest tool or undo attempt that has no result yet, or 0 if there is none."
+        yield self._sampled_gauge("oldest_open_epoch_age_seconds", text, lambda sample: sample.oldest_age_s(now_ms))
+        text = "1 if the partition is waiting for the schema registry or the schemas topic, otherwise 0."
+        yield self._sampled_gauge("blocked_partitions", text, lambda sample: sample.blocked)
+        text = "Progress of loading the partition's state, from 0 to 1. Starts over for each topic that is read."
+        yield _make_partition_gauge("restore_progress_ratio", text, self._restore_progress)
+
+    def _sampled_gauge(self, name: str, text: str, read: Callable[[_PartitionSample], float]) -> Metric:
+        values = {partition: read(sample) for partition, sample in self._samples.items()}
+        return _make_partition_gauge(name, text, values)
 
     def _collect_open_transactions(self) -> Iterator[Metric]:
         now_s = time.monotonic()
@@ -334,11 +316,9 @@ class Metrics(Collector):
         )
         for topic, partition, producer_id, transactional_id, since_s in self.blocking_producers:
             blocking.add_metric([topic, str(partition), producer_id, transactional_id], now_s - since_s)
+        yield blocking
         text = "How long the oldest Timeout event has waited for an open transaction or a partition leader, or 0."
-        waits = _make_partition_gauge("timeout_wait_seconds", text)
-        for partition, sample in sorted(self._samples.items()):
-            waits.add_metric([str(partition)], now_s - (sample.timeout_held_since_s or now_s))
-        yield from (blocking, waits)
+        yield self._sampled_gauge("timeout_wait_seconds", text, lambda s: now_s - (s.timeout_held_since_s or now_s))
 
     def _collect_lag(self) -> Iterator[Metric]:
         text = "Consumer lag, excluding records behind an open transaction. Absent if Kafka is unreachable."
@@ -354,8 +334,18 @@ class Metrics(Collector):
         yield from (lag, age)
 
 
-def _make_partition_gauge(name: str, text: str) -> GaugeMetricFamily:
-    return GaugeMetricFamily(f"epochfence_{name}", text, labels=("partition",))
+def _make_counter(name: str, text: str, label: str, counts: Mapping[Any, float]) -> Metric:
+    counter = CounterMetricFamily(f"epochfence_{name}", text, labels=(label,))
+    for label_value, count in counts.items():
+        counter.add_metric([str(label_value)], count)
+    return counter
+
+
+def _make_partition_gauge(name: str, text: str, values: Mapping[int, float]) -> Metric:
+    gauge = GaugeMetricFamily(f"epochfence_{name}", text, labels=("partition",))
+    for partition, value in sorted(values.items()):
+        gauge.add_metric([str(partition)], value)
+    return gauge
 
 
 def _to_tool_labels(counts_by_tool: Counter[str]) -> dict[str, int]:

@@ -12,13 +12,10 @@ from epochfence.engine.task import PartitionTask
 
 
 class _Phase(Enum):
-    GAINED = auto()
-    """Assigned, but not restored yet, so it has no task."""
+    GAINED = auto()  # assigned, but not restored yet, so it has no task
     RUNNING = auto()
-    UNVERIFIED = auto()
-    """An aborted transaction wrote to it, so its task must be checked against the log before it decides again."""
-    SUSPENDED = auto()
-    """Released. Its task is kept in the committed state, in case the next assignment includes it again."""
+    UNVERIFIED = auto()  # an aborted transaction wrote to it, so its task must be checked against the log
+    SUSPENDED = auto()  # released, but its task is kept in case the next assignment includes it again
 
 
 @dataclass(slots=True)

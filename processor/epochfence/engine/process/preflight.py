@@ -42,8 +42,7 @@ def run_preflight(settings: Settings, bootstrap: str) -> None:
     prefix, requirements = settings.topic_prefix, TopicRequirements.from_settings(settings)
     admin, consumer_config = open_admin(settings, bootstrap), reader_config(settings, bootstrap)
     raise_for_missing_acls("processor", find_missing_processor_acls(admin, settings, starting=True))
-    # Ignore this error, because `compare_topics` reports all problems together.
-    with suppress(UsageError):
+    with suppress(UsageError):  # `compare_topics` reports all problems together
         describe_topics(admin, [topic_name(prefix, name) for name in CALL_TOPICS])
     comparison = compare_topics(admin, consumer_config, prefix, requirements=requirements)
     differences = comparison.differences
@@ -94,7 +93,8 @@ def find_missing_processor_acls(admin: AdminClient, settings: Settings, *, start
     missing = find_missing_acls(admin, "processor", settings.topic_prefix, resource_types)
     unwritten_topics = [SCHEMAS] if settings.watchdog else [SCHEMAS, "timeouts"]
     optional = [Acl(TOPIC, topic_name(settings.topic_prefix, name), "WRITE") for name in unwritten_topics]
-    return [acl for acl in missing if (starting or acl.operation != "DESCRIBE_CONFIGS") and acl not in optional]
+    required = [acl for acl in missing if acl not in optional]
+    return required if starting else [acl for acl in required if acl.operation != "DESCRIBE_CONFIGS"]
 
 
 def _warn_about_difference(difference: TopicDifference) -> None:

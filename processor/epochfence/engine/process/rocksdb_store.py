@@ -72,11 +72,10 @@ class DiskStore:
                 if _LOCK_ERROR_TEXT not in str(error):
                     return self._recreate(str(error))
                 if time.monotonic() > deadline:
-                    message = (
+                    raise FencedError(
                         f"store_directory: another process has locked {self._directory}. Give each processor its own "
                         "--slot"
-                    )
-                    raise FencedError(message) from None
+                    ) from None
             time.sleep(_LOCK_POLL_INTERVAL_S)
 
     def _recreate(self, reason: str) -> Rdict:
@@ -102,7 +101,6 @@ class DiskStore:
         return value
 
     def write(self, changes: list[KeyValueRow]) -> None:
-        """Write all changes in one atomic batch. A value of None deletes its key."""
         batch = WriteBatch(raw_mode=True)
         for key, value in changes:
             if value is None:
@@ -112,7 +110,6 @@ class DiskStore:
         self._call_rocksdb(lambda: self._database.write(batch))
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the pairs in [start, end) in key order. Raises StoreError on corruption."""
         last_key = start
         items: Iterator[Any] = self._call_rocksdb(
             lambda: self._database.items(from_key=start, read_opt=_with_upper_bound(end))

@@ -21,7 +21,7 @@ class SlotStore:
         self._directory: Path | None = None
         if settings.store_directory is not None:
             self._directory = settings.store_directory / f"{settings.topic_prefix}@{slot}"  # "@" is in no slot name
-            _import_disk_store()
+            _import_disk_store()  # to fail at startup if the extra is missing
 
     def open_table(self, partition: int) -> StoredTable | None:
         """Return a partition's table. The store opens only now, when the slot's previous process is fenced."""

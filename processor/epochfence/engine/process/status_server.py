@@ -42,18 +42,14 @@ MetricsRenderer = Callable[[str], tuple[bytes, str]]
 class Probes(Protocol):
     """The health of a worker or of the publisher."""
 
-    def live(self) -> HealthStatus:
-        """Return the response for `/live`."""
-
-    def ready(self) -> HealthStatus:
-        """Return the response for `/ready`."""
+    def live(self) -> HealthStatus: ...
+    def ready(self) -> HealthStatus: ...
 
 
 class StatusServer(ThreadingHTTPServer):
     """Binds on construction and serves in background threads after `start`. Raises OSError if the port is in use."""
 
     daemon_threads = True
-    allow_reuse_address = True  # a restart must not wait for old connections
     request_queue_size = MAX_CONNECTIONS
 
     def __init__(self, host: str, port: int, health: Probes, render_metrics: MetricsRenderer) -> None:
@@ -78,7 +74,7 @@ class StatusServer(ThreadingHTTPServer):
 
     def server_bind(self) -> None:
         """Bind without the library's DNS lookup of this machine's name."""
-        self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        self.socket.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)  # a restart must not wait for old connections
         self.socket.bind(self.server_address)
         self.server_address = self.socket.getsockname()
         self.server_name, self.server_port = str(self.server_address[0]), int(self.server_address[1])
@@ -203,8 +199,7 @@ def _poll_stable_offsets(settings: Settings, bootstrap: str, metrics: Metrics, s
         inputs = metrics.inputs
         if not inputs:
             continue
-        # During an outage the lag is simply not reported. The worker logs the outage.
-        with suppress(EpochfenceError, KafkaException):
+        with suppress(EpochfenceError, KafkaException):  # an outage, which the worker logs
             metrics.set_stable_offsets(fetch_stable_offsets(admin, inputs))
 
 

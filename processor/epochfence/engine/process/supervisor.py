@@ -9,8 +9,8 @@ What happens when a worker exits depends on its exit code:
 If errors have halted all partitions of one of several workers, it reports that and keeps them, because another worker
 would halt them too. Once no worker has a healthy partition, the parent exits with code 4.
 
-Each worker runs in its own session, so Ctrl-C reaches only the parent, which forwards it. A worker's standard input is
-a socket to the parent. The worker writes its status there, and exits when the socket closes.
+Each worker runs in its own session, so Ctrl-C reaches only the parent, which then sends SIGTERM. A worker's standard
+input is a socket to the parent. The worker writes its status there, and exits when the socket closes.
 """
 
 import os
@@ -55,16 +55,15 @@ class WorkerStatus(Enum):
 
 
 def report_to_parent(status: WorkerStatus) -> None:
-    # The parent may have just exited.
-    with suppress(OSError):
+    with suppress(OSError):  # the parent may have just exited
         os.write(0, status.value)  # standard input, the socket to the parent
 
 
 class StopFlag:
     """A callable that returns True after SIGTERM or SIGINT. Another signal over a second later exits immediately.
 
-    A worker (`is_child`) ignores repeated signals, because the parent forwards signals that the worker may also have
-    received directly. The parent's exit sets the flag too, or exits the worker immediately if it was already set.
+    A worker (`is_child`) ignores repeated signals, because it may get one directly and one from its parent. The
+    parent's exit sets the flag too, or exits the worker immediately if the flag was already set.
     """
 
     def __init__(self, *, is_child: bool = False) -> None:
@@ -107,8 +106,7 @@ class _WorkerProcess:
         self._status = WorkerStatus.ACTIVE
 
     def read_status(self) -> WorkerStatus:
-        # Raised if there is no new report, or the worker has exited.
-        with suppress(OSError):
+        with suppress(OSError):  # there is no new report, or the worker has exited
             data = self._socket.recv(4_096) if self._socket is not None else b""
             self._status = WorkerStatus(data[-1:]) if data else self._status
         return self._status

@@ -9,7 +9,7 @@ from epochfence.engine.kafka.fetching import Fetcher
 from epochfence.engine.process.extra_partition_watch import ExtraPartitionWatch
 from epochfence.engine.process.metrics import Metrics
 from epochfence.engine.process.open_transaction_watch import OpenTransactionWatch
-from epochfence.engine.process.watchdog_sender import open_watchdog_sender
+from epochfence.engine.process.watchdog_sender import WatchdogSender
 from epochfence.engine.rejection_log import RejectionLog
 from epochfence.engine.task import CommitResult, PartitionTask
 from epochfence.log.interface import TopicLayout
@@ -21,7 +21,9 @@ class TaskObservers:
         self, settings: Settings, bootstrap: str, slot: str, admin: AdminClient, topics: TopicLayout, metrics: Metrics
     ) -> None:
         self._metrics = metrics
-        self._watchdog_sender = open_watchdog_sender(settings, bootstrap, topics.input_topics, slot)
+        self._watchdog_sender: WatchdogSender | None = None
+        if settings.watchdog:
+            self._watchdog_sender = WatchdogSender(settings, bootstrap, topics.input_topics, slot)
         self._rejections = RejectionLog(topics.partition_count)
         self._extra_partition_watch = ExtraPartitionWatch(admin, topics, metrics)
         self._transaction_watch = OpenTransactionWatch(settings, bootstrap, metrics)

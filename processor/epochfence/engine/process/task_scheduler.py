@@ -48,9 +48,8 @@ class TaskScheduler:
         for task in tasks:
             if task.blocked_by is not None and not may_retry_schemas:  # its next record's schema is unavailable
                 continue
-            if has_uncommitted and not task.merge.has_records():  # nothing is fetched for this task
-                # Do not delay the commit. This task's inputs were checked before the transaction's first decision.
-                continue
+            if has_uncommitted and not task.merge.has_records():
+                continue  # do not delay the commit: its inputs were checked before the transaction's first decision
             decided += self.halted.run_or_halt(task, partial(self._decide_batch, task, now_ms))
             if self.transactions.is_full:
                 break

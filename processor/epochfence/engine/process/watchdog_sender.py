@@ -31,11 +31,11 @@ _MAX_TIMEOUTS_PER_POLL = 200
 class WatchdogSender:
     """Owns one Watchdog per assigned partition."""
 
-    def __init__(self, producer: EventProducer, topic: str, slot: str, grace_ms: int) -> None:
-        self._producer = producer
-        self._topic = topic
+    def __init__(self, settings: Settings, bootstrap: str, input_topics: tuple[str, ...], slot: str) -> None:
+        self._producer = EventProducer(sender_config(settings, bootstrap))
+        self._topic = input_topics[INPUT_TOPICS.index("timeouts")]
         self._source = f"watchdog {slot}"
-        self._grace_ms = grace_ms
+        self._grace_ms = settings.watchdog_grace_ms
         self._watchdogs: dict[int, Watchdog] = {}
         self._polled_at_s = 0.0
 
@@ -71,27 +71,18 @@ class WatchdogSender:
             due = [] if task is None else watchdog.poll_due(now_s, task.stream_time_ms, limit_per_partition)
             if due:
                 log.info("watchdog asks for fences", partition=partition, calls=len(due), first=due[0].call_id)
-                sent += sum(self._send(partition, record) for record in due)
+                sent += sum(self._try_send(partition, record) for record in due)
         self._producer.poll(0)
         return sent
 
-    def _send(self, partition: int, record: CallRecord) -> int:
+    def _try_send(self, partition: int, record: CallRecord) -> bool:
         event = build_watchdog_timeout(record, self._source, wall_clock_ms())
         try:
             self._producer.produce(self._topic, encode_event(event), record.call_id.encode(), partition, _on_delivery)
         except (BufferError, KafkaException) as error:
             log.warning("watchdog could not send", call_id=record.call_id, why=str(error))
-            return 0
-        return 1
-
-
-def open_watchdog_sender(
-    settings: Settings, bootstrap: str, input_topics: tuple[str, ...], slot: str
-) -> WatchdogSender | None:
-    if not settings.watchdog:
-        return None
-    producer = EventProducer(sender_config(settings, bootstrap))
-    return WatchdogSender(producer, input_topics[INPUT_TOPICS.index("timeouts")], slot, settings.watchdog_grace_ms)
+            return False
+        return True
 
 
 def _on_delivery(error: KafkaError | None, message: Message | None) -> None:

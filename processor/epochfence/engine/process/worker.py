@@ -66,7 +66,6 @@ from epochfence.wire.codec import OutputDecoder
 
 log = Logger()
 
-
 _MAX_IDLE_PARTITIONS = 8
 """How many idle partitions may join a transaction late. Each costs a record in `__consumer_offsets`."""
 _IDLE_POLL_S = 0.2
@@ -173,10 +172,8 @@ class Worker:
     def run(self) -> None:
         """Run until stopped, then commit and leave the group. Raises EpochfenceError if the process must exit.
 
-        Kafka fences a worker if a second process takes its slot, but also after a long pause. Only the latter allows a
-        restart (ClusterError), since two processes would keep fencing each other. So FencedError is raised only if the
-        group lists another member for the slot (`_diagnose_fatal_error`) and that member stays alive. It could
-        otherwise stem from a delayed join request of this very worker.
+        That is FencedError only if another live process has the slot (see kafka/membership.py). A worker that was
+        fenced after a long pause raises ClusterError, which allows a restart.
         """
         try:
             self._run_and_close()
@@ -216,8 +213,7 @@ class Worker:
             return ClusterError(f"the consumer cannot continue: {error.args[0].str()}")
         message = str(error) if isinstance(error, FencedError) else f"fenced ({error.args[0].str()})"
         if self._membership.is_replaced(is_fenced=isinstance(error, ConsumerFencedError)):
-            hint = "Give each processor its own --slot"
-            return FencedError(f"{message}: another process has this slot. {hint}")
+            return FencedError(f"{message}: another process has this slot. Give each processor its own --slot")
         return ClusterError(
             f"{message}, and no other process with this slot was found. The usual cause is a pause longer than "
             "transaction_timeout_ms. Restart the processor to continue from the last commit"
@@ -274,14 +270,10 @@ class Worker:
             committer.commit()
         elif not committer.has_uncommitted and committer.table_scheduler.is_idle_flush_due(time.monotonic()):
             # Most commits put off writing the tables. Catch up while there is nothing to decide.
-            committer.commit(all_tables=True)
+            committer.commit(flush_all=True)
 
     def _send_offsets_and_decide_more(self) -> None:
-        """Send the commit's offsets first, and let the events that arrive during that request join the transaction.
-
-        They would otherwise wait for the next commit. A partition may join only if it has an offset in the transaction,
-        because a pending offset is what makes its next owner wait for the outcome. So some idle ones send one too.
-        """
+        """Send the commit's offsets first, and let the events that arrive during that request join the transaction."""
         tasks = self._scheduler.rotate(self._get_healthy_tasks())
         busy = [task for task in tasks if task.has_uncommitted]
         idle = [task for task in tasks if not task.has_uncommitted][:_MAX_IDLE_PARTITIONS]
@@ -291,7 +283,6 @@ class Worker:
             self._decide([task for task in busy + idle if task.blocked_by is None])  # not awaiting a schema lookup
 
     def _get_quota_delay_s(self) -> float:
-        """Return how long the next transaction must wait to stay within the broker's quota."""
         return self._transactions.pacer.next_start_s - time.monotonic()
 
     def _get_poll_timeout_s(self) -> float:
@@ -346,16 +337,10 @@ class Worker:
         self._rewind(self._partitions.tasks.values())
 
     def _verify_after_abort(self) -> None:
-        """Check that the partitions that an aborted transaction wrote to still end with their last commit.
-
-        In the transaction protocol that librdkafka uses, a delayed commit request can end the producer's next
-        transaction. So records may be visible despite the abort (docs/protocol.md, "The seal"). The rolled-back task
-        would then disagree with the log, and the restorer builds a new one.
-        """
+        """Replace the task of each partition in which part of the aborted transaction became visible."""
         for partition in sorted(self._partitions.unverified):
             task = self._restorer.verify_after_abort(self._partitions.tasks[partition])
-            is_unchanged = task is self._partitions.tasks[partition]
-            if is_unchanged:
+            if task is self._partitions.tasks[partition]:
                 self._partitions.mark_running(task)
             else:
                 self._install_task(task)
@@ -387,17 +372,17 @@ class Worker:
         """
         halted, owned = self._halted.reasons, self._partitions
         all_halted = bool(halted) and len(halted) == len(owned.tasks) and not owned.unverified and not owned.gained
-        if not all_halted:
-            is_idle = not owned.tasks and self._membership.has_assignment
-            self._reporter.set_status(WorkerStatus.IDLE if is_idle else WorkerStatus.ACTIVE)
-        elif self._reporter.is_sole_worker:
+        if all_halted and self._reporter.is_sole_worker:
             partition, reason = next(reversed(halted.items()))
             self._commit_or_suspend()
             raise LogError(f"every partition of this slot is halted. Partition {partition}: {reason}")
-        else:
+        if all_halted:
             self._reporter.set_status(WorkerStatus.HALTED)
+        else:
+            is_idle = not owned.tasks and self._membership.has_assignment
+            self._reporter.set_status(WorkerStatus.IDLE if is_idle else WorkerStatus.ACTIVE)
 
-    # ---- rebalances -----------------------------------------------------------------------------------------------
+    # ---- rebalances --------------------------------------------------------------------------------------------------
 
     def _finish_rebalance(self) -> bool:
         """Raise any error from a rebalance callback, and resume the partitions that `_on_assign` paused.
@@ -505,14 +490,13 @@ class Worker:
     def _commit_or_suspend(self, *, verify_first: bool = False) -> None:
         """Commit all decisions and tables before releasing the partitions. If that aborts, suspend the tasks.
 
-        Otherwise the revoke triggered by `unsubscribe` or `close` would commit the checkpoint and offsets of the
-        aborted decisions without the decisions themselves.
+        Otherwise the next revoke would commit the aborted decisions' checkpoint and offsets, but not the decisions.
         """
         try:
             if verify_first:
                 with suppress(Stopped):  # a long restore is left to the next owner
                     self._verify_after_abort()
-            self._committer.commit(all_tables=True)
+            self._committer.commit(flush_all=True)
         except TransactionAbortedError as error:
             log.info("aborted while giving up partitions: their next owner decides again", why=str(error))
             self._suspend_tasks()
