@@ -16,12 +16,7 @@ from epochfence.log.archive_marks import needs_only_newest_entry
 from epochfence.log.file.archive_commands import ARCHIVE_DIRECTORY_KEY, ArchiveCommandResult, archived_checkpoint_key
 from epochfence.log.file.database import LogFile, Row
 from epochfence.protocol.decisions import Checkpoint
-from epochfence.protocol.ledgers import (
-    LEDGER_PREFIX,
-    LEDGER_ROW_PREFIX,
-    parse_ledger_response,
-    to_ledger_state,
-)
+from epochfence.protocol.ledgers import LEDGER_PREFIX, LEDGER_ROW_PREFIX, parse_ledger_response, to_ledger_state
 from epochfence.wire.codec import OutputDecoder, encode_checkpoint
 from epochfence.wire.schemas import INPUT_TOPICS
 

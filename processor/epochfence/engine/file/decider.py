@@ -110,6 +110,10 @@ class Decider:
             return False
         return (stat.st_dev, stat.st_ino) == self._file_id
 
+    def _require_same_file(self) -> None:
+        if not self.is_same_file:
+            raise LogError(f"{self._path} was deleted or replaced while it was in use")
+
     def set_commit_listener(self, listener: Callable[[int, CommitResult], None]) -> dict[int, PartitionTask]:
         """Call `listener(partition_id, result)` after each commit. Return the tasks by partition."""
         return {partition.partition_id: partition.set_commit_listener(listener) for partition in self._partitions}
@@ -119,9 +123,8 @@ class Decider:
         self._log.require_side_files()
 
     def decide(self, events: Sequence[EventToAppend]) -> BatchResult:
-        """Decide these events in one transaction. If it raises, nothing was written."""
-        if not self.is_same_file:
-            raise LogError(f"{self._path} was deleted or replaced while it was in use")
+        """Decide these events in one transaction. If it raises, nothing was written, except perhaps on a DiskError."""
+        self._require_same_file()
         acks: list[AppendAck] = []
         partition_count = self.topic_metadata.partition_count
         partition_ids = {partition_for_key(event.key, partition_count) for event in events}
@@ -162,8 +165,7 @@ class Decider:
 
     def run_archive_command(self, command: bytes, value: bytes) -> tuple[ArchiveCommandResult, list[DecisionRecord]]:
         """Run a step of `epochfence archive`, which cannot write to the file itself. `value` has JSON arguments."""
-        if not self.is_same_file:
-            raise LogError(f"{self._path} was deleted or replaced while it was in use")
+        self._require_same_file()
         if command == archive_commands.EXPIRE:
             return self._call_with_json(self._expire_calls, value)
         if command == archive_commands.DROP:
@@ -207,12 +209,12 @@ class Decider:
     ) -> tuple[ArchiveCommandResult, list[DecisionRecord]]:
         """Expire a batch of old calls. The result is the time before which records may be archived.
 
-        Replaying the log must lead to the same state, so calls cannot simply be deleted. Instead, shorten the retention
-        for a moment: each flush expires the calls that closed before `stream_time_ms - retention_ms`. A fixed retention
+        A replay must lead to the same state, so calls cannot simply be deleted. But each flush expires the calls that
+        closed before `stream_time_ms - retention_ms`, so this shortens the retention for one flush. A fixed retention
         (a day, say, rather than "until archived") is not shortened, and the flushes only advance idle partitions' time.
 
-        It is all one commit, so no other event sees the short retention. And a call cannot outlast its undo, which is
-        logged as a separate call, possibly in another partition.
+        All partitions share one commit, so that no other event sees the short retention, and so that no call outlasts
+        its undo, which is logged as a separate call, possibly in another partition.
         """
         now_ms, configured = wall_clock_ms(), self._parameters
         if trust_clock:
@@ -269,7 +271,6 @@ class Decider:
         return min((due_s for due_s in times_s if due_s is not None), default=None)
 
     def poll_timeouts(self) -> list[EventToAppend]:
-        """Return the watchdog's Timeout events for overdue calls."""
         now_ms = wall_clock_ms()
         steady_ms = self._clock.update(now_ms, since_boot_ms())
         events = [event for partition in self._partitions for event in partition.poll_timeouts(now_ms, steady_ms)]

@@ -37,10 +37,8 @@ def _is_recently_used(key: bytes, record: CallRecord, cutoff_ms: int) -> bool:
     Its `closed_at_ms` cannot tell. That comes from a clock that lags after a forward jump of the wall clock, so a row
     that closed just now can look weeks old.
     """
-    if is_ledger_row(key):
-        return True
-    # Merely querying a call rewrites its row, so go by the start of its latest attempt or undo.
-    return record.live_since_ms >= cutoff_ms
+    # Merely querying a call rewrites its row, so for a call go by the start of its latest attempt or undo.
+    return is_ledger_row(key) or record.live_since_ms >= cutoff_ms
 
 
 def find_open_call_dependencies(

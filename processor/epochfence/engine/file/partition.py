@@ -10,12 +10,7 @@ batch of events, the file's owner (`Decider`) opens a SQLite transaction and cal
 
 Between batches, `poll_timeouts` asks the watchdog for Timeout events for overdue calls.
 
-If the system clock jumped a year ahead by mistake, calls must not all expire or time out. Hence several clocks:
-
-    now_ms            the wall clock, which timestamps events and decisions
-    steady_ms         the wall clock, ignoring a large forward jump until it has lasted ten minutes
-    stream_time_ms    expires old calls. It follows the event timestamps up to `steady_ms`, and never goes back
-    time.monotonic()  measures how long the watchdog has watched a call
+`now_ms` is the wall clock, and `steady_ms` the same without a recent forward jump. decider.py compares the clocks.
 """
 
 import time
@@ -65,7 +60,6 @@ class FilePartition:
         self._parse_input_ends = partial(parse_input_ends, output_decoder)
         self._bytes_since_pack = PACK_BYTES  # due at once: the previous processor may have left rows to compress
 
-        # Recover from `epoch-table`, which holds the latest state of each call.
         table = FileTable(partition_id, log, output_decoder, lambda: self._now_ms)
         # On Kafka, the consumer group's offsets reveal lost decisions. A file is lost or kept as a whole.
         group_offsets = (0,) * len(INPUT_TOPICS)
@@ -115,11 +109,10 @@ class FilePartition:
         return self._task.stream_time_ms
 
     def configure(self, parameters: Parameters) -> None:
-        """Set new parameters. The next commit records them, and they take effect in the transactions after it."""
         self._task.configure(parameters)
 
     def flush(self, steady_ms: int) -> Sequence[DecisionRecord]:
-        """Write the buffered events, the changed call states and the decisions. Return the decisions."""
+        """Write the buffered events, the changed call states and the decisions."""
         # Events go first: to save space, a call's state may point to the arguments in its stored event.
         for input_index, rows in enumerate(self._event_rows):
             if rows:
@@ -147,16 +140,14 @@ class FilePartition:
         self._clear()
         result = self._task.on_commit()
         self._rejections.add(result.rejection_counts)
-        table_changes = result.table_changes
         if self._listener is not None:
             self._listener(self.partition_id, result)
         if self._watchdog is not None:
             # Events are decided as they are written, so no attempt has spent time in a backlog.
-            self._watchdog.observe(table_changes.changed.values(), time.monotonic(), just_started=True)
-            self._watchdog.remove_expired(table_changes.expired)
+            self._watchdog.observe(result.table_changes.changed.values(), time.monotonic(), just_started=True)
+            self._watchdog.remove_expired(result.table_changes.expired)
 
     def set_commit_listener(self, listener: Callable[[int, CommitResult], None]) -> PartitionTask:
-        """Call `listener(partition_id, result)` after each commit. Return the partition's task."""
         self._listener = listener
         return self._task
 
@@ -178,15 +169,10 @@ class FilePartition:
 
     @property
     def next_due_s(self) -> float | None:
-        """The monotonic time at which the next watchdog timeout may be due."""
         return None if self._watchdog is None else self._watchdog.next_due_s
 
     def poll_timeouts(self, now_ms: int, steady_ms: int) -> list[Timeout]:
-        """Return Timeouts for overdue calls.
-
-        Deadlines are compared with `steady_ms`. Stream time stays ahead after the clock is set back, so it would time
-        calls out early.
-        """
+        """Deadlines are compared with `steady_ms`, because stream time stays ahead after the clock is set back."""
         self._rejections.flush_due()  # an idle partition has no commit to do this
         if self._watchdog is None:
             return []

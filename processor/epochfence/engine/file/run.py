@@ -3,7 +3,7 @@
 import os
 import time
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, closing, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -35,20 +35,19 @@ def run_file_processor(
 
     Raises LogError if the log is inconsistent, and UsageError or ClusterError if the file cannot be written.
     """
+    is_foreground = idle_timeout_s is None
     try:
-        decider = Decider(path, options.prefix, options.parameters, options.watchdog_grace_ms)
-        try:
-            is_foreground = idle_timeout_s is None
-            with _serve_metrics_if_enabled(decider, options, should_stop, required=is_foreground) as check_stop:
-                server = Server(decider, path, idle_timeout_s)
-                try:
-                    on_ready(tuple(range(decider.topic_metadata.partition_count)))
-                except BaseException:
-                    server.close()
-                    raise
-                server.run(check_stop)
-        finally:
-            decider.close()
+        with (
+            closing(Decider(path, options.prefix, options.parameters, options.watchdog_grace_ms)) as decider,
+            _serve_metrics_if_enabled(decider, options, should_stop, required=is_foreground) as check_stop,
+        ):
+            server = Server(decider, path, idle_timeout_s)
+            try:
+                on_ready(tuple(range(decider.topic_metadata.partition_count)))
+            except BaseException:
+                server.close()
+                raise
+            server.run(check_stop)
     finally:
         lock.release()
 

@@ -199,8 +199,7 @@ class Server:
         except BlockingIOError:
             pass
         except OSError:
-            # The next read detects the disconnect.
-            client.send_buffer.clear()
+            client.send_buffer.clear()  # the next read detects the disconnect
         if len(client.send_buffer) > _MAX_SEND_BUFFER_BYTES:
             self._disconnect(client)
             # Drop its queued events: after reconnecting, it resends those that are not in the file.

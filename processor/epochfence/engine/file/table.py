@@ -4,15 +4,8 @@ A partition's table has one row per call, and a checkpoint row that says how far
 (*closed*) calls stay until they expire, and can be far more numerous than open ones. So startup loads only the open
 calls into memory, and a closed one is read when needed, for example when a late result arrives for it.
 
-In each transaction, the processor calls:
-
-1. `get_record` for each call that it needs and does not have in memory;
-2. `list_closed_before` to find the calls to expire, each of which it also reads with `get_record`;
-3. `stage` to write the changes;
-4. `commit` or `abort`, according to the outcome of the SQLite transaction.
-
 The table also has a row for each *ledger*, a named list that clients keep in the log. These rows are read and expired
-like closed calls, but `closed_count` excludes them.
+like closed calls, but `closed_count` excludes them. engine/closed_calls_on_disk.py documents the methods.
 """
 
 import math
@@ -53,19 +46,16 @@ class FileTable:
             yield self._decoder.decode_record(value)
 
     def iter_lingering_calls(self) -> Iterator[CallRecord]:
-        """Yield the closed calls whose side effect may still exist."""
-        is_lingering_column = "is_late"
+        is_lingering_column = "is_late"  # caches `has_lingering_effect`
         for _, value, _ in self._log.query_table(self._partition, is_lingering_column):
             yield self._decoder.decode_record(value)
 
     def clear(self) -> None:
-        """Delete all rows of the partition, including its checkpoint."""
         self._write([], [key for key, _, _ in self._log.query_table(self._partition, "true")])
         self.closed_count = 0
         self._reset_transaction()
 
     def fill(self, rows: Iterable[KeyValueRow]) -> None:
-        """Replace the table with these rows. The last row for a key wins, and a value of None deletes it."""
         latest_by_key: dict[bytes, bytes | None] = {}
         for key, value in rows:
             latest_by_key.pop(key, None)
@@ -76,7 +66,6 @@ class FileTable:
         self.closed_count = self._log.count_closed(self._partition)
 
     def get_record(self, call_id: str) -> CallRecord | None:
-        """Return the record of a closed call or a ledger, or None."""
         rows = self._log.query_table(self._partition, '"key" = ? AND closed_at_ms IS NOT NULL', call_id.encode())
         if not rows:
             return None
@@ -85,15 +74,10 @@ class FileTable:
         return self._decoder.decode_record(rows[0][1])
 
     def list_closed_before(self, before_ms: int) -> list[tuple[int, str]]:
-        """Return (closed_at_ms, call_id) for the calls that closed before `before_ms`, oldest first."""
         rows = self._log.list_closed_before(self._partition, before_ms) if before_ms > self._oldest_ms else []
         return [(closed_at_ms, key.decode()) for closed_at_ms, key in rows]
 
     def stage(self, table_changes: TableChanges, rows: list[KeyValueRow]) -> None:
-        """Write the changed records and the checkpoint, and delete the expired calls.
-
-        `rows` is their encoded form: a checkpoint tombstone, the changed calls, the expired calls, the new checkpoint.
-        """
         _tombstone, *values, checkpoint = (value or b"" for _, value in rows)
         changed_values = values[: len(table_changes.changed)]
         written = list(map(_to_table_row, table_changes.changed.values(), changed_values))
@@ -143,11 +127,10 @@ def parse_input_ends(decoder: OutputDecoder, value: bytes) -> list[int] | None:
 
 def _to_table_row(record: CallRecord, value: bytes) -> TableRow:
     is_closed = record.closed_at_ms is not None
-    # A record repeats the arguments of the event that opened the call. Given that event's offset, the file can store a
-    # reference to them instead of a second copy.
-    opening_offset = record.incarnation
+    # A record repeats the arguments of the event that opened the call. Given that event's offset (`incarnation`), the
+    # file can store a reference to them instead of a second copy.
     arguments_source = None
-    if is_closed and opening_offset is not None and record.arguments:
-        arguments_source = (opening_offset, record.arguments)
+    if is_closed and record.incarnation is not None and record.arguments:
+        arguments_source = (record.incarnation, record.arguments)
     is_lingering = is_closed and has_lingering_effect(record)
     return TableRow(record.call_id.encode(), value, record.closed_at_ms, is_lingering, arguments_source)
