@@ -103,7 +103,7 @@ class _SlotIndex:
 
 
 class MemoryCallStore:
-    """An in-memory TransactionalCallStore.
+    """An in-memory TransactionalCallStore (closed_calls_on_disk.py documents the methods).
 
     Every allocated slot is in exactly one expiry queue: `_slots_by_period`, `_expiring_soon` or `_expiring_now`. A slot
     is not moved when its call closes again or its ledger is extended, so it may come up early and be rescheduled.
@@ -128,7 +128,6 @@ class MemoryCallStore:
         return (self._decode_slot(slot) for slot, body in enumerate(self._slots.bodies) if body)
 
     def iter_lingering_calls(self) -> Iterator[CallRecord]:
-        """Yield the closed calls whose side effect may still exist."""
         return (self._decode_slot(self._slots.find(call_id)) for call_id in sorted(self._lingering_ids))
 
     def get_record(self, call_id: str) -> CallRecord | None:
@@ -178,7 +177,6 @@ class MemoryCallStore:
             self.closed_count -= not is_ledger_key(call_id)
 
     def list_closed_before(self, before_ms: int) -> list[tuple[int, str]]:
-        """Return (closed_at_ms, call_id) for the calls that closed before `before_ms`, oldest first."""
         slots, expired = self._slots, []
         while self._period_heap and self._period_heap[0] * _PERIOD_MS < before_ms:
             for slot in self._slots_by_period.pop(heapq.heappop(self._period_heap)):

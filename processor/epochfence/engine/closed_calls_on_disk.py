@@ -29,8 +29,7 @@ _FILL_BATCH_SIZE: Final = 5_000
 class KeyValueStore(Protocol):
     """A sorted key-value store. Failures raise EpochfenceError."""
 
-    def get(self, key: bytes) -> bytes | None:
-        """Return the value, or None if the key is missing."""
+    def get(self, key: bytes) -> bytes | None: ...
 
     def write(self, changes: list[KeyValueRow]) -> None:
         """Write the changes atomically. The last change to a key wins."""
@@ -61,8 +60,7 @@ class TransactionalCallStore(ClosedCallStore, Protocol):
     def commit(self) -> None:
         """Apply the staged changes once the log has committed."""
 
-    def abort(self) -> None:
-        """Drop the staged changes."""
+    def abort(self) -> None: ...
 
 
 class TableStore(TransactionalCallStore, Protocol):
@@ -74,8 +72,7 @@ class TableStore(TransactionalCallStore, Protocol):
     def iter_open_calls(self) -> Iterator[CallRecord]:
         """Yield the calls that are not closed. Raises DecodeError."""
 
-    def clear(self) -> None:
-        """Empty the store."""
+    def clear(self) -> None: ...
 
     def fill(self, rows: Iterable[KeyValueRow]) -> None:
         """Replace the contents with these `epoch-table` rows, applied in order."""
@@ -148,7 +145,7 @@ class StoredTable:
             if len(self._staged) >= _FILL_BATCH_SIZE:
                 self._flush()
         self._flush()
-        # Starting at \1 skips the ledgers.
+        # Ledgers' keys start with \0, so starting at \1 skips them.
         closed_rows = self._store.scan(self._closed_prefix + b"\1", _get_prefix_end(self._closed_prefix))
         self._closed_count = sum(1 for _ in closed_rows)
         if checkpoint_bytes is not None:
@@ -188,7 +185,8 @@ class StoredTable:
         expired: list[tuple[int, str]] = []
         if before_ms <= self._scan_from_ms:
             return expired
-        start, prefix_len = self._expiry_prefix + _encode_sortable_time(self._scan_from_ms), len(self._expiry_prefix)
+        start = self._expiry_prefix + _encode_sortable_time(self._scan_from_ms)
+        prefix_len = len(self._expiry_prefix)
         oldest_ms = before_ms
         for key, _ in self._store.scan(start, _get_prefix_end(self._expiry_prefix)):
             closed_at_ms = int.from_bytes(key[prefix_len : prefix_len + 8], "big")

@@ -3,9 +3,8 @@
 Decisions are numbered by `seq`, from 1. The decisions of one Kafka transaction are a *run*, and its last one carries a
 *checkpoint* of the processor's position.
 
-The newest record cannot simply be trusted, because a transaction can be *torn*: a delayed commit or abort request ends
-the producer's next transaction halfway. So a run counts only once it is *sealed* by a checkpoint that continues the
-previous one. The `Seal` class checks this, and discards the other runs as *void*. See docs/protocol.md.
+The newest record cannot simply be trusted, because a transaction can be *torn*, only partly visible. A run counts only
+once it is *sealed* by a checkpoint that continues the previous one (protocol/seal.py).
 """
 
 from collections.abc import Callable, Iterator
@@ -22,6 +21,7 @@ from epochfence.wire.codec import OutputDecoder
 from epochfence.wire.errors import DecodeError
 
 _T = TypeVar("_T")
+_Runs = Iterator[list[LoggedDecision]]
 
 RESTORE_HINT = "restore the topic from a copy, or begin with an empty log under another topic_prefix"
 
@@ -41,13 +41,6 @@ class _WindowScan:
     trailing_gap_seq: int | None = None
     """The start of a gap after the last sealed decision. It may be just a torn transaction."""
     has_unsealed: bool = False
-
-
-class _CheckpointSearch(NamedTuple):
-    oldest_seq: int | None
-    """The first sealed seq in the window, if any."""
-    following_runs: Iterator[list[LoggedDecision]] | None
-    """The runs after the checkpoint, or None if it was not found."""
 
 
 class DecisionsTopic:
@@ -108,28 +101,30 @@ class DecisionsTopic:
             if first.seq != 1:
                 raise self.build_gap_error(f"seq {first.seq} is its first decision, at offset {record.offset}")
 
-    def find_runs_after(self, base: Checkpoint | None, bounds: Bounds) -> Iterator[list[LoggedDecision]] | None:
+    def find_runs_after(self, base: Checkpoint | None, bounds: Bounds) -> _Runs | None:
         """Return the sealed runs after `base`, the checkpoint of the saved state (`epoch-table`), or all without one.
 
         Return None if `base` was never sealed. Raise LogError if decisions after it were deleted.
         """
         base_seq = 0 if base is None else base.seq
         window_starts = [bounds.earliest] if base is None else iter_search_starts(bounds)  # ever further back
-        search = _CheckpointSearch(oldest_seq=None, following_runs=None)
+        oldest_seq = None
         for start in window_starts:
-            search = self._search_window(start, bounds, base, base_seq)
-            if search.following_runs is not None:
-                return search.following_runs
-            if search.oldest_seq is not None and search.oldest_seq <= base_seq:
+            oldest_seq, following_runs = self._search_window(start, bounds, base, base_seq)
+            if following_runs is not None:
+                return following_runs
+            if oldest_seq is not None and oldest_seq <= base_seq:
                 return None  # the window reaches back far enough, yet no sealed run ends with `base`
         # The last window was the entire topic, and all of it is newer than `base`. It must follow without a gap.
-        if search.oldest_seq != base_seq + 1:
+        if oldest_seq != base_seq + 1:
             reason = f"epoch-table ends at seq {base_seq}, and the decisions after it are gone: offsets begin at"
             raise self.build_error(f"{reason} {bounds.earliest}")
         return self._read_sealed_runs(bounds.earliest, bounds)
 
-    def _search_window(self, start: int, bounds: Bounds, base: Checkpoint | None, base_seq: int) -> _CheckpointSearch:
-        """Read from offset `start` until a sealed run ends with `base`, or goes past it."""
+    def _search_window(
+        self, start: int, bounds: Bounds, base: Checkpoint | None, base_seq: int
+    ) -> tuple[int | None, _Runs | None]:
+        """Return the first sealed seq from offset `start`, and the runs after `base` if a sealed run ends with it."""
         oldest_seq = None
         runs = self._read_sealed_runs(start, bounds)
         for run in runs:
@@ -139,12 +134,12 @@ class DecisionsTopic:
             if oldest_seq is None:
                 oldest_seq = first.seq
             if last.checkpoint == base:
-                return _CheckpointSearch(oldest_seq, following_runs=runs)  # the rest of the iterator
+                return oldest_seq, runs  # the rest of the iterator
             if last.seq > base_seq:
                 break
-        return _CheckpointSearch(oldest_seq, following_runs=None)
+        return oldest_seq, None
 
-    def _read_sealed_runs(self, start: int, bounds: Bounds) -> Iterator[list[LoggedDecision]]:
+    def _read_sealed_runs(self, start: int, bounds: Bounds) -> _Runs:
         """Yield the sealed runs from offset `start`. The first one may be truncated."""
         topic, end = self._topic, bounds.high_watermark
         count, next_report_at = 0, 0
@@ -178,4 +173,4 @@ class DecisionsTopic:
         return self.build_error(reason, "`epochfence audit verify` lists all faults")
 
     def build_error(self, reason: str, hint: str = RESTORE_HINT) -> LogError:
-        return startup_error(self._topic, self._partition_id, reason, hint, LogError)
+        return startup_error(self._topic, self._partition_id, reason, hint)

@@ -1,9 +1,7 @@
 """Writes a partition's snapshots, which let a new client find the unfinished calls without reading the whole log.
 
 A snapshot is a Kafka header on a decision. It has an entry for each unfinished call, with the sequence numbers (`seq`)
-of that call's decisions, its *marks*: `[7, 9]` for a booking that opened and timed out. A failed undo that needs
-an operator has a negated seq: `[7, 9, -12]`. If it keeps failing, some of those marks are left out to save space, and
-the entry's `omitted` counts them.
+of that call's decisions, its *marks*: `[7, 9]` for a booking that opened and timed out (protocol/snapshot.py).
 
 The processor keeps these entries in memory. After a restart or an aborted transaction, it knows which calls are
 unfinished, but must restore their marks from the log. That can be slow, so the partition keeps deciding meanwhile:

@@ -102,7 +102,6 @@ class Recovery:
         self._decisions = DecisionsTopic(partition_id, history, self._decisions_topic, output_decoder, on_progress)
         self._table_topic = TableTopic(partition_id, history, topic_metadata, output_decoder, on_progress)
         self._store = store
-
         self._trust_table = trust_table
         self._accept_gaps = accept_gaps
 
@@ -218,17 +217,17 @@ class Recovery:
         table_checkpoint = table.checkpoint
         if table_checkpoint == target and self._trust_table:
             return RecoveryResult(self._build_state(target, table), rewrite=None)
-        if table_checkpoint is not None and table_checkpoint.seq > target.seq and not self._can_assume_no_loss():
+        if table_checkpoint is None:
+            return self._rebuild_table(table, target, bounds)
+        if table_checkpoint.seq > target.seq and not self._can_assume_no_loss():
             raise self._decisions.build_error(
                 f"epoch-table ends at seq {table_checkpoint.seq}, and the last decision has seq {target.seq}, before "
                 f"offset {bounds.high_watermark}: decisions were lost"
             )
-        if table_checkpoint is not None:
-            runs = self._decisions.find_runs_after(table_checkpoint, bounds) if self._trust_table else None
-            if runs is not None:
-                state = self._build_state(table_checkpoint, table)
-                return self._roll_forward(state, stale={}, runs=runs, target=target)
-            log.warning("the table is built again: no sealed decision has its checkpoint", partition=self._partition_id)
+        runs = self._decisions.find_runs_after(table_checkpoint, bounds) if self._trust_table else None
+        if runs is not None:
+            return self._roll_forward(self._build_state(table_checkpoint, table), stale={}, runs=runs, target=target)
+        log.warning("the table is built again: no sealed decision has its checkpoint", partition=self._partition_id)
         return self._rebuild_table(table, target, bounds)
 
     def _rebuild_table(self, table: LoadedTable, target: Checkpoint, bounds: Bounds) -> RecoveryResult:
@@ -331,7 +330,6 @@ class Recovery:
                     topic,
                     f"it is not the topic that was decided at seq {checkpoint.seq}: it has the id {topic_id}, and had "
                     f"{expected_ids.get(topic)}; it was deleted and created again",
-                    RESTORE_HINT,
                 )
 
     def _require_inputs(self, next_offsets: list[int]) -> None:
@@ -349,7 +347,6 @@ class Recovery:
                     topic,
                     f"it ends at offset {high_watermark}, but events up to offset {next_offset} were decided: records "
                     "were lost",
-                    RESTORE_HINT,
                 )
 
     def _require_replay_inputs(self, next_offsets: list[int]) -> None:
@@ -360,8 +357,9 @@ class Recovery:
                     topic,
                     f"epoch-table lacks the decisions about the records from offset {next_offset} on, and the records "
                     f"up to offset {earliest - 1} are gone: they cannot be folded again",
-                    RESTORE_HINT,
                 )
 
-    def _startup_error(self, topic: str, reason: str, hint: str, error_type: type[LogError] = LogError) -> LogError:
+    def _startup_error(
+        self, topic: str, reason: str, hint: str = RESTORE_HINT, error_type: type[LogError] = LogError
+    ) -> LogError:
         return startup_error(topic, self._partition_id, reason, hint, error_type)

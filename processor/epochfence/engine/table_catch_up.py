@@ -55,7 +55,7 @@ class TableReplayer:
         output_decoder: OutputDecoder,
         state: TaskState,
         target: Checkpoint,
-        archived_to: Checkpoint | None = None,
+        archived_to: Checkpoint | None,
     ) -> None:
         self._archive_end = None if archived_to is None else archived_to.inputs[0].next_offset  # in `tool-calls`
         self._partition_id = partition_id

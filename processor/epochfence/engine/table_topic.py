@@ -47,8 +47,6 @@ class LoadedTable:
 
 
 class TableTopic:
-    """A reader for one partition of `epoch-table`."""
-
     def __init__(
         self,
         partition: int,
@@ -108,8 +106,8 @@ class TableTopic:
             store.put_closed(call_id, value[FRAME_BYTES:], closed_at_ms, is_lingering=False)
             return
         record = self._output_decoder.decode_record(value)
-        # No processor writes such a row. Keep it under its key, so that a rebuild deletes it.
         if record.call_id != call_id:
+            # No processor writes such a row. Keep it under its key, so that a rebuild deletes it.
             open_records[call_id] = record
             return
         store.put(record, value)

@@ -204,7 +204,6 @@ class PartitionTask:
 
     @property
     def table_backlog(self) -> TableBacklog:
-        """The decisions not reflected in `epoch-table`, including uncommitted ones."""
         return TableBacklog(self.seq - self._table_seq, self._bytes_since_table)
 
     @property
@@ -245,7 +244,7 @@ class PartitionTask:
         return count
 
     def _decide_one(self, record: InputRecord, trailer: bytes, sink: Sink) -> bool:
-        """Decide a record. Return False if its schema is unavailable."""
+        """Return False if the record's schema is unavailable."""
         key, value = record.key, record.value
         if self._fused_path is not None and key is not None and value is not None:
             # The detector of repeated undos needs a Decision object, which the fused path does not create.
@@ -273,9 +272,8 @@ class PartitionTask:
         call_id = fallback_call_id(record.key, record.value) if event is None else event.call_id
         decision = self._partition.decide(event, record.key, call_id, is_routed_correctly, source)
         self._fallback_count += 1
-        # A snapshot refers only to the decisions that a reader needs to rebuild the call.
-        if self._snapshot_index is not None and (reference := to_snapshot_mark(decision)):
-            self._snapshot_index.record_decision(self._partition.calls[decision.call_id], reference)
+        if self._snapshot_index is not None and (mark := to_snapshot_mark(decision)):  # 0 if it changes nothing
+            self._snapshot_index.record_decision(self._partition.calls[decision.call_id], mark)
         if is_sender_fault(decision):
             count_rejections(self._rejection_counts, classify_rejection(decision.reason, source.topic, event))
         if resolution := classify_doubt_resolution(decision):
@@ -328,8 +326,8 @@ class PartitionTask:
     def seal(self, now_ms: int, sink: Sink, *, with_table: bool = True) -> int:
         """Prepare to commit: expire old calls, and write the last decision with the checkpoint.
 
-        `with_table` brings the table up to date, even if nothing new was decided. Returns the number of calls written
-        to it. Stream time is capped at `now_ms`.
+        `with_table` brings the table up to date, even if nothing new was decided. A store on disk implies it. Returns
+        the number of calls written to the table. Stream time is capped at `now_ms`.
         """
         if self._held_body is not None:
             self._seal_decisions(now_ms, sink)  # sets `_new_checkpoint`
@@ -452,8 +450,7 @@ class PartitionTask:
         self._rejection_counts = {}
         self._repeated_undos = 0
         if self._fused_path is not None:
-            # Discard any counts left by an exception in `decide`.
-            self._fused_path.drain_counts_into({})
+            self._fused_path.drain_counts_into({})  # discard any counts left by an exception in `decide`
 
 
 Committed = CommitResult  # its name in the releases up to 0.3.0

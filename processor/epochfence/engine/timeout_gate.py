@@ -160,6 +160,5 @@ class TimeoutGate:
             try:
                 self._cached_inputs = get_awaited_inputs(self._decode(timeout.key, timeout.value))
             except ClusterError:
-                # The schema is unavailable, so assume the worst case.
-                self._cached_inputs = REPLY_INPUTS
+                self._cached_inputs = REPLY_INPUTS  # the schema is unavailable, so assume the worst case
         return self._cached_inputs

@@ -31,7 +31,7 @@ class _WatchedEpoch:
     seen_s: float
     """When this process first saw the epoch, on the monotonic clock."""
     saw_start: bool
-    """If so, the monotonic clock gives its full age, and stream time is ignored."""
+    """Whether `seen_s` is also when the epoch started. Stream time is then ignored."""
     is_scheduled: bool
 
     def __init__(self, record: CallRecord, seen_s: float, saw_start: bool) -> None:
@@ -50,9 +50,8 @@ class Watchdog:
         self._in_grace: deque[tuple[float, list[str]]] = deque()
         """(seen_s, call_ids) of new epochs, oldest first. Most finish within the grace period and skip the heaps."""
         self._monotonic_heap: list[tuple[float, str]] = []
-        """(monotonic deadline, call_id). Entries of finished epochs are dropped lazily, in both heaps."""
         self._stream_time_heap: list[tuple[int, str]] = []
-        """(stream time deadline, call_id)."""
+        """Both heaps hold (deadline, call_id). Entries of finished epochs are dropped lazily."""
         self.observe(records, now_s)
 
     def observe(self, records: Iterable[CallRecord], now_s: float, *, just_started: bool = False) -> None:

@@ -1,15 +1,10 @@
 """The processor's fast path for requests to a ledger: a named append-only list that clients share through the log.
 
-A client can append an entry, read the ledger's state (`head`), or close it against further appends. An append may be
-conditional: if two clients both send "append if there are 3 entries", only the first succeeds. The state holds no
-entries. Each entry is stored in the processor's response, together with the sequence number (`seq`) of the response
-that holds the previous one, so a reader can walk the list backwards.
+protocol/ledgers.py describes the requests and has the reference rules, whose result this must equal. Raising
+`NeedsSlowPathError` falls back to those, which is done for every malformed request.
 
-The result must equal that of the slower reference rules in protocol/ledgers.py. Raising `NeedsSlowPathError` falls back
-to those, which is done for every malformed request.
-
-So that older programs can still read every topic, a request is stored in the schema of a tool call, and the state in a
-`CallRecord`. `decide` unpacks both, applies the request, and packs the new state.
+A request is stored in the schema of a tool call, and the ledger's state in a `CallRecord`. `decide` unpacks both,
+applies the request, and packs the new state.
 """
 
 from typing import Final

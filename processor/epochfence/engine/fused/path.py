@@ -42,9 +42,9 @@ class FusedPath:
         topic_metadata: TopicLayout,
         partition: Partition,
         decoders: tuple[EventDecoder, ...],
-        index: UnfinishedIndex | None = None,
+        unfinished_index: UnfinishedIndex | None,
     ) -> None:
-        self._unfinished_index = index
+        self._unfinished_index = unfinished_index
         self._partition_id = partition_id
         self._partition_count = topic_metadata.partition_count
         self._partition = partition
