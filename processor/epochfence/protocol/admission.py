@@ -64,8 +64,7 @@ def _check_tool_call(event: ToolCall, origin: Input, parameters: Parameters) -> 
     ):
         return Reason.MALFORMED
     if event.policy is Policy.REPLAY and not event.idempotency_key:
-        # Without an idempotency key, a replay would duplicate the effect.
-        return Reason.MALFORMED
+        return Reason.MALFORMED  # a replay would duplicate the effect
     if event.arguments is not None and len(event.arguments) > parameters.max_body_bytes:
         return Reason.OVERSIZED
     if origin.timestamp_ms - event.occurred_at_ms > parameters.retention_ms:

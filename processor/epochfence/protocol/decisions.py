@@ -1,6 +1,6 @@
 """The processor's output records: one `Decision` per input event, with the verdict and the call's new state.
 
-Each timeout raises the call's *epoch*, a counter that exposes late results. For a booking that is too slow:
+Each attempt to run a tool or its undo has a number, its *epoch*, that exposes late results. For a slow booking:
 
     ToolCall           opens the call, with a `Dispatch` that runs the tool in epoch 1
     Timeout, epoch 1   starts epoch 2, with a `Dispatch` that runs the undo (the *compensation*)
@@ -133,31 +133,29 @@ class Checkpoint:
 class Decision:
     """The processor's verdict on one input record, and the state of the call afterwards.
 
-    `seq` numbers the partition's decisions and `call_seq` the call's. A call is *committed* once its result or its undo
-    is accepted. `orphaned_effect` means that this event is a rejected result that may have had an effect, and
-    `unsettled` that such an effect awaits its undo. Only `decided_at_ms` and `checkpoint` are set after construction.
+    A call is *committed* once its result or its undo is accepted. `decided_at_ms` and `checkpoint` are added later.
     """
 
-    seq: int
+    seq: int  # numbers the partition's decisions
     call_id: str
-    call_seq: int
+    call_seq: int  # numbers the call's decisions
     verdict: Verdict
     reason: Reason
-    event: EventType
-    epoch: int | None  # as stated by the event
+    event: EventType  # this and the next four fields repeat the event
+    epoch: int | None
     outcome: Outcome | None
     cause: Cause | None
     execution_id: str | None
     input: Input
-    incarnation: int | None
+    incarnation: int | None  # the fields from here to `unsettled` are the call's state
     live_epoch: int  # the call's current epoch
     status: Status | None  # None if the decision involves no call record
     committed_epoch: int | None
     committed_by: CommittedBy | None
     committed_outcome: Outcome | None
     commit_seq: int | None
-    unsettled: bool
-    orphaned_effect: bool
+    unsettled: bool  # the effect of a rejected result still awaits its undo
+    orphaned_effect: bool  # this event is a rejected result that may have had an effect
     payload: bytes | None
     dispatch: Dispatch | None
     rules_version: int
@@ -226,10 +224,7 @@ class Decision:
 
     @property
     def is_question(self) -> bool:
-        """Whether the event only queried the call's state.
-
-        Even a rejection reports the state, so clients send a Timeout for epoch 1 of an incarnation that cannot exist.
-        """
+        """Whether the event is a state query: a Timeout that is meant to be rejected (conventions/state_queries.py)."""
         return (
             self.event is EventType.TIMEOUT
             and self.cause is Cause.OPERATOR
@@ -241,8 +236,8 @@ class Decision:
     def reports_effect(self) -> bool:
         """Whether a late result for this committed call is left to an operator. Always false under rules version 1.
 
-        Its effect may have survived the earlier undo. Each call chooses whether such effects are undone again or only
-        reported. One that chose the undo would now be `unsettled`.
+        That needs `Orphans.REPORT`. With `Orphans.COMPENSATE`, the call would be `unsettled` until it is undone again.
+        A result with the wrong incarnation belongs to another call.
         """
         return (
             self.orphaned_effect
@@ -261,7 +256,7 @@ EVENT_TYPES: Final = {
 }
 
 EventFields = tuple[EventType, int | None, Outcome | None, Cause | None, str | None]
-_NO_EVENT_FIELDS: Final[EventFields] = (EventType.NONE, None, None, None, None)
+_NO_FIELDS: Final[EventFields] = (EventType.NONE, None, None, None, None)
 
 
 def _extract_event_fields(event: Event) -> EventFields:
@@ -324,8 +319,7 @@ def build_stateless_rejection(
     rules_version: int = RULES_VERSION,
 ) -> Decision:
     """Reject an invalid event or one for an unknown call. `event` is None if the input could not be decoded."""
-    event_fields = _NO_EVENT_FIELDS if event is None else _extract_event_fields(event)
-    event_type, epoch, outcome, cause, execution_id = event_fields
+    event_type, epoch, outcome, cause, execution_id = _NO_FIELDS if event is None else _extract_event_fields(event)
     return Decision(
         seq=seq,
         call_id=call_id,

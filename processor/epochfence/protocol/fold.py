@@ -280,6 +280,7 @@ R27_RETRY_UNDO: Final = TransitionRow(27, "Compensation", "any",
     Verdict.FENCE, Reason.COMPENSATION_FAILED, "as row 17; at max_epochs ESCALATE EPOCHS_EXHAUSTED",
     action=_retry_compensation)
 
+# In order of precedence: the first matching row applies.
 ROWS: Final = (
     R1_OPEN, R2_OPEN_CANCELLED, R3_DUPLICATE_CALL, R4_CONFLICTING_CALL, R5_CANCEL_UNOPENED, R6_ILL_FORMED_UNKNOWN,
     R7_UNKNOWN_CALL, R8_WRONG_INCARNATION, R9_ILL_FORMED, R10_FUTURE_EPOCH, R11_STALE_EPOCH, R12_ALREADY_CANCELLED,
@@ -288,7 +289,6 @@ ROWS: Final = (
     R24_DUPLICATE_UNDO, R25_COMMIT_UNDO, R26_SETTLE, R27_RETRY_UNDO,
 )
 # fmt: on
-"""In order of precedence: the first matching row applies."""
 
 
 def match_row(record: CallRecord | None, event: Event, max_body_bytes: int) -> TransitionRow:

@@ -40,15 +40,14 @@ def _raise_if_violated(violation: str | None, decision: Decision) -> None:
 
 
 def _find_step_violation(before: CallRecord | None, after: CallRecord | None, decision: Decision) -> str | None:
-    """Check a call that has no record (`after` is None), a new record (`before` is None), or an existing one."""
-    if after is None:
+    if after is None:  # the call has no record
         if before is not None:
             return "a step removed a record"
         if decision.dispatch is not None or decision.verdict is not Verdict.REJECT or decision.call_seq:
             return "a decision without a record did more than reject"
         return None
     if before is None:
-        # `call_seq` counts the call's decisions. The first is a FENCE if the timeout arrived before the call itself.
+        # A new record. `call_seq` counts the call's decisions. The first is a FENCE if the timeout overtook the call.
         if decision.call_seq != 1 or decision.verdict not in (Verdict.OPEN, Verdict.FENCE):
             return "a record began with neither OPEN nor FENCE"
     elif after is not before:  # the record has changed, which always makes a new object
@@ -85,7 +84,7 @@ def find_transition_violation(
 
 
 def find_record_violation(record: CallRecord) -> str | None:
-    if (record.committed_epoch is None) != (record.status is not Status.COMMITTED):
+    if (record.committed_epoch is not None) != (record.status is Status.COMMITTED):
         return "COMMITTED and a committed epoch do not go together"
     if record.status is Status.INFLIGHT and (record.kind is not Kind.CALL or record.live_epoch >= record.max_epochs):
         return "an INFLIGHT call has no epoch left for its compensation"

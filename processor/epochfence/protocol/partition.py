@@ -8,7 +8,10 @@ Writing a batch of decisions to the log can fail, and the state must then be as 
 
 A call *closes* once it is cancelled, or committed with no undo pending. A record expires `retention_ms` after its
 `closed_at_ms`, in *stream time* (the highest broker timestamp decided so far), so that a replay expires the same ones.
-For a ledger, `closed_at_ms` only times expiry: each write moves it at least the request's `keep_ms` into the future.
+
+A ledger is stored like a call: `calls`, `call_id` and `CallRecord` cover both. Its `closed_at_ms` only times expiry,
+and each write moves that at least `keep_ms` into the future. A request to a ledger is a deliberately malformed ToolCall
+(ledgers.py), so that rules without ledgers simply reject it.
 
 By default, all records are in `calls`. To save memory, the processor keeps the closed ones in a `ClosedCallStore`:
 
@@ -47,8 +50,7 @@ class TableChanges(NamedTuple):
 class ClosedCallStore(Protocol):
     """Holds the closed records as of the last commit. Its owner keeps it current."""
 
-    def get_record(self, call_id: str) -> CallRecord | None:
-        """Return the stored record, or None."""
+    def get_record(self, call_id: str) -> CallRecord | None: ...
 
     def list_closed_before(self, before_ms: int) -> list[tuple[int, str]]:
         """Return `(closed_at_ms, call_id)` for calls that last closed before this stream time, oldest first."""
@@ -66,7 +68,7 @@ class Partition:
     def __init__(self, parameters: Parameters, seq: int = 0, stream_time_ms: int = 0) -> None:
         self.parameters = parameters
         self.rules_version = parameters.rules_version
-        """The version of the protocol's decision rules. Changes only between transactions, and never decreases."""
+        """The version of the decision rules. Recovery sets it, as does `replay_decision`. `abort` leaves it alone."""
         self.seq = seq
         """The seq of the last decision."""
         self.stream_time_ms = stream_time_ms
@@ -122,24 +124,22 @@ class Partition:
         """Validate and apply one input. `call_id` only labels the rejection of an undecodable one (`event` None)."""
         seq = self.seq + 1
         reason = check_admission(event, key, is_correct_partition, origin, self.parameters)
-        if event is None or reason is not None:
-            assert reason is not None
-            supports_ledgers = self.rules_version >= MIN_LEDGER_RULES_VERSION
-            # A ledger request is a deliberately malformed ToolCall, so rules without ledgers simply reject it.
-            if reason is Reason.MALFORMED and supports_ledgers and is_ledger_request(event):
-                assert type(event) is ToolCall
-                decision = self._decide_ledger_request(event, origin, seq)
-            else:
-                rejected_id = call_id if event is None else event.call_id
-                # False is `orphaned_effect`.
-                decision = build_stateless_rejection(event, rejected_id, origin, seq, reason, False, self.rules_version)
-        else:
+        if reason is None:
+            assert event is not None
             before = self.get_record(event.call_id)
             # `fold` is the protocol's state machine, and `check_step` asserts its invariants.
             after, decision = fold(before, event, origin, seq, self.parameters.max_body_bytes, self.rules_version)
             check_step(before, after, decision)
             if after is not None:
                 self.replace_call(before, after)
+        elif reason is Reason.MALFORMED and self.rules_version >= MIN_LEDGER_RULES_VERSION and is_ledger_request(event):
+            assert type(event) is ToolCall
+            decision = self._decide_ledger_request(event, origin, seq)
+        else:
+            rejected_id = call_id if event is None else event.call_id
+            decision = build_stateless_rejection(
+                event, rejected_id, origin, seq, reason, orphaned_effect=False, rules_version=self.rules_version
+            )
         self.seq = seq
         if advances_stream_time:
             self.observe_timestamp(origin.timestamp_ms)
@@ -169,7 +169,7 @@ class Partition:
         return step.decision
 
     def restore_ledger(self, record: CallRecord) -> None:
-        """Insert a ledger whose earlier requests were archived, just before its next append. Not transactional."""
+        """Insert a ledger whose earlier requests were archived. Not transactional. Its next append sets its expiry."""
         self.calls[record.call_id] = record
 
     def drop_ledger(self, key: str) -> None:
@@ -236,8 +236,7 @@ class Partition:
 
     def _extend_ledger_retention(self) -> None:
         for key, keep_ms in self._keep_ms_by_ledger.items():
-            # Safe to mutate: this transaction created the record.
-            record = self.calls[key]
+            record = self.calls[key]  # safe to mutate: this transaction created it
             is_new = record.closed_at_ms is None
             if is_new and self._closed_store is None:
                 heapq.heappush(self._ledger_expiry_heap, (self.stream_time_ms + keep_ms, key))
@@ -270,8 +269,7 @@ class Partition:
             key = entry[1]
             record = self.calls.get(key)
             if record is None or record.closed_at_ms is None:
-                # The transaction that created the ledger was aborted.
-                continue
+                continue  # the transaction that created the ledger was aborted
             if record.closed_at_ms >= cutoff_ms:
                 heapq.heappush(self._ledger_expiry_heap, (record.closed_at_ms, key))
                 # If this transaction extended it, an abort must restore the earlier entry.

@@ -94,7 +94,7 @@ class UnfinishedIndex:
             entry.add(mark)
 
     def remove_expired(self, call_ids: list[str]) -> None:
-        """Remove expired calls. A closed call is still listed at that point only if it has a reported effect."""
+        """Remove expired calls. A closed call is still listed at that point only if its effect needs an operator."""
         for call_id in call_ids:
             self.entries.pop(call_id, None)
 

@@ -1,12 +1,13 @@
 """Write and read the markers that forward recovery leaves in the log.
 
 A call is *in doubt* when it has no result but may have had an effect, like an email whose request timed out. With
-forward recovery, the agent obtains the result instead of undoing the call. The processor knows nothing of this, but its
-decision on each event repeats the event's id. So the agent puts markers in the ids, as `CODE/NONCE DETAIL`:
+forward recovery (stored as "finish"), the agent obtains the result instead of undoing the call. The processor knows
+nothing of this, but each decision repeats its event's id. So the agent puts markers in the ids, as `CODE/NONCE DETAIL`:
 
-    1. the call opens                    .../3f9a finish
-    2. a lookup recovers its result      finished/c41d lookup
-    3. the agent keeps the effect        kept by the fence/07be 42
+    step                              CODE                DETAIL
+    1. the call opens                 (any)               finish
+    2. a lookup recovers its result   finished            lookup
+    3. the agent keeps the effect     kept by the fence   42
 
 If the caller is still waiting, step 2 closes the call. Otherwise the call has been aborted, and the processor rejects
 the result and asks for an undo, here in decision 42. The agent runs none, and replies with step 3 instead.
@@ -69,7 +70,7 @@ def format_recovered_reason(result_source: ResultSource, *, is_resent: bool = Fa
 
 
 def parse_result_source(success_decision: Decision) -> ResultSource | None:
-    """Return how the result was recovered, or None if it arrived on time."""
+    """Return how the result was recovered, or None if it arrived on time or its source is not a known one."""
     if not success_decision.input.event_id.startswith(_RECOVERED_PREFIX):
         return None
     detail = parse_event_reason(success_decision.input.event_id).detail.removesuffix(_RESENT_SUFFIX)
@@ -96,8 +97,8 @@ def parse_kept_result_seq(undo_reply: Decision) -> int | None:
 
 def classify_doubt_resolution(decision: Decision) -> DoubtResolution | None:
     """Return how the decision resolves an in-doubt call while keeping its effect, or None if it does not."""
-    closes_call = decision.verdict is Verdict.COMMIT or decision.verdict is Verdict.SETTLE  # at first, or once reopened
-    if not closes_call:
+    # COMMIT closes a call for the first time. SETTLE closes it again, after a late result has reopened it.
+    if decision.verdict is not Verdict.COMMIT and decision.verdict is not Verdict.SETTLE:
         return None
     if decision.outcome is Outcome.SUCCESS:  # a tool reports SUCCESS, whereas a reply to an undo request says OK
         return None if parse_result_source(decision) is None else DoubtResolution.FINISHED

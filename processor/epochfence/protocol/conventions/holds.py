@@ -1,17 +1,18 @@
 """Reference counting for calls that are shared through a deduplication key.
 
 A *transaction* here is a group of tool calls that roll back together. If two of them book a room with the same key,
-there is one booking, and it is undone only when both have rolled back. Each reference is a *hold*. Holds are entries
-in the call's *ledger*, a named append-only list in the log, and `fold` applies these rules:
+there is one booking, and it is undone only when both have rolled back. Each reference is a *hold*. `fold` computes the
+holders from the call's *ledger*, a named append-only list in the log:
 
-1. The opener (the call's parent, or else its conversation) holds the call from the start.
-2. A tool or transaction that repeats the key adds a hold. Any other repeat request adds none, but its conversation is
-   notified if the call is undone.
-3. A holder that rolls back releases its hold. The last release triggers the undo.
-4. A `ForcedUndo` triggers it regardless of holders.
-5. After either, the result is *withheld*: a repeat request gets neither the result nor a hold.
+    what happens        entry                       holders afterwards
+    A books the room                                ORIGINAL_CALLER
+    B repeats the key   RepeatRequest               ORIGINAL_CALLER, B
+    A rolls back        HoldRelease                 B
+    B rolls back        HoldRelease(is_last=True)   none, so the booking is undone
 
-Releases are appended with an expected entry count (compare-and-set), so a new hold cannot slip in before the last one.
+A `ForcedUndo` triggers the undo regardless of holders. Once the undo is triggered, the result is *withheld*: a repeat
+request gets neither the result nor a hold. Releases are appended with an expected entry count (compare-and-set), so a
+new hold cannot slip in before the last one.
 
 Version 0.3.0 may share the ledger. It reads `conversation` and `outer` (the holder's call_id) from each entry and
 honours `withheld`, but never writes releases. The stored JSON keys are fixed, so some differ from the field names.
@@ -26,32 +27,29 @@ from epochfence.protocol.conventions.ledgers import CallRef, EmptyEntry, Ledger
 
 
 class Holder(NamedTuple):
-    """A tool call or transaction. `nested_ledger_id` identifies the list of calls it made (None from 0.3.0)."""
+    """A tool call or transaction."""
 
     call_id: str
-    nested_ledger_id: str | None = None
+    nested_ledger_id: str | None = None  # identifies the list of calls that it made. 0.3.0 did not write it
 
 
-ORIGINAL_CALLER: Final = Holder("")
+ORIGINAL_CALLER: Final = Holder("")  # stands for the call's parent, or else its conversation
 
 _LEGACY_REQUIRED_FIELDS: Final = {"conversation": None, "outer": None}
 
 
 @dataclass(frozen=True, slots=True)
 class RepeatRequest:
-    """A request that reuses the call's key: its conversation label, and the tool or transaction that made it."""
+    """A request that reuses the call's key."""
 
-    conversation: str | None
-    holder: Holder | None
+    conversation: str | None  # is notified if the call is undone
+    holder: Holder | None  # the tool or transaction that made the request. Without one, it adds no hold
 
     def to_fields(self) -> dict[str, Any]:
-        if self.holder is None:
-            return {"conversation": self.conversation, "outer": None}
-        return {
-            "conversation": self.conversation,
-            "outer": self.holder.call_id,
-            "lineage": self.holder.nested_ledger_id,
-        }
+        fields = {"conversation": self.conversation, "outer": None}
+        if self.holder is not None:
+            fields |= {"outer": self.holder.call_id, "lineage": self.holder.nested_ledger_id}
+        return fields
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,16 +101,16 @@ def ledger(call_ref: CallRef) -> Ledger[HoldsEntry]:
 
 
 def withheld_flag(call_ref: CallRef) -> Ledger[EmptyEntry]:
-    """Return an empty ledger that serves as a one-way flag, set by closing the ledger against appends.
+    """Return a one-way flag, which is set by closing this empty ledger.
 
-    It is set before the result is withheld. Until then, a repeat request can skip reading thousands of holds.
+    While the flag is unset, the result is certainly not withheld, so a repeat request need not read all the holds.
     """
     return Ledger(f"withheld/{call_ref}", EmptyEntry.from_fields)
 
 
 @dataclass(frozen=True, slots=True)
 class FullyReleased(MappedEntry):
-    """A call whose last hold a rollback is about to release. `result_seq` locates the decision with its result."""
+    """Written just before a call's last hold is released. `result_seq` locates the decision with the call's result."""
 
     call_id: Annotated[str, JsonKey("call")]
     tool: str
@@ -120,7 +118,7 @@ class FullyReleased(MappedEntry):
 
 
 def fully_released_ledger(rollback_id: str) -> Ledger[FullyReleased]:
-    """Return the list of calls whose last hold this rollback has released, and which it must therefore undo."""
+    """Return the calls that a resumed rollback must check again, as it may have released their last hold."""
     return Ledger(f"last-released/{rollback_id}", FullyReleased.from_fields)
 
 
@@ -130,7 +128,7 @@ class HoldState:
     conversations: set[str] = field(default_factory=set)
     """Labels of the conversations that received the result by repeating the key."""
     was_shared: bool = False
-    """Whether the call ever had a holder other than its opener."""
+    """Whether the call ever had a holder other than ORIGINAL_CALLER."""
     is_withheld: bool = False
     is_undo_forced: bool = False
     final_release: HoldRelease | None = None
@@ -169,7 +167,7 @@ def _apply_repeat_request(state: HoldState, request: RepeatRequest, parent_id: s
     if request.holder is None:
         return
     if request.holder.call_id == parent_id and ORIGINAL_CALLER in state.holders:
-        return  # the opener repeats its own call
+        return  # the original caller repeats its own call
     state.holders.add(request.holder)
     state.was_shared = True
 

@@ -18,14 +18,9 @@ class NoEffectKind(Enum):
 
 
 class NoEffectReason(NamedTuple):
-    """A parsed FAILURE payload.
-
-    `text` is the earlier call's id for DUPLICATE. For REFUSED it is `ErrorClass: message`, or the raw payload if the
-    format is not recognised.
-    """
-
     kind: NoEffectKind
     text: str = ""
+    """For DUPLICATE, the earlier call's id. For REFUSED, `ErrorClass: message`, or an unrecognised payload as it is."""
 
 
 def parse_no_effect_reason(payload: bytes | None) -> NoEffectReason:

@@ -61,19 +61,17 @@ class DeliveryView:
     requested_at_ms = MetadataKey[int]("at_ms")
 
 
-_DELIVERY_ATTRIBUTE_BY_KEY = {
-    "digest": "digest",
-    "environment": "account_digest",
-    "lasting": "identity_digest",
-    "timeout_ms": "timeout_ms",
-    "has_write_after": "has_write_after",
-    "refused_for": "rejected_accounts",
-}
-
-
-def build_delivery_metadata(delivery: object, replica_id: str, requested_at_ms: int) -> dict[str, Any]:
-    stored = {key: getattr(delivery, name) for key, name in _DELIVERY_ATTRIBUTE_BY_KEY.items()}
-    return stored | {"by": replica_id, "at_ms": requested_at_ms}
+def build_delivery_metadata(delivery: Any, replica_id: str, requested_at_ms: int) -> dict[str, Any]:
+    return {
+        "digest": delivery.digest,
+        "environment": delivery.account_digest,
+        "lasting": delivery.identity_digest,
+        "timeout_ms": delivery.timeout_ms,
+        "has_write_after": delivery.has_write_after,
+        "refused_for": delivery.rejected_accounts,
+        "by": replica_id,
+        "at_ms": requested_at_ms,
+    }
 
 
 def build_received_metadata(replica_id: str) -> dict[str, Any]:

@@ -25,8 +25,7 @@ _START_WINDOW_PATTERN = re.compile(r"run within ([0-9]{1,9}) ms/.*")
 
 class DecidedEvent(Protocol):
     @property
-    def event_id(self) -> str:
-        """The id that its sender chose."""
+    def event_id(self) -> str: ...
 
     @property
     def decision_latency_ms(self) -> int:

@@ -13,10 +13,6 @@ from epochfence.protocol.conventions.ledgers.base import CallRef, Ledger, drop_n
 
 RESOURCE_PREFIX: Final = "resource/"
 
-# Stored JSON keys, which must never change.
-_PREVIOUS = "below"
-_ANCESTORS = "under"
-
 
 def _parse_optional_ref(stored: Any) -> CallRef | None:
     return None if stored is None else CallRef(*stored)
@@ -32,12 +28,12 @@ class ClaimPosition:
     """Enclosing calls that also claimed the resource."""
 
     def to_fields(self) -> dict[str, Any]:
-        return {_PREVIOUS: self.previous, **drop_none(**{_ANCESTORS: self.ancestors or None})}
+        return {"below": self.previous, **drop_none(under=self.ancestors or None)}
 
     @classmethod
     def from_fields(cls, fields: Fields) -> Self:
-        previous = _parse_optional_ref(fields[_PREVIOUS])
-        return cls(previous, tuple(CallRef(*ancestor) for ancestor in fields.get(_ANCESTORS, ())))
+        previous = _parse_optional_ref(fields["below"])
+        return cls(previous, tuple(CallRef(*ancestor) for ancestor in fields.get("under", ())))
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,8 +3,7 @@
 When a user edits a message, the tool calls of that turn and all later ones are rolled back. To find them, turns are
 recorded in ledgers (append-only lists in the log): by id in a `TurnMark`, or by content in a `TurnFingerprint`.
 
-A *bookmark* is a position in the conversation's list of tool calls. A `MappedEntry` is stored as a JSON object, in
-which `JsonKey` renames a field. `fit_into_label` shortens an id that is too long to store.
+A *bookmark* is a position in the conversation's list of tool calls.
 """
 
 from dataclasses import dataclass

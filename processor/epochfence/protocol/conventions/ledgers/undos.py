@@ -71,7 +71,7 @@ class UndoLeaseEntry(MappedEntry):
     refusal_reason: Annotated[str | None, JsonKey("refused")] = None
     """Set if the undo failed in a way that a retry cannot fix."""
     refused_epoch: int | None = None
-    """The call's epoch at that failure (None from 0.3.0). A new request for the undo raises it, and may try again."""
+    """The call's epoch at that failure, unless 0.3.0 wrote the entry. The undo may be tried again in a later epoch."""
     failed_attempt_seq: Annotated[int, JsonKey("failed_try")] = 0
     """Identifies a failed attempt by the log record that triggered it, so that other processes do not repeat it."""
     failed_at_ms: Annotated[int, JsonKey("failed_ms")] = 0
