@@ -48,12 +48,10 @@ class InputCursors:
         self.consumed_count = 0
         self._end_offsets = [bound.high_watermark for bound in bounds]
         self._lookaheads_left = _MAX_LOOKAHEADS
-        self._iterators: list[Iterator[LogRecord]] = []
-        self._heads: list[LogRecord | None] = []
         self._open_iterators(self.earliest_offsets)
 
     def _open_iterators(self, starts: Sequence[int]) -> None:
-        self._iterators = [
+        self._iterators: list[Iterator[LogRecord]] = [
             iter(self._history.read(topic, start, end))
             for topic, start, end in zip(self._topics, starts, self._end_offsets, strict=True)
         ]
@@ -105,8 +103,7 @@ class InputCursors:
     def fetch_record(self, topic_index: int, offset: int) -> LogRecord | None:
         """Read the record at `offset`, if any, without moving the cursor."""
         if not self.earliest_offsets[topic_index] <= offset < self._end_offsets[topic_index]:
-            # An out-of-range read would block on Kafka.
-            return None
+            return None  # an out-of-range read would block on Kafka
         record = next(iter(self._history.read(self._topics[topic_index], offset, offset + 1)), None)
         return record if record is not None and record.offset == offset else None
 
@@ -214,28 +211,24 @@ class InputMatcher:
 
     def _decode_input(self, topic_index: int, record: LogRecord, logged: Decision | None) -> ReplayInput:
         event = self._decoders[topic_index](record.key, record.value)
-        if logged is not None and logged.reason is Reason.UNDECODABLE and not self._should_recheck(record, logged):
-            event = None
+        if logged is not None and logged.reason is Reason.UNDECODABLE:
+            frame = (record.value or b"")[:FRAME_BYTES]
+            should_recheck = self._recheck_undecodable and frame == _get_known_frame(logged.rules_version, topic_index)
+            if not should_recheck:
+                event = None
         call_id = fallback_call_id(record.key, record.value) if event is None else event.call_id
         is_routed_correctly = is_in_partition(self._partition_id, record.key, self._topic_metadata.partition_count)
         return ReplayInput(topic_index, record, event, call_id, is_routed_correctly)
 
-    def _should_recheck(self, record: LogRecord, decision: Decision) -> bool:
-        topic_index = self._topic_metadata.input_topics.index(decision.input.topic)
-        schema_header = (record.value or b"")[:FRAME_BYTES]
-        return self._recheck_undecodable and schema_header == _get_input_schema_header(
-            decision.rules_version, topic_index
-        )
-
 
 @cache
-def _get_input_schema_header(rules_version: int, topic_index: int) -> bytes:
-    """Return the schema header that every processor of this rules version could decode on the topic."""
+def _get_known_frame(rules_version: int, topic_index: int) -> bytes:
+    """Return the frame (schema header) that every processor of this rules version could decode on the topic."""
     return get_frame(versioned_schema_name(rules_version, tuple(EVENT_SCHEMAS.values())[topic_index]))
 
 
 @cache
-def _get_bundled_schema_headers() -> frozenset[bytes]:
+def _get_bundled_frames() -> frozenset[bytes]:
     return frozenset(map(get_frame, (*schema_names(), *legacy_schema_names())))
 
 
@@ -244,7 +237,7 @@ def describe_unknown_schema(value: bytes | None, lookup: SchemaLookup) -> str | 
 
     Raises ClusterError if the schema source is unavailable.
     """
-    if value is None or value[:FRAME_BYTES] in _get_bundled_schema_headers():
+    if value is None or value[:FRAME_BYTES] in _get_bundled_frames():
         return None
     if value[:2] == codec.SINGLE_OBJECT_MAGIC and len(value) >= FRAME_BYTES:
         fingerprint = value[2:FRAME_BYTES]

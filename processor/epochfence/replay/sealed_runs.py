@@ -118,8 +118,7 @@ def _iter_completed_runs(seal: Seal[LoggedDecision], logged: LoggedDecision) -> 
         yield DecisionRun([logged], is_sealed=True, trailing_gap_seq=seal.trailing_gap_seq)
         return
     sealed = seal.add(logged, logged.decision.seq, logged.decision.checkpoint)
-    void = seal.drain_void()
-    if void:
+    if void := seal.drain_void():
         yield DecisionRun(void, is_sealed=False, trailing_gap_seq=seal.trailing_gap_seq)
     if sealed:
         yield DecisionRun(sealed, is_sealed=True)

@@ -64,11 +64,11 @@ def checkpoint_encoders() -> dict[bytes, Encoder]:
 
 @cache
 def generate_encoder_source(schema: str) -> EncoderSource:
-    classes = CLASSES
-    # Dataclasses may have gained fields since this version. Omit them so that they are read by name, unchecked.
-    if _parse_version(schema):
+    version, classes = _parse_version(schema), CLASSES
+    if version:
+        # Dataclasses may have gained fields since this version. Omit them so that they are read by name, unchecked.
         classes = {name: cls for name, cls in CLASSES.items() if issubclass(cls, tuple)}
-    return EncoderSource(parse_record(load_schema(schema)), classes, ENUMS, _parse_version(schema))
+    return EncoderSource(parse_record(load_schema(schema)), classes, ENUMS, version)
 
 
 @cache

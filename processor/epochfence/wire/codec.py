@@ -294,9 +294,9 @@ class OutputDecoder:
 
     def extract_chain_bytes(self, value: bytes, decision: Decision) -> bytes:
         """Return the bytes that the writer hashed: the value without its frame, and with a zeroed trailer."""
-        encode_checkpoint = checkpoint_encoders().get(value[2:FRAME_BYTES])
-        if encode_checkpoint is not None:
-            trailer = _encode_trailer(decision.decided_at_ms, decision.checkpoint, encode_checkpoint)
+        encoder = checkpoint_encoders().get(value[2:FRAME_BYTES])
+        if encoder is not None:
+            trailer = _encode_trailer(decision.decided_at_ms, decision.checkpoint, encoder)
             if value.endswith(trailer):
                 return value[FRAME_BYTES : -len(trailer)] + b"\0\0"
         return self._decisions.slice_before_field("decided_at_ms", value) + b"\0\0"

@@ -18,7 +18,6 @@ from epochfence.wire.source import codec_function_name
 class AppendingEncoderSource(BaseEncoderSource):
     def __init__(self, root: Record, enums: Mapping[str, type[StrEnum]], version: str = "") -> None:
         super().__init__(codec_function_name("encode", root, version), enums)
-        self.emitted_functions: set[str] = set()
         for name in ("BytesWriter", "put_long", "put_int", "put_bytes", "put_string"):
             self.bind(name, getattr(appending, name))
         self.bind("EncodeError", EncodeError)

@@ -33,7 +33,6 @@ class DecoderSource(SourceBuilder):
         self.enums = enums
         self.reject_unrecognized = reject_unrecognized
         self.is_legacy = bool(version)
-        self.emitted_functions: set[str] = set()
         self.table_names_by_enum: dict[str, tuple[str, str]] = {}
         for name in ("ONE_BYTE", "read_long", "read_int", "read_length", "read_branch"):
             self.bind(name, getattr(varint, name))
@@ -101,7 +100,7 @@ class DecoderSource(SourceBuilder):
     def emit_value(self, shape: Shape, target: str) -> None:
         match shape:
             case Primitive(name="long" | "int"):
-                self.emit_varint(target, f"read_{shape.name}")
+                self.emit_lookup(target, "ONE_BYTE", fallback=f"read_{shape.name}(b, i)")
             case Primitive(name="boolean"):
                 self.emit_boolean(target)
             case Primitive():
@@ -131,10 +130,11 @@ class DecoderSource(SourceBuilder):
         self.line(f"{target} = b[i:end].decode()" if is_string else f"{target} = b[i:end]")
         self.line("i = end")
 
-    def emit_varint(self, target: str, reader: str) -> None:
-        self.line(f"{target} = ONE_BYTE[b[i]]")
+    def emit_lookup(self, target: str, table: str, fallback: str) -> None:
+        """Emit code that decodes one byte with `table`, and calls `fallback` if the table has None for it."""
+        self.line(f"{target} = {table}[b[i]]")
         with self.block(f"if {target} is None:"):
-            self.line(f"{target}, i = {reader}(b, i)")
+            self.line(f"{target}, i = {fallback}")
         with self.block("else:"):
             self.line("i += 1")
 
@@ -157,11 +157,7 @@ class DecoderSource(SourceBuilder):
             table = self.bind(enum.name.upper(), tuple(map(members_by_byte.get, range(256))))
             self.table_names_by_enum[enum.name] = table, self.bind(f"{table}_SYMBOLS", members)
         table, symbols = self.table_names_by_enum[enum.name]
-        self.line(f"{target} = {table}[b[i]]")
-        with self.block(f"if {target} is None:"):
-            self.line(f"{target}, i = read_symbol(b, i, {symbols})")
-        with self.block("else:"):
-            self.line("i += 1")
+        self.emit_lookup(target, table, fallback=f"read_symbol(b, i, {symbols})")
 
     def emit_nullable(self, item: Shape, target: str) -> None:
         self.line("n = b[i]")

@@ -42,7 +42,6 @@ class EncoderSource(BaseEncoderSource):
     ) -> None:
         super().__init__(codec_function_name("encode", root, version), enums)
         self.classes = classes
-        self.emitted_functions: set[str] = set()
         for name in ("SMALL", "write_long", "write_int"):
             self.bind(name, getattr(varint, name))
         self.bind("SOME_SMALL", SOME_SMALL)

@@ -203,7 +203,7 @@ def _preview(value: Any) -> str:
 def _parse_enum(name: str, avro_type: dict[str, Any], value: Any) -> StrEnum:
     # Only normalize ASCII, because upper() maps some non-ASCII letters to ASCII ones.
     symbol = value.strip().upper() if isinstance(value, str) and value.isascii() else value
-    # Every enum's last symbol, for decoders only.
+    # UNRECOGNIZED, the last symbol of every enum, is only for decoders.
     if symbol not in avro_type["symbols"] or symbol == Outcome.UNRECOGNIZED:
         raise LineError(f"{name} must be one of {', '.join(avro_type['symbols'][:-1])}, not {_preview(value)}")
     return ENUMS[avro_type["name"]](symbol)

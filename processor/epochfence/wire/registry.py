@@ -157,7 +157,7 @@ def _parse_urls(url: str) -> list[SplitResult]:
     """Parse a comma-separated list. The error omits the input, which may contain a password."""
     try:
         addresses = [urlsplit(raw_url.strip()) for raw_url in url.split(",")]
-        # Reading .port raises ValueError for an invalid port.
+        # Any port will do. It is read only because that raises ValueError for an invalid one.
         is_valid = all(
             address.scheme in ("http", "https") and address.hostname and (address.port or 1) for address in addresses
         )

@@ -73,7 +73,7 @@ class SchemaResolver:
         except MemoryError:  # a local failure must not be logged as UNDECODABLE
             raise
         except Exception as error:  # noqa: BLE001 - the library raises many types for a schema that does not resolve
-            cause = _describe_error(error)
+            cause = type(error).__name__  # not its message, which may leak the value
             raise DecodeError(f"the writer's schema does not resolve to {self._reader_shape.name}: {cause}") from None
         if stream.tell() != end - offset:
             raise DecodeError("the writer's schema does not account for all of the value")
@@ -110,7 +110,7 @@ class SchemaResolver:
         except MemoryError:
             raise
         except Exception as error:  # noqa: BLE001 - fastavro raises many types for an invalid schema
-            raise DecodeError(f"the writer's schema is not an Avro schema: {_describe_error(error)}") from None
+            raise DecodeError(f"the writer's schema is not an Avro schema: {type(error).__name__}") from None
 
 
 def _sanitize_schema(schema: Any, depth: int) -> Any:
@@ -171,11 +171,7 @@ class _Converter:
                 return self.convert_symbol(shape, value)
             case Fixed(), bytes() if len(value) == shape.size:
                 return value
-            case Primitive(name="string"), str():
-                return value
-            case Primitive(name="bytes"), bytes():
-                return value
-            case Primitive(name="boolean"), bool():
+            case (Primitive("string"), str()) | (Primitive("bytes"), bytes()) | (Primitive("boolean"), bool()):
                 return value
             case Primitive(name="int" | "long"), int() if type(value) is int and value in _RANGES[shape.name]:
                 return value
@@ -189,8 +185,3 @@ class _Converter:
             return self.enums[enum.name](value)
         except ValueError:
             raise DecodeError(f"the enum {enum.name} has a symbol that is not known here") from None
-
-
-def _describe_error(error: Exception) -> str:
-    """Return only the exception type, because its message may leak the value."""
-    return type(error).__name__

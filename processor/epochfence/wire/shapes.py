@@ -10,7 +10,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Any, Literal, cast
+from typing import Any, Literal, cast, get_args
 
 from epochfence.wire.errors import UnsupportedSchemaError
 
@@ -18,7 +18,7 @@ UNRECOGNIZED = "UNRECOGNIZED"
 """The default symbol of every enum. An old reader sees it in place of a newer symbol."""
 
 PrimitiveName = Literal["string", "bytes", "long", "int", "boolean"]
-PRIMITIVES = ("string", "bytes", "long", "int", "boolean")
+PRIMITIVES = get_args(PrimitiveName)
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 # No double underscores: generated code uses them to join nested field names.
 _FIELD_NAME = re.compile(r"[A-Za-z][A-Za-z0-9]*(_[A-Za-z0-9]+)*")

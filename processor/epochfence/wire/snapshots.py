@@ -1,8 +1,8 @@
 """Serialize snapshots as zlib-compressed JSON. The zlib checksum detects corruption.
 
 A snapshot lists a partition's unfinished calls, so that a new client need not read the whole log. It is stored in a
-record header of a decision with a checkpoint, and tied to it by the checkpoint's chain hash. Each call has *marks*: the
-sequence numbers of its decisions, negated for a failed undo that escalates it.
+record header of a decision with a checkpoint, and tied to that by the checkpoint's chain hash. Each call has *marks*,
+the sequence numbers of its decisions, some negated (protocol/snapshot.py).
 """
 
 import json

@@ -26,6 +26,7 @@ class SourceBuilder:
         self.name = name
         self.lines: list[str] = []
         self.globals: dict[str, Any] = {}
+        self.emitted_functions: set[str] = set()
         self._depth = 0
 
     def line(self, text: str = "") -> None:
