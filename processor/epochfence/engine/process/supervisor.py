@@ -82,8 +82,9 @@ class StopFlag:
             os._exit(128 + signum)
 
     def _watch_parent(self) -> None:
-        while os.read(0, 1):
-            pass
+        with suppress(ConnectionResetError):  # raised instead of EOF if the parent left a status unread
+            while os.read(0, 1):
+                pass
         if self._set_at is None:
             log.warning("the parent process is gone: leaving")
             self._set_at = time.monotonic()
