@@ -241,7 +241,7 @@ LEDGER = tuple(Mutant(*one, "ledger") for one in (
     ("an entry points to itself", _LEDGERS, "else new_state, ledger.newest_seq, parameters)", "else new_state, seq, parameters)"),
     ("an entry of any size", _LEDGERS, "len(body) > parameters.max_body_bytes", "False"),
     ("a change shortens the keeping", _LEDGERS, "        record.closed_at_ms = old_record.closed_at_ms\n", ""),
-    ("rules 2 know ledgers", _PARTITION, " and supports_ledgers", ""),
+    ("rules 2 know ledgers", _PARTITION, " and self.rules_version >= MIN_LEDGER_RULES_VERSION", ""),
     ("the last keep_ms of a transaction counts", _PARTITION, "max(keep_ms, self._keep_ms_by_ledger.get(after.call_id, 0))", "keep_ms"),
     ("a prolonged ledger is forgotten", _PARTITION, "            if record.closed_at_ms >= cutoff_ms:\n", "            if False:\n"),
     ("a prolonged ledger stays for ever", _PARTITION, "                heapq.heappush(self._ledger_expiry_heap, (record.closed_at_ms, key))\n", ""),
