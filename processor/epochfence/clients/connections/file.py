@@ -47,8 +47,7 @@ from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_BY_EVENT_CLASS
 
 Value = TypeVar("Value")
 
-_CLOSE_TIMEOUT_S = 10.0
-"""Time to wait for acknowledgements when the connection closes."""
+_CLOSE_TIMEOUT_S = 10.0  # for outstanding acknowledgements
 _HANDSHAKE_TIMEOUT_S = 10.0
 _WRITE_FAILURE_TTL_S = 10.0
 """A write failure expires, because an unready service gets no traffic whose success could clear it."""
@@ -105,8 +104,7 @@ class _LiveBuffer:
         self._decisions: list[_LiveDecision] = []
         self._size_bytes = 0
         self._waiter: asyncio.Future[None] | None = None
-        self.has_gap = False
-        """Whether decisions were dropped, after an overflow or a reconnect."""
+        self.has_gap = False  # decisions were dropped, after an overflow or a reconnect
 
     def offer(self, record: CommittedRecord, decoded: CommittedDecision | None) -> None:
         self._size_bytes += len(record.value or b"")
@@ -129,7 +127,6 @@ class _LiveBuffer:
         self.has_gap = False
 
     async def drain(self) -> list[_LiveDecision]:
-        """Wait for decisions, then remove and return all of them."""
         if not self._decisions and not self.has_gap:
             self._waiter = asyncio.get_running_loop().create_future()
             await self._waiter
@@ -164,15 +161,12 @@ class FileConnection(LogConnection):
         self._live_buffers: set[_LiveBuffer] = set()
         self._unacknowledged: dict[int, _PendingAppend] = {}
         self._last_request_id = 0
-        self._pings: dict[int, asyncio.Future[bool]] = {}
-        """Request id -> future that resolves to True on a response, or False if the socket is lost."""
+        self._pings: dict[int, asyncio.Future[bool]] = {}  # by request id. The result is False if the socket is lost
         self._can_ping = False
-        self._positions: dict[int, int] = {}
-        """Partition -> offset of the next decision to deliver."""
-        self._input_ends: dict[tuple[str, int], int] = {}
-        """(input topic, partition) -> end offset at the last connect."""
+        self._positions: dict[int, int] = {}  # partition -> offset of the next decision to deliver
+        self._input_ends: dict[tuple[str, int], int] = {}  # (input topic, partition) -> end offset at the last connect
         self._deferred_decisions: list[DecisionRecord] | None = None
-        """Live decisions that arrive while `_catch_up` reads the file. None at other times."""
+        """Live decisions that arrive while connecting, until `_catch_up` has read the file. None at other times."""
         self._outgoing: list[bytes] = []
         self._recent = RecentRecords(self._decode)
         self._short_searches = SearchQueue(self._read_file)
@@ -260,8 +254,7 @@ class FileConnection(LogConnection):
                     f"the processor of {self._path} runs epochfence {handshake['program']}, which this version "
                     "does not understand: stop the programs that use it, and this one starts its own"
                 )
-            topic_id = handshake["decisions"]
-            await self._catch_up(topic_id)
+            await self._catch_up(decisions_topic_id=handshake["decisions"])
             self._can_ping = handshake.get("ping", False)
         except BaseException:
             self._close_socket()
@@ -286,10 +279,7 @@ class FileConnection(LogConnection):
         raise ClusterError(f"the processor of {self._path} keeps exiting: see the log beside the file")
 
     async def _catch_up(self, decisions_topic_id: str) -> None:
-        """Read the decisions missed while disconnected, and resend events that were not written.
-
-        Live decisions are deferred meanwhile. `decisions_topic_id` comes from the handshake. Raises AnotherLogError.
-        """
+        """Read the decisions missed while disconnected, and resend unwritten events. Raises AnotherLogError."""
         unacknowledged = [pending.event for pending in self._unacknowledged.values()]
         read = partial(file_reading.read_catch_up_state, self._positions, self._watches.is_watched, unacknowledged)
         state = await self._read_file(read)
@@ -494,7 +484,6 @@ class FileConnection(LogConnection):
     async def _advance(
         self, records: list[DecisionRecord], positions: dict[int, int], initial_ends: Mapping[int, int]
     ) -> Batch:
-        """Move `positions` past records read from the file, and return them as a batch."""
         next_offsets = {record.partition: record.offset + 1 for record in records}
         positions |= next_offsets
         caught_up = all(positions[partition] >= end for partition, end in initial_ends.items())
@@ -533,11 +522,10 @@ class FileConnection(LogConnection):
 
     async def _fetch_row(self, partition: int, topic: str, offset: int) -> Row | None:
         """Read the record at `offset`, if any. `topic` excludes the prefix."""
-
-        def read(log: LogFile) -> list[Row]:
-            return list(log.read_rows(topic, partition, offset, offset + 1))
-
-        rows = await self._short_searches.submit((partition, topic, offset), read)  # the tuple is a sort key
+        sort_key = partition, topic, offset
+        rows = await self._short_searches.submit(
+            sort_key, lambda log: list(log.read_rows(topic, partition, offset, offset + 1))
+        )
         return rows[0] if rows else None
 
     async def _fetch_decisions_before(
@@ -572,7 +560,6 @@ def encode_record(event: Event, prefix: str) -> tuple[bytes, bytes]:
 
 
 def _with_open_file(path: Path, prefix: str, query: Callable[[LogFile], Value]) -> Value:
-    """Run `query` on the log file, adding the path to any SQLite error."""
-    # The file is opened each time, because a SQLite connection must not be used after a fork.
+    """Open the file for each query, because a SQLite connection must not be used after a fork."""
     with LogFile(path, prefix=prefix) as log, translate_file_errors(path):
         return query(log)

@@ -36,19 +36,13 @@ class CatchUpState(NamedTuple):
     topic_metadata: TopicLayout
     positions: dict[int, int]  # the end offsets of `decisions`
     input_ends: dict[tuple[str, int], int]
-    missed_decisions: list[DecisionRecord]
-    """Decisions about watched calls since the last positions."""
-    offset_by_request_id: dict[int, int]
-    """The offsets of events that were written but never acknowledged."""
+    missed_decisions: list[DecisionRecord]  # only those about watched calls
+    offset_by_request_id: dict[int, int]  # the events that were written but never acknowledged
 
 
 def read_catch_up_state(
-    positions: Mapping[int, int],
-    is_watched: Callable[[bytes], bool],
-    unacknowledged: Iterable[SentEvent],
-    log: LogFile,
+    positions: Mapping[int, int], is_watched: Callable[[bytes], bool], unacknowledged: Iterable[SentEvent], log: LogFile
 ) -> CatchUpState:
-    """Read what a disconnected client has missed since `positions`."""
     partitions = range(log.topic_metadata.partition_count)
     ends = {partition: log.end_offset("decisions", partition) for partition in partitions}
     missed = []
@@ -131,8 +125,7 @@ def read_unfinished_from(positions: Mapping[int, int], log: LogFile) -> tuple[li
             records += (DecisionRecord(partition, *row) for row in rows)
         next_offsets[partition] = tail_start
     if records:
-        # Clients must act only on durable decisions.
-        log.sync()
+        log.sync()  # clients must act only on durable decisions
     return records, next_offsets
 
 
@@ -171,7 +164,6 @@ def read_records_near(anchor: CommittedDecision, lookback: int, log: LogFile) ->
 
 
 def read_newest_checkpoint(decoder: OutputDecoder, log: LogFile) -> Checkpoint | None:
-    """Read the newest checkpoint of any partition, or None if there are no decisions yet."""
     checkpoints = []
     for partition in range(log.topic_metadata.partition_count):
         rows = log.query_table(partition, '"key" = ?', CHECKPOINT_KEY)
@@ -180,7 +172,6 @@ def read_newest_checkpoint(decoder: OutputDecoder, log: LogFile) -> Checkpoint |
 
 
 def read_call_records(decoder: OutputDecoder, log: LogFile) -> Iterator[CallRecord]:
-    """Yield the calls in the epoch table, skipping its checkpoint and ledger rows."""
     for partition in range(log.topic_metadata.partition_count):
         for _, _, key, value in log.read_table(partition):
             if key != CHECKPOINT_KEY and not is_ledger_row(key):

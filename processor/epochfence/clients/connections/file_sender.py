@@ -1,8 +1,4 @@
-"""A blocking, callback-based event producer for a file log.
-
-It has the same methods as the Kafka sender in `clients/sender.py`. As with a Kafka producer, the callbacks run in the
-caller's thread, during `send`, `poll` and `flush`.
-"""
+"""The `Sender` of `clients/sender.py` for a log in a file. Callbacks run during `send`, `poll` and `flush`."""
 
 import asyncio
 import queue
@@ -45,8 +41,7 @@ class FileSender:
 
     def send(self, request_id: int, event: Event) -> None:
         """Send an event, blocking while 5,000 are in flight. `request_id` is passed back to the callback."""
-        # Validate first, so that an invalid event raises here and is never counted as in flight.
-        encode_record(event, self._connection.prefix)
+        encode_record(event, self._connection.prefix)  # an invalid event raises here, before it counts as in flight
         while self.in_flight >= _MAX_IN_FLIGHT:
             self.poll(_POLL_TIMEOUT_S)
         self.in_flight += 1
@@ -62,8 +57,7 @@ class FileSender:
                 request_id, future = self._completed.get(timeout=max(0.0, deadline_s - time.monotonic()) or 1e-6)
             except queue.Empty:
                 return
-            # Drain the rest without waiting.
-            deadline_s = 0.0
+            deadline_s = 0.0  # drain the rest without waiting
             self.in_flight -= 1
             self._report(request_id, future)
 

@@ -264,7 +264,7 @@ class LogConnection(LogReader, ABC):
     async def decisions_before(
         self, found: CommittedDecision, enough: Callable[[CommittedDecision], bool]
     ) -> list[CommittedDecision]:
-        """Search the call's decisions backwards from `found` until one is `enough`. Return them oldest first."""
+        """Return the call's decisions before `found`, oldest first. Stop after the first that satisfies `enough`."""
         earlier = await self._search_cache(found.partition, lambda: self._recent.get_earlier_decisions(found, enough))
         if earlier is None:
             earlier = await self._fetch_decisions_before(found, enough)
@@ -274,8 +274,7 @@ class LogConnection(LogReader, ABC):
     async def decisions_near(self, found: CommittedDecision, back: int) -> list[CommittedDecision]:
         """Prefetch the call's decisions among roughly `back` records before `found`, unless they are cached."""
         if self._recent.covers(found.partition, found.offset):
-            # Nothing to prefetch: `decision` will be served from the cache.
-            return []
+            return []  # `decision` will be served from the cache
         return await self._fetch_decisions_near(found, back)
 
     async def max_body_bytes(self) -> int:
@@ -293,22 +292,18 @@ class LogConnection(LogReader, ABC):
         return search()
 
     @abstractmethod
-    async def _fetch_decision(self, partition: int, seq: int) -> CommittedDecision:
-        """Read the decision with this `seq` from the log. Raises LogError if there is none."""
+    async def _fetch_decision(self, partition: int, seq: int) -> CommittedDecision: ...
 
     @abstractmethod
-    async def _fetch_tool_call(self, partition: int, offset: int) -> ToolCall:
-        """Read the ToolCall at this offset from the log. Raises LogError if there is none."""
+    async def _fetch_tool_call(self, partition: int, offset: int) -> ToolCall: ...
 
     @abstractmethod
     async def _fetch_decisions_before(
         self, anchor: CommittedDecision, should_stop: Callable[[CommittedDecision], bool]
-    ) -> list[CommittedDecision]:
-        """Read the call's decisions before `anchor`, oldest first, until `should_stop` is true for one."""
+    ) -> list[CommittedDecision]: ...
 
     @abstractmethod
-    async def _fetch_decisions_near(self, anchor: CommittedDecision, lookback: int) -> list[CommittedDecision]:
-        """Read the decisions with `anchor`'s call_id among roughly `lookback` records before it."""
+    async def _fetch_decisions_near(self, anchor: CommittedDecision, lookback: int) -> list[CommittedDecision]: ...
 
     @abstractmethod
     async def _fetch_checkpoint(self) -> Checkpoint | None:

@@ -8,9 +8,7 @@ be too costly, so all calls share one producer and one background consumer, the 
 3. `_follow` tails the `decisions` topic. It passes each decision to the watches, a cache and the `read` iterators.
 
 Older records that the cache lacks are fetched in a thread, through `_run_query`.
-
-read_committed is not enough here: a delayed Kafka commit or abort can expose part of a transaction. So `SealFilter`
-holds decisions back until they are *sealed*, that is, until the checkpoint that ends their transaction arrives.
+Only *sealed* decisions are returned: those followed by the checkpoint that ends their transaction (`SealFilter`).
 """
 
 import asyncio
@@ -83,11 +81,7 @@ class KafkaConnection(LogConnection):
     """A Connection to a Kafka cluster. `epochfence.clients.connect` opens and closes it.
 
     A client cannot miss the decision about its event: the follower's start offsets are fixed before the first append,
-    and a call is watched before its event is appended.
-
-    The public names are fixed by the client API, where a "right" is an ACL. The base class serves lookups by calling
-    `_search_cache` and, on a miss, a `_fetch_*` method. It also supplies `_watches` (the subscriptions), `_written`
-    (the last acknowledged offsets) and `outage` (which tracks read and write failures).
+    and a call is watched before its event is appended. In method names, a "right" is an ACL.
     """
 
     def __init__(self, settings: Settings, bootstrap: str) -> None:
@@ -106,10 +100,10 @@ class KafkaConnection(LogConnection):
             # `reject_copy` raises LogError if `decisions` was copied from another topic.
             self._topic_metadata = fetch_topic_metadata(self._admin, config, settings.topic_prefix, reject_copy=True)
             self._inputs = InputTopics(settings, bootstrap, self._admin, self._topic_metadata.partition_count)
-            decisions_topic = self._topic = self._topic_metadata.decisions_topic
+            topic = self._topic = self._topic_metadata.decisions_topic
             missing = find_missing_acls(self._admin, "reader", settings.topic_prefix, (TOPIC,))  # every client reads
-            if Acl(TOPIC, decisions_topic, "READ") in missing:
-                raise missing_acl_error(f"read {decisions_topic}", f"READ on the topic {decisions_topic}")
+            if Acl(TOPIC, topic, "READ") in missing:
+                raise missing_acl_error(f"read {topic}", f"READ on the topic {topic}")
             self._reported_acls: set[Acl] = set()
             self._checked_roles: set[Role] = set()
             self._warn_missing_acls("reader", missing)
@@ -122,11 +116,10 @@ class KafkaConnection(LogConnection):
         self._producer = EventProducer(low_latency_sender_config(settings, bootstrap))
 
         # Reading.
-        decoder = OutputDecoder(self._schema_lookup)
-        self._decoder = decoder
-        self._seal_filter = SealFilter(self._topic, self._decoder)
+        decoder = self._decoder = OutputDecoder(self._schema_lookup)
+        self._seal_filter = SealFilter(topic, decoder)
         # Do not capture `self`: if `connect` is cancelled, only reference counting closes the Kafka clients.
-        self._recent = RecentRecords(lambda record: decode_committed(decisions_topic, record, decoder))
+        self._recent = RecentRecords(lambda record: decode_committed(topic, record, decoder))
         self._initial_positions = dict(self._follower_positions)
         self._feeds: set[FollowerFeed] = set()  # each passes the follower's fetches to one `read` iterator
         self._is_following = False
@@ -139,10 +132,8 @@ class KafkaConnection(LogConnection):
 
         # Background work.
         self._producer_thread = ThreadPool(1, "epochfence-producer")
-        # A dedicated thread keeps a backlog of lookups from exhausting the shared pool.
-        self._lookup_thread = ThreadPool(1, "epochfence-lookup")
-        # `committed_ends` must not queue behind lookups.
-        self._end_offsets_thread = ThreadPool(1, "epochfence-barrier")
+        self._lookup_thread = ThreadPool(1, "epochfence-lookup")  # a backlog must not exhaust the shared pool
+        self._end_offsets_thread = ThreadPool(1, "epochfence-barrier")  # `committed_ends` must not queue behind lookups
         self._tasks: list[asyncio.Task[None]] = []
         self._closing = False
         self._fatal_error: Exception | None = None  # once set, it fails every append
@@ -415,11 +406,7 @@ class KafkaConnection(LogConnection):
     async def _stream_fetches(
         self, start: dict[int, int], get_partitions_to_pause: Callable[[], set[int]]
     ) -> AsyncGenerator[FetchedBatch, None]:
-        """Yield fetches from a private consumer while catching up, then from the follower.
-
-        An attached feed buffers the follower's fetches. Once the private consumer reaches the start of that buffer, it
-        can close without leaving a gap. If the buffer overflows or the follower fails, the feed detaches: start over.
-        """
+        """Yield fetches from a private consumer while catching up, then from the follower: see `kafka_feed.py`."""
         config = reader_config(self._settings, self._bootstrap)
         positions: dict[int, int] = {}
         feed = FollowerFeed()
@@ -556,11 +543,12 @@ class KafkaConnection(LogConnection):
 
     async def calls(self, wanted: Callable[[CallRecord], bool]) -> list[CallRecord]:
         """Read the calls that match the predicate `wanted` from the processor's table of call states."""
-        return await run_in_thread(self._read_calls, wanted)
 
-    def _read_calls(self, predicate: Callable[[CallRecord], bool]) -> list[CallRecord]:
-        partitions = read_table(self._settings, self._bootstrap, predicate=predicate)
-        return [record for partition in partitions for record in partition.calls()]
+        def read() -> list[CallRecord]:
+            partitions = read_table(self._settings, self._bootstrap, predicate=wanted)
+            return [record for partition in partitions for record in partition.calls()]
+
+        return await run_in_thread(read)
 
 
 @asynccontextmanager
@@ -568,9 +556,7 @@ async def _closing(consumer: AsyncCommittedReader) -> AsyncIterator[AsyncCommitt
     try:
         yield consumer
     finally:
-        # This also runs if the task is cancelled, because an open consumer keeps fetching. The consumer closes in its
-        # thread, even if this task cannot wait for it.
-        await consumer.close()
+        await consumer.close()  # an open consumer keeps fetching. Its thread closes it even if this task is cancelled
 
 
 def _fail_if_pending(future: "asyncio.Future[Appended]", error: Exception) -> None:

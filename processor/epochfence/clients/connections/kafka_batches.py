@@ -1,8 +1,4 @@
-"""Turn raw Kafka fetches into the batches that `KafkaConnection.read` yields.
-
-Each fetch passes through these functions in order. A decision is *sealed* once the checkpoint that ends its transaction
-has arrived. Until then `SealFilter` holds it back, because a delayed commit or abort can expose half a transaction.
-"""
+"""The steps, in order, that turn a raw Kafka fetch into a batch of `KafkaConnection.read`."""
 
 from epochfence.clients.connections.interface import Batch
 from epochfence.clients.connections.log_reader import BatchWithVoidTail
@@ -19,11 +15,11 @@ async def filter_in_chunks(seal_filter: SealFilter, fetched: FetchedBatch) -> Se
     parts = await map_chunks(lambda chunk: seal_filter.add_batch(FetchedBatch(chunk, {}, set())), fetched.records)
     final_part = seal_filter.add_batch(fetched._replace(records=[]))  # the chunks carried no offsets
     records: list[CommittedRecord] = []
-    next_offsets: dict[int, int] = {}
+    resume_offsets: dict[int, int] = {}
     for part in (*parts, final_part):
         records += part.records
-        next_offsets |= part.resume_offsets
-    return SealedBatch(records, next_offsets, final_part.delivered_offsets)
+        resume_offsets |= part.resume_offsets
+    return SealedBatch(records, resume_offsets, final_part.delivered_offsets)
 
 
 def filter_by_tool(records: list[CommittedRecord], tool_prefix: str) -> list[CommittedRecord]:
@@ -48,7 +44,6 @@ def filter_by_tool(records: list[CommittedRecord], tool_prefix: str) -> list[Com
 
 
 def build_batch(decisions: list[CommittedDecision], sealed: SealedBatch, *, caught_up: bool) -> Batch:
-    """If the scan ended in unsealed decisions, a restart must resume before them, so the batch needs both offsets."""
     resumes_where_scan_ended = sealed.delivered_offsets.items() <= sealed.resume_offsets.items()
     if resumes_where_scan_ended:
         return Batch(decisions, sealed.resume_offsets, caught_up)

@@ -29,12 +29,10 @@ class FollowerFeed:
         self._changed = asyncio.Event()
 
     def attach(self, positions: Mapping[int, int]) -> None:
-        """Start buffering at the follower's current `positions`."""
         self.is_detached = False
         self._start_offsets = dict(positions)
 
     def can_resume_from(self, positions: Mapping[int, int]) -> bool:
-        """Return whether a reader at `positions` can switch to the feed without a gap."""
         has_gap = any(positions.get(partition, -1) < offset for partition, offset in self._start_offsets.items())
         return not self.is_detached and not has_gap
 

@@ -32,12 +32,12 @@ class Batch(NamedTuple):
 
 
 class BatchWithVoidTail(Batch):
-    """A batch that ends in void decisions, which are invalid because no checkpoint follows them.
+    """A batch whose scan ended in *void* decisions, which got no checkpoint and are left out of `decisions`.
 
-    The reader has scanned past them, but a resumed read must start before them, at `next_offsets`.
+    If offsets 10 and 11 are void, a resumed read must start at 10 (`next_offsets`), but `read_to` is 12.
     """
 
-    scanned_to: Mapping[int, int]
+    scanned_to: Mapping[int, int]  # not a field of the tuple: assign it after construction
 
     @property
     def read_to(self) -> Mapping[int, int]:
@@ -53,15 +53,11 @@ class LogReader:
     async def decisions_before(
         self, found: CommittedDecision, enough: Callable[[CommittedDecision], bool]
     ) -> list[CommittedDecision]:
-        """Walk the call's decisions back from `found`, through one that satisfies `enough`. Return oldest first."""
+        """Return the call's decisions before `found`, oldest first. Stop after the first that satisfies `enough`."""
         return []
 
     async def decisions_near(self, found: CommittedDecision, back: int) -> list[CommittedDecision]:
-        """Prefetch the decisions with the same call_id among roughly `back` records before `found`, oldest first.
-
-        This is only an optimization, so the list may be incomplete. A size limit drops the oldest, and it
-        is empty if the decisions are already cached.
-        """
+        """Prefetch the call's decisions among roughly `back` records before `found`, oldest first. May omit any."""
         return []
 
     async def skip_finished(self, start: Mapping[int, int]) -> Batch:
@@ -98,7 +94,7 @@ class LogReader:
         raise UsageError("this connection cannot list calls")
 
     async def max_body_bytes(self) -> int:
-        """Fetch the processor's size limit for arguments and payloads. A larger result counts as unknown."""
+        """Fetch the processor's size limit for arguments and payloads."""
         return _ASSUMED_MAX_BODY_BYTES
 
     async def retention_ms(self) -> int | None:

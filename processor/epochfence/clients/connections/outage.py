@@ -40,6 +40,5 @@ class OutageTracker:
 
 
 def get_outage_tracker(connection: object) -> OutageTracker:
-    """Return the connection's tracker, or a new one if a user-defined connection has none."""
-    outage = getattr(connection, "outage", None)
+    outage = getattr(connection, "outage", None)  # a user-defined connection may have none
     return outage if isinstance(outage, OutageTracker) else OutageTracker()
