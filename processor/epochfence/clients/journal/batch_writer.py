@@ -37,28 +37,21 @@ class BatchWriter(Generic[Item, Value]):
         loop = asyncio.get_running_loop()
         future: asyncio.Future[Value] = loop.create_future()
         self._pending.append((item, future))
-        if not self._is_writing():
+        if self._writer_task is None or self._writer_task.done():
             self._writer_task = loop.create_task(self._drain())
         return await future
 
     async def close(self) -> None:
         """Stop retrying failed writes, and wait for the queue to drain."""
         self._closing.set()
-        while self._writer_task is not None and self._is_writing():
+        while self._writer_task is not None and not self._writer_task.done():
             await asyncio.wait([self._writer_task])
         self._closing.clear()
 
-    def _is_writing(self) -> bool:
-        # Check `done()` too: a task cancelled before it starts never runs the `finally` that clears the attribute.
-        return self._writer_task is not None and not self._writer_task.done()
-
     async def _drain(self) -> None:
-        try:
-            while self._pending:
-                batch = [self._pending.popleft() for _ in range(min(_MAX_BATCH_SIZE, len(self._pending)))]
-                await self._write_batch(batch)
-        finally:
-            self._writer_task = None
+        while self._pending:
+            batch = [self._pending.popleft() for _ in range(min(_MAX_BATCH_SIZE, len(self._pending)))]
+            await self._write_batch(batch)
 
     async def _write_batch(self, batch: list[tuple[Item, "asyncio.Future[Value]"]]) -> None:
         try:

@@ -74,7 +74,6 @@ class CompletedUndos:
                 self._keys_to_erase.append(key)
 
     async def clean_up(self, now_ms: int) -> None:
-        """Erase the queued payloads, and periodically delete expired entries."""
         keys = list(self._keys_to_erase)  # the reader may append more while these are erased
         if keys and isinstance(self._journal, SupportsErase):
             await run_in_thread(self._journal.erase, keys)

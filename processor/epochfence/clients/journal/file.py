@@ -1,7 +1,6 @@
-"""A journal stored in a local SQLite file, which several processes may share.
+"""A journal (see `interfaces.py`) in a local SQLite file, which several processes may share.
 
-A journal records started tools and completed undos, so that a restarted gateway (which runs tools) or compensator
-(which runs undos) does not repeat them. The SQL is in `statements.py`. This module manages the connection:
+The SQL is in `statements.py`. This module manages the connection:
 
 - Every commit is synced to disk, so that it survives a power failure (`_configure`).
 - Recent commits are only in SQLite's *side files* (`-wal` and `-shm`). If someone deletes one, a process that still has
@@ -13,6 +12,7 @@ A journal records started tools and completed undos, so that a restarted gateway
 import os
 import re
 import sqlite3
+import stat
 import threading
 import time
 import weakref
@@ -21,7 +21,6 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from types import TracebackType
 
-from epochfence.clients.journal.legacy_permissions import revoke_read_access
 from epochfence.clients.journal.statements import (
     ERASE_BODIES,
     FORMAT_VERSION,
@@ -47,14 +46,11 @@ from epochfence.system.usage_hints import explain_arguments
 
 log = Logger()
 
-BUSY_TIMEOUT_S = 30.0
-"""How long a transaction waits for another process's lock."""
+BUSY_TIMEOUT_S = 30.0  # how long a transaction waits for another process's lock
 _BUSY_RETRY_DELAY_S = 0.01
 _CHECKPOINT_WAL_BYTES = 4 << 20
-_CHECKPOINT_INTERVAL_S = 3_600.0
-"""Even a small WAL is checkpointed this often, because it still contains erased results."""
-_CHECKPOINT_TIMEOUT_MS = 1_000
-"""How long a checkpoint waits for readers. Other writers are blocked meanwhile."""
+_CHECKPOINT_INTERVAL_S = 3_600.0  # even for a small WAL, because it still contains erased results
+_CHECKPOINT_TIMEOUT_MS = 1_000  # how long a checkpoint waits for readers. Other writers are blocked meanwhile
 _MOUNTS = Path("/proc/self/mountinfo")
 _NETWORK_FILE_SYSTEMS = re.compile(r"9p|afs|beegfs|ceph|cifs|fuse\.sshfs|glusterfs|gpfs|lustre|nfs4?|smb[23]|smbfs")
 _PRIMARY_CODE_MASK = 0xFF  # reduces an extended SQLite error code to its primary code
@@ -267,7 +263,6 @@ class _JournalConnection:
             self._side_files.checkpoint_wal()
 
     def _connect(self) -> None:
-        """Open or create the file, and record the inodes so that a deletion can be detected."""
         with ExitStack() as cleanup_on_error:
             if self._path != ":memory:":
                 _create_private_file(self._path)
@@ -289,11 +284,10 @@ class _JournalConnection:
         self._is_connected = False
 
     def _configure(self) -> None:
-        """Validate the file, and set the pragmas that make commits survive a power failure."""
         execute = self._connection.execute
         self._check_existing_schema(execute)  # first, so that another program's file is not changed
         if self._path != ":memory:":
-            revoke_read_access(self._path)  # from group and world
+            _revoke_read_access(self._path)
         # WAL mode needs one fsync instead of three, but relies on shared memory, which does not span machines.
         if self._path != ":memory:" and _is_on_network_fs(Path(self._path)):
             if not self.journals:  # warn once, not on every reconnect
@@ -319,15 +313,15 @@ class _JournalConnection:
         while True:
             try:
                 self._connection.execute("PRAGMA journal_mode = WAL")
-            except sqlite3.OperationalError as error:
-                if error.sqlite_errorcode & _PRIMARY_CODE_MASK != sqlite3.SQLITE_BUSY or time.monotonic() > deadline:
-                    raise
-                time.sleep(_BUSY_RETRY_DELAY_S)
-            else:
                 return
+            except sqlite3.OperationalError as error:
+                is_busy = (error.sqlite_errorcode & _PRIMARY_CODE_MASK) == sqlite3.SQLITE_BUSY
+                if not is_busy or time.monotonic() > deadline:
+                    raise
+            time.sleep(_BUSY_RETRY_DELAY_S)
 
     def _create_or_check_tables(self) -> None:
-        """Create the tables of a new journal. Raises UsageError for a journal of another format."""
+        """Raises UsageError for a journal of another format."""
         with self.transaction() as execute:
             if not self._check_existing_schema(execute):
                 for statement in SCHEMA_STATEMENTS:
@@ -401,7 +395,6 @@ class _ConnectionRegistry:
             return connection
 
     def _before_fork(self) -> None:
-        """Close each connection that is not in use, because a child must not inherit it."""
         for connection in list(self._connection_by_path.values()):
             connection.close_before_fork()
 
@@ -443,6 +436,15 @@ def _create_private_file(path: str) -> None:
     """Create the file with mode 0600 if it is missing. SQLite copies the mode to the side files."""
     with suppress(OSError):  # it exists, or SQLite reports the cause
         os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
+
+
+def _revoke_read_access(path: str) -> None:
+    """Older releases created world-readable files. Keep access for those who may write: that sharing is deliberate."""
+    for file in (Path(path + suffix) for suffix in ("", "-wal", "-shm")):
+        with suppress(OSError):  # it is missing, or another user's
+            mode = stat.S_IMODE(file.stat().st_mode)
+            if mode & 0o077 and not mode & stat.S_IWOTH:
+                file.chmod(mode & (0o770 if mode & stat.S_IWGRP else 0o700))
 
 
 def _is_on_network_fs(path: Path) -> bool:

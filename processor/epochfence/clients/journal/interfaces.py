@@ -10,8 +10,7 @@ A gateway runs tools, and must not charge a card twice if it crashes. So it writ
 A compensator runs undos. It asks its `DoneJournal` whether an undo is `done`, and if not, runs it and calls `finish`.
 
 All methods block, so call them in a thread. Writes are atomic, and durable on return. Entries are scoped to the id of
-the `decisions` topic, because fence tokens and undo keys contain offsets, which repeat if the topic is
-recreated.
+the `decisions` topic, because fence tokens and undo keys contain offsets, which repeat if the topic is recreated.
 """
 
 from collections.abc import Mapping, Sequence

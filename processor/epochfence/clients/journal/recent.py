@@ -30,12 +30,10 @@ class RecentDoneKeys:
         """Do nothing: saved offsets would not survive a restart."""
 
     def done(self, keys: Sequence[str]) -> list[Done | None]:
-        """Return each key's entry, or None if its undo has not completed or was evicted."""
         with self._lock:
             return [self._entry_by_key.get(key) for key in keys]
 
     def finish(self, done: Sequence[Done], now_ms: int) -> list[Done]:
-        """Record completed undos, and return the stored entry for each key. The first write wins."""
         with self._lock:
             return [self._entry_by_key.setdefault(entry.key, entry) for entry in done]
 

@@ -1,9 +1,10 @@
 """A journal in a PostgreSQL database shared by several machines. Requires `epochfence[sql]` and a driver.
 
 A journal records tool starts so that no tool runs twice. An asynchronous standby can lose the newest of them in a
-failover, so each transaction:
+failover, so each transaction of `SqlJournal.run`:
 1. Waits for the disk and for the standbys in `synchronous_standby_names`.
 2. Compares the server's system identifier and timeline, which every failover changes, with the last known ones.
+   Without the system functions for that (`_can_identify_server`), neither failovers nor standbys are detected.
 
 If the server changed and the old one had no synchronous standby, `losses` is incremented and `in_doubt_before_ms`
 records the time. `statements.py` uses both to recover. On a single machine, use `FileJournal`.
@@ -37,8 +38,7 @@ with extra("sql"):
 
 log = Logger()
 
-_SETUP_LOCK = 0x65706F6368  # "epoch"
-"""An advisory lock, so that only one process at a time creates the tables."""
+_SETUP_LOCK = 0x65706F6368  # "epoch": an advisory lock for creating the tables and for recording the server
 
 _ENABLE_SYNC_COMMIT = "SELECT set_config('synchronous_commit', 'on', true)"
 """Set per transaction, because the database may default to acknowledging commits before they are durable."""
@@ -100,8 +100,8 @@ class SqlJournal:
     def __init__(self, engine: Engine, *, asynchronous_standby: Literal["warn", "refuse", "accept"] = "warn") -> None:
         if engine.dialect.name != "postgresql":
             raise UsageError(f"SqlJournal needs PostgreSQL, not {engine.dialect.name}. On one machine, use FileJournal")
-        # With READ COMMITTED, a statement sees the starts that other gateways have just committed. It also excludes
-        # AUTOCOMMIT.
+        # With READ COMMITTED, a statement sees the starts that other gateways have just committed. It also overrides
+        # an engine's AUTOCOMMIT.
         self._engine = engine.execution_options(isolation_level="READ COMMITTED")
         self._transactions = SqlTransactions(self._engine)
         self._server: _DatabaseServer | None = None

@@ -1,8 +1,4 @@
-"""SQL journals, for SQLite and PostgreSQL, that keep a restarted client from running a tool or an undo twice.
-
-A gateway (a process that runs tools) books a seat, crashes, and reads the same dispatch again. `SqlStartJournal` shows
-that it has already started. The gateway calls `begin` before it runs a tool, `answer` with the result, and `settle`
-once the processor has decided that result. `SqlDoneJournal` is simpler: it records only completed undos.
+"""The journals of `interfaces.py` in SQL, for SQLite and PostgreSQL.
 
 Gateways with the same `runner` name share their starts, and `owner` identifies one of them. `_run_as_owner` guards
 their writes against two events:
@@ -136,10 +132,8 @@ class SqlStartJournal:
             self._params,
         )
         execute(f"UPDATE epochfence_journal_owners SET generation = generation + 1 WHERE {_MATCH_OWNER}", self._params)
-        rows = execute(
-            f"SELECT generation FROM epochfence_journal_owners WHERE {_MATCH_OWNER}", self._params
-        ).fetchall()
-        return int(rows[0][0])
+        rows = execute(f"SELECT generation FROM epochfence_journal_owners WHERE {_MATCH_OWNER}", self._params)
+        return int(rows.fetchall()[0][0])
 
     def positions(self) -> dict[int, int]:
         """Return the offset at which to resume each partition after a restart."""
@@ -161,12 +155,7 @@ class SqlStartJournal:
         return entries
 
     def begin(self, starts: Sequence[Start]) -> list[Entry | None]:
-        """Record starts, at most one per dispatch, which a call id and a `FenceToken` identify. For each, return:
-
-        - None if it is new, so the tool may run;
-        - the existing entry if it is a duplicate;
-        - its own new entry if it is in doubt: it was dispatched before a failover, which may have lost an earlier one.
-        """
+        """Record starts. For each, return None if it is new, and otherwise an entry: see `StartJournal.begin`."""
         attempts = 0
         in_doubt: dict[int, _RecordedStart] = {}
 
@@ -211,7 +200,7 @@ class SqlStartJournal:
             "(topic_id, runner, call_id, incarnation, epoch, owner, execution_id) "
             "VALUES (:topic_id, :runner, :call_id, :incarnation, :epoch, :owner, :execution_id) ON CONFLICT DO NOTHING"
         )
-        return bool(execute(insert, {**self._start_params(start), "execution_id": start.execution_id}).rowcount)
+        return bool(execute(insert, self._start_params(start)).rowcount)
 
     def begin_again(self, start: Start) -> None:
         """Assign a new execution_id to this owner's entry. Raises UsageError if it is missing or has a result."""
@@ -220,7 +209,7 @@ class SqlStartJournal:
             updated = execute(
                 "UPDATE epochfence_journal_starts SET execution_id = :execution_id "
                 f"WHERE {_MATCH_TOKEN} AND owner = :owner AND outcome IS NULL",
-                {**self._start_params(start), "execution_id": start.execution_id},
+                self._start_params(start),
             )
             if not updated.rowcount:
                 raise UsageError(f"call {start.call_id!r}: no start under {start.token} waits for its answer here")
@@ -249,13 +238,7 @@ class SqlStartJournal:
         updated = execute(
             "UPDATE epochfence_journal_starts SET event_id = :event_id, outcome = :outcome, payload = :payload "
             f"WHERE {_MATCH_TOKEN} AND owner = :owner AND execution_id = :execution_id",
-            {
-                **self._start_params(start),
-                "execution_id": start.execution_id,
-                "event_id": result.event_id,
-                "outcome": str(result.outcome),
-                "payload": result.payload,
-            },
+            self._start_params(start, event_id=result.event_id, outcome=str(result.outcome), payload=result.payload),
         )
         return bool(updated.rowcount)
 
@@ -267,7 +250,7 @@ class SqlStartJournal:
                 execute(
                     "UPDATE epochfence_journal_starts SET settled_at_ms = :now_ms "
                     f"WHERE {_MATCH_TOKEN} AND owner = :owner AND settled_at_ms IS NULL",
-                    {**self._start_params(start), "now_ms": now_ms},
+                    self._start_params(start, now_ms=now_ms),
                 )
 
         self._run_as_owner(record)
@@ -329,9 +312,10 @@ class SqlStartJournal:
                 "Give each gateway a name of its own"
             )
 
-    def _start_params(self, start: Start) -> dict[str, Any]:
+    def _start_params(self, start: Start, **extra: object) -> dict[str, Any]:
         incarnation, epoch = start.token
-        return {**self._params, "call_id": start.call_id.encode(), "incarnation": incarnation, "epoch": epoch}
+        key = {"call_id": start.call_id.encode(), "incarnation": incarnation, "epoch": epoch}
+        return {**self._params, **key, "execution_id": start.execution_id, **extra}
 
 
 class SqlDoneJournal:
@@ -360,16 +344,11 @@ class SqlDoneJournal:
         def record(execute: Execute) -> list[Done]:
             stored_by_key: dict[str, Done] = {}
             for entry in sorted(done, key=lambda entry: entry.key):  # a fixed order avoids deadlocks
+                row = {"key": entry.key.encode(), "execution_id": entry.execution_id, "payload": entry.payload}
                 execute(
                     "INSERT INTO epochfence_journal_done (topic_id, key, execution_id, payload, done_at_ms) "
                     "VALUES (:topic_id, :key, :execution_id, :payload, :now_ms) ON CONFLICT DO NOTHING",
-                    {
-                        "topic_id": self._topic_id,
-                        "key": entry.key.encode(),
-                        "execution_id": entry.execution_id,
-                        "payload": entry.payload,
-                        "now_ms": now_ms,
-                    },
+                    {"topic_id": self._topic_id, **row, "now_ms": now_ms},
                 )
                 stored = self._read_done(execute, entry.key)
                 assert stored is not None, "it was there, or was inserted"
