@@ -1,8 +1,4 @@
-"""Per-call subscriptions to the processor's decisions.
-
-A connection passes incoming decisions to its `WatchRegistry`, which routes them by record key (the encoded call id).
-Each `CallWatch` buffers them until its owner calls `next`.
-"""
+"""Per-call subscriptions to the processor's decisions, which are routed by record key (the encoded call id)."""
 
 import asyncio
 from collections import deque
@@ -70,7 +66,6 @@ class CallWatch:
 
     @property
     def would_wait(self) -> bool:
-        """Whether `next` would block."""
         return not self._buffer and self._failure is None
 
     async def next(self) -> CommittedDecision:
@@ -87,7 +82,6 @@ class CallWatch:
         return self._buffer.popleft()
 
     def take(self, decision: CommittedDecision) -> None:
-        """Buffer a decision, or fail the watch if the buffer is full."""
         if len(self._buffer) >= _MAX_BUFFERED:
             self.fail(ClusterError(f"more than {_MAX_BUFFERED:,} decisions about one call are buffered and unread"))
         if self._failure is None:  # after an error a decision may be missing

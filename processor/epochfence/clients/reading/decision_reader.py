@@ -1,8 +1,4 @@
-"""`Decisions` streams the processor's committed decisions, or applies each exactly once to a SQL database.
-
-A view is a named consumer whose offsets are stored in the user's database, in the same transaction as its handler's
-writes. `sql_view.py` implements that transaction, and this module feeds it.
-"""
+"""Stream the processor's committed decisions, or apply each exactly once to a SQL database (`sql_view.py`)."""
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
@@ -30,8 +26,7 @@ else:
 Value = TypeVar("Value")
 Parameters = ParamSpec("Parameters")
 
-MAX_BATCH_SIZE = 500
-"""The largest number of decisions in one transaction."""
+MAX_BATCH_SIZE = 500  # decisions per transaction
 
 
 class GroupReader(Protocol):
@@ -129,8 +124,7 @@ class Decisions:
             raise UsageError("shared=True needs follow=True, because no process knows when the others are done")
         connection = self._connection
         topic = f"{connection.prefix}decisions"
-        topic_id = connection.decisions_topic_id
-        sql_view = SqlView(engine, view, topic, topic_id, handler, self._filter)
+        sql_view = SqlView(engine, view, topic, connection.decisions_topic_id, handler, self._filter)
         await _run_in_thread_shielded(sql_view.create_table)
         try:
             if shared and isinstance(connection, SupportsGroupReading):
@@ -167,8 +161,7 @@ async def _open_batches(connection: Connection, start: Mapping[int, int]) -> Asy
     try:
         yield batches
     finally:
-        # A generator that is not closed keeps its consumer open.
-        if isinstance(batches, AsyncGenerator):
+        if isinstance(batches, AsyncGenerator):  # until it is closed, it keeps its consumer open
             await batches.aclose()
 
 

@@ -48,10 +48,8 @@ class TablePartition:
     partition_id: int
     topic: str
     decoder: OutputDecoder
-    checkpoint: Checkpoint | None = None
-    """The table's checkpoint. None if nothing was decided yet, or if the table is being rebuilt."""
-    _value_by_key: dict[bytes, bytes | StatusKey] = field(default_factory=dict, repr=False)
-    """Ordered by last update."""
+    checkpoint: Checkpoint | None = None  # None if nothing was decided yet, or if the table is being rebuilt
+    _value_by_key: dict[bytes, bytes | StatusKey] = field(default_factory=dict, repr=False)  # ordered by last update
 
     def calls(self) -> Iterator[CallRecord]:
         """Yield the selected records, least recently updated first. Raises LogError if one is corrupt."""
@@ -68,7 +66,6 @@ class TablePartition:
         return bool(self._value_by_key)
 
     def apply(self, record: CommittedRecord, predicate: Callable[[CallRecord], bool] | None) -> None:
-        """Apply the topic's next record, which replaces or deletes the value for its key."""
         key = record.key or b""
         value = record.value
         if key == CHECKPOINT_KEY:
@@ -76,8 +73,7 @@ class TablePartition:
             return
         if is_ledger_row(key):
             return
-        # Remove the key first, so that reinserting it moves it to the end.
-        self._value_by_key.pop(key, None)
+        self._value_by_key.pop(key, None)  # so that reinserting the key moves it to the end
         if value is None:
             return
         if predicate is None:
@@ -99,10 +95,7 @@ class TablePartition:
             ) from None
 
 
-@cache
-def _intern_status_key(status: Status, unsettled: bool) -> StatusKey:
-    # A million calls share about ten of these objects.
-    return StatusKey(status, unsettled)
+_intern_status_key = cache(StatusKey)  # a million calls share about ten of these objects
 
 
 def to_status_key(record: CallRecord) -> StatusKey:

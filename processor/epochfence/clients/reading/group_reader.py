@@ -54,8 +54,7 @@ class KafkaGroupReader(AsyncCommittedReader):
         return Batch(decisions, fetched.next_offsets, caught_up=False)
 
     async def seek_to_stored_offsets(self) -> None:
-        # Discard what was prefetched from the old offsets.
-        self._prefetch = None
+        self._prefetch = None  # it came from the old offsets
         await asyncio.get_running_loop().run_in_executor(self._executor, self._reassign)
 
     def _reassign(self) -> None:
@@ -84,7 +83,6 @@ class KafkaGroupReader(AsyncCommittedReader):
         return TopicPartition(self._topic, partition_id, get_lookback_offset(offset, first_offset))
 
     def _fetch_first_offset(self, consumer: ReconnectingConsumer, partition_id: int) -> int:
-        """Fetch the partition's low watermark, retrying during leader elections."""
         deadline = time.monotonic() + RESPONSE_TIMEOUT_S
         while True:
             timeout_s = max(_MIN_REQUEST_TIMEOUT_S, deadline - time.monotonic())
@@ -93,7 +91,7 @@ class KafkaGroupReader(AsyncCommittedReader):
             except KafkaException as error:
                 if error.args[0].code() not in TRANSIENT_CODES or time.monotonic() > deadline:
                     raise
-                time.sleep(_RETRY_DELAY_S)
+                time.sleep(_RETRY_DELAY_S)  # for example, during a leader election
 
     def _on_revoke(self, consumer: ReconnectingConsumer, _partitions: list[TopicPartition]) -> None:
         consumer.unassign()

@@ -94,8 +94,7 @@ class SqlView:
     def create_table(self) -> None:
         try:
             self._table.create(self._engine, checkfirst=True)
-        except DBAPIError:
-            # Another process may have created it after the check.
+        except DBAPIError:  # another process may have created it after the check
             self._table.create(self._engine, checkfirst=True)
 
     def load_offsets(self, partitions: Sequence[int]) -> dict[int, int]:
@@ -107,11 +106,8 @@ class SqlView:
             self._positions |= self._transactions.run(
                 lambda connection: {partition: self._read_position(connection, partition) for partition in partitions}
             )
-            return {
-                partition: self._positions[partition].next_offset
-                for partition in partitions
-                if self._positions[partition] != _NO_POSITION
-            }
+            stored = {partition: self._positions[partition] for partition in partitions}
+        return {partition: position.next_offset for partition, position in stored.items() if position != _NO_POSITION}
 
     def describe_positions(self) -> str:
         positions = sorted(self._positions.items())
@@ -125,37 +121,31 @@ class SqlView:
         and propagates handler and database errors.
         """
         with self._lock:
-            return self._apply_locked(partition, decisions)
-
-    def _apply_locked(self, partition: int, decisions: Sequence[CommittedDecision]) -> bool:
-        unapplied = [committed for committed in decisions if committed.decision.seq > self._positions[partition].seq]
-        if not unapplied:
+            last_seq = self._positions[partition].seq
+            unapplied = [committed for committed in decisions if committed.decision.seq > last_seq]
+            if not unapplied:
+                return True
+            self._require_gapless(partition, unapplied)
+            end = _ViewPosition(unapplied[-1].offset + 1, unapplied[-1].decision.seq)
+            try:
+                self._transactions.run(lambda connection: self._write_batch(connection, partition, unapplied, end))
+            except _PositionMovedError:
+                self.load_offsets([partition])
+                return False
+            except _TransactionAbortedError:
+                log.info("the handler catches errors of the database: its statements get savepoints", view=self.name)
+                self._use_savepoints = True
+                return self.apply(partition, unapplied)
+            self._positions[partition] = end
             return True
-        self._require_gapless(partition, unapplied)
-        new_position = _ViewPosition(unapplied[-1].offset + 1, unapplied[-1].decision.seq)
-        try:
-            self._transactions.run(lambda connection: self._write_batch(connection, partition, unapplied, new_position))
-        except _PositionMovedError:
-            self.load_offsets([partition])
-            return False
-        except _TransactionAbortedError:
-            log.info("the handler catches errors of the database: its statements get savepoints", view=self.name)
-            self._use_savepoints = True
-            return self.apply(partition, unapplied)
-        self._positions[partition] = new_position
-        return True
 
     def _write_batch(
-        self,
-        connection: Connection,
-        partition: int,
-        unapplied: Sequence[CommittedDecision],
-        new_position: _ViewPosition,
+        self, connection: Connection, partition: int, unapplied: Sequence[CommittedDecision], end: _ViewPosition
     ) -> None:
         transaction = connection.get_transaction()
         # The position moves before the handler runs, so any earlier commit than ours would skip the rest of the batch.
         self._require_transaction(connection)
-        if not self._compare_and_set_position(connection, partition, new_position):
+        if not self._compare_and_set_position(connection, partition, end):
             raise _PositionMovedError
         sa.event.listen(connection, "commit", self._reject_commit)
         try:
@@ -164,7 +154,7 @@ class SqlView:
                 raise UsageError(
                     f"the handler of view {self.name!r} has ended the transaction. It must not commit or roll back"
                 )
-            if self._read_position(connection, partition) != new_position:
+            if self._read_position(connection, partition) != end:
                 raise aborted_transaction_error()
         except Exception as error:
             if is_caused_by_aborted_transaction(error) and not self._use_savepoints:
