@@ -6,7 +6,6 @@ executed.
 - `responses.py`: extracts the backend's response from any SDK's exception.
 - `user_code.py`: distinguishes user code from library code.
 - `status_origin.py`: checks whether the status on a user's exception came from a backend.
-- `http_rules.py`: what an HTTP error response proves.
 - `classification.py`: `classify` and `is_refusal`.
 - `declaration.py`: the `no_effect` option.
 - `messages.py`: error text for the log and for the model.

@@ -7,6 +7,7 @@ import linecache
 import re
 import traceback
 from dataclasses import FrozenInstanceError
+from types import FrameType
 
 from epochfence.clients.tool_errors.table import get_mro_names
 from epochfence.errors import UsageError
@@ -68,28 +69,19 @@ _LINE_HINTS = (
 
 
 def suggest_fix(error: BaseException) -> str | None:
-    """Return the cause and the fix, or None if the error is not a known misuse."""
     if type(error) is AttributeError and error.name and str(type(error.obj).__module__).startswith("epochfence."):
-        if issubclass(type(error.obj), dict):
-            if error.name in ("args", "arguments"):
-                return "this is already the dict of the tool's arguments: write args[NAME]"
-            return f"the arguments are a dict: write args[{error.name!r}], with the name of a parameter of the tool"
-        if type(error.obj).__name__ == "Undo" and error.name in getattr(error.obj, "args", ()):
-            return f"Undo has no attribute {error.name!r}: write undo.args[{error.name!r}]"
-        for class_name, attributes, fix in _ATTRIBUTE_HINTS:
-            if type(error.obj).__name__ == class_name and error.name in attributes:
-                return f"{class_name} has no attribute {error.name!r}: {fix.format(name=error.name)}"
-        names = [name for name in dir(error.obj) if not name.startswith("_")]
-        return f"{type(error.obj).__name__} has no attribute {error.name!r}. {suggest_name(error.name, names)}"
+        return _suggest_attribute(error.obj, error.name)
     if "sqlite3.ProgrammingError" in get_mro_names(error) and "same thread" in str(error):
         return _SQLITE_HINT
     message = error.args[0] if type(error) is TypeError and error.args else None
     if isinstance(message, str) and (match := _NOT_A_DICT.fullmatch(message)):
         return f"{match[1]} is not a dict: read {'undo.args[NAME]' if match[1] == 'Undo' else 'run.arguments'}"
-    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
-    if not frames or not str(frames[-1].f_globals.get("__name__")).startswith("epochfence.agents."):
-        return _match_failing_line(error) if frames and type(error) in _LINE_ERRORS else None
-    function = frames[-1].f_code.co_name
+    if error.__traceback__ is None:
+        return None
+    frame, line_number = list(traceback.walk_tb(error.__traceback__))[-1]
+    if not str(frame.f_globals.get("__name__")).startswith("epochfence.agents."):
+        return _match_failing_line(error, frame, line_number) if type(error) in _LINE_ERRORS else None
+    function = frame.f_code.co_name
     if type(error) is KeyError and function in ("__getitem__", "__missing__"):
         return (
             "the call has no such argument: in args[NAME], use a parameter of the tool, except self and unlogged ones"
@@ -97,9 +89,23 @@ def suggest_fix(error: BaseException) -> str | None:
     return str(error) if type(error) is UsageError and function in _VALUE_FREE_FUNCTIONS else None
 
 
-def _match_failing_line(error: BaseException) -> str | None:
+def _suggest_attribute(owner: object, name: str) -> str:
+    if issubclass(type(owner), dict):
+        if name in ("args", "arguments"):
+            return "this is already the dict of the tool's arguments: write args[NAME]"
+        return f"the arguments are a dict: write args[{name!r}], with the name of a parameter of the tool"
+    owner_class = type(owner).__name__
+    if owner_class == "Undo" and name in getattr(owner, "args", ()):
+        return f"Undo has no attribute {name!r}: write undo.args[{name!r}]"
+    for class_name, attributes, fix in _ATTRIBUTE_HINTS:
+        if owner_class == class_name and name in attributes:
+            return f"{class_name} has no attribute {name!r}: {fix.format(name=name)}"
+    public_names = [other for other in dir(owner) if not other.startswith("_")]
+    return f"{owner_class} has no attribute {name!r}. {suggest_name(name, public_names)}"
+
+
+def _match_failing_line(error: BaseException, frame: FrameType, line_number: int) -> str | None:
     """Recognize a misused field of a call. Its value has a builtin type, so only the source shows its origin."""
-    frame, line_number = list(traceback.walk_tb(error.__traceback__))[-1]
     call_names = [name for name, value in list(frame.f_locals.items()) if type(value).__name__ in _CALLBACK_ARGUMENTS]
     message = error.args[0] if error.args else None
     if not isinstance(message, str) or not (call_names or "this_call" in frame.f_code.co_names):

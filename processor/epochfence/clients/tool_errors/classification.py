@@ -18,7 +18,6 @@ from http import HTTPStatus
 from typing import NamedTuple
 
 from epochfence.clients.tool_errors import responses, table
-from epochfence.clients.tool_errors.http_rules import classify_response
 from epochfence.clients.tool_errors.responses import HttpResponse, extract_http_response
 from epochfence.clients.tool_errors.status_origin import may_come_from_backend
 from epochfence.clients.tool_errors.table import ErrorKind, get_mro_names, get_top_package
@@ -98,8 +97,9 @@ def classify(error: BaseException, *, trust_user_status: bool = False) -> Classi
             continue
         if _follows_lost_request(cause, kind):
             kind = ErrorKind.LOST  # a retry may have failed just because the first attempt succeeded
-        if response is None or not _is_user_defined_status(cause, response):
+        if response is None or response.has_known_retries or not is_user_class(type(cause)):
             return Classification(kind, response)
+        # From here on, the status is on a class of the user's.
         if kind is ErrorKind.REFUSED and not (trust_user_status and may_come_from_backend(cause, response.status)):
             kind = ErrorKind.UNKNOWN
         fallback = Classification(kind, response)
@@ -137,15 +137,6 @@ def indicates_lost_request(error: BaseException, *, is_deliberate: bool) -> bool
 def _is_refused_read(classification: Classification) -> bool:
     response = classification.response
     return response is not None and response.is_read_request and classification.is_last_request_refused
-
-
-def _is_user_defined_status(error: BaseException, response: HttpResponse) -> bool:
-    return not _is_from_known_sdk(response) and is_user_class(type(error))
-
-
-def _is_from_known_sdk(response: HttpResponse) -> bool:
-    """Whether we know how the SDK retries, and so can tell if an earlier request may have run."""
-    return response.has_known_retries
 
 
 def _get_context_or_cause(error: BaseException) -> BaseException | None:
@@ -198,8 +189,8 @@ def classify_single(error: BaseException) -> ErrorKind:
 
 def _classify_by_code(error: BaseException) -> ErrorKind | None:
     if (response := extract_http_response(error)) is not None:
-        if _is_from_known_sdk(response):
-            return classify_response(response)
+        if response.has_known_retries:
+            return _classify_response(response)
         return _classify_unknown_sdk_response(error, response)
     if get_top_package(type(error)) == "mcp":
         return table.BY_MCP_CODE.get(next(responses.iter_attributes(error, "error.code"), 0))
@@ -210,9 +201,21 @@ def _classify_by_code(error: BaseException) -> ErrorKind | None:
     return table.BY_SQLITE_CODE.get(getattr(error, "sqlite_errorcode", 0) & 0xFF)  # the low byte is the primary code
 
 
+def _classify_response(response: HttpResponse) -> ErrorKind:
+    kind = table.BY_SERVICE_CODE.get(response.service_code) or table.BY_HTTP_STATUS.get(response.status, ErrorKind.LOST)
+    if kind is ErrorKind.REFUSED and response.retry_after is not None:
+        # "Conflict, retry later" suggests that an earlier request with this idempotency key is still running.
+        kind = ErrorKind.LOST if response.status == HTTPStatus.CONFLICT else ErrorKind.TRANSIENT
+    if response.may_follow_write or (response.hides_retries and kind is ErrorKind.TRANSIENT):
+        return ErrorKind.LOST  # the SDK sent, or may silently have sent, an earlier request that could have run
+    is_rate_limit = response.status == HTTPStatus.TOO_MANY_REQUESTS or response.retry_after is not None
+    # A rate-limited read may have been polling for the result of a write that did run.
+    return ErrorKind.LOST if is_rate_limit and response.is_read_request else kind
+
+
 def _classify_unknown_sdk_response(error: BaseException, response: HttpResponse) -> ErrorKind:
     """Accept only "invalid request" as a refusal. The SDK may have retried, and conflicted with its own first write."""
-    kind = classify_response(response)
+    kind = _classify_response(response)
     if ErrorKind.LOST in (kind, _classify_by_class(error)):
         return ErrorKind.LOST
     if kind is not ErrorKind.REFUSED or response.status not in table.INVALID_REQUEST_STATUSES:

@@ -15,13 +15,7 @@ from typing import Any, NamedTuple
 
 from epochfence.clients.lazy_results import to_sync_bool
 from epochfence.clients.tool_errors import user_code
-from epochfence.clients.tool_errors.classification import (
-    Classification,
-    classify,
-    classify_single,
-    indicates_lost_request,
-    is_refusal,
-)
+from epochfence.clients.tool_errors.classification import classify, classify_single, indicates_lost_request, is_refusal
 from epochfence.clients.tool_errors.messages import add_advice
 from epochfence.clients.tool_errors.responses import extract_http_response
 from epochfence.clients.tool_errors.table import ErrorKind, get_top_package
@@ -82,10 +76,6 @@ def _evaluate(matcher: ErrorMatcher, error: BaseException) -> _MatchResult:
         return _MatchResult(is_match=False, predicate_error=type(failure))
 
 
-def _is_framework_class(library_class: type) -> bool:
-    return not user_code.is_general_purpose_class(library_class)  # not from the stdlib, or a known client or driver
-
-
 class NoEffectDeclaration:
     def __init__(self, tool: str, matchers: tuple[ErrorMatcher, ...]) -> None:
         self._tool = tool
@@ -94,7 +84,6 @@ class NoEffectDeclaration:
         self._warned: set[str] = set()
 
     def covers(self, error: BaseException) -> bool:
-        """Return whether this error can be trusted to mean that the tool had no effect."""
         matching = [matcher for matcher in self._matchers if _evaluate(matcher, error).is_match]
         if not matching:
             return False
@@ -102,7 +91,7 @@ class NoEffectDeclaration:
         if any(map(user_code.is_user_class, matched_classes)):  # rule 1
             return True
         is_deliberate = user_code.is_raised_by_user(error) and extract_http_response(error) is None
-        if is_deliberate and any(map(_is_framework_class, matched_classes)):
+        if is_deliberate and any(map(user_code.is_framework_class, matched_classes)):
             return classify_single(error) is not ErrorKind.LOST  # rule 2: the exception in isolation
         return not indicates_lost_request(error, is_deliberate=is_deliberate)  # rule 3
 
@@ -114,15 +103,16 @@ class NoEffectDeclaration:
         is_local = get_top_package(type(error)) in (*sys.stdlib_module_names, "pydantic_core")
         if is_local or user_code.is_raised_by_user(error):
             return
-        if classify(error) == Classification(ErrorKind.UNKNOWN, response=None):
+        kind, response = classify(error)
+        if kind is ErrorKind.UNKNOWN and response is None:
             message = "no_effect names a library's class whose status cannot be read, so a 5xx would pass as no effect"
             self._warn_once(message, type(error), _HINT_USE_PREDICATE)
 
     def suggest_declaration(self, error: BaseException) -> None:
         """Log a hint on what to declare, after an error that `covers` rejected."""
         results = [_evaluate(matcher, error) for matcher in self._matchers]
-        for result in results:
-            if (raised := result.predicate_error) is not None:
+        for _, raised in results:
+            if raised is not None:
                 self._warn_once("a predicate of no_effect has raised", raised, "let it return a bool for any exception")
         is_declared = any(result.is_match for result in results)
         suggestion = _choose_suggestion(error, is_declared=is_declared, has_is_refusal=self.has_is_refusal)
@@ -152,8 +142,7 @@ def _choose_suggestion(error: BaseException, *, is_declared: bool, has_is_refusa
         message = "no_effect names what may be the error of a lost request, so its call is in doubt"
         return _Suggestion(message, _HINT_RAISE_USER_CLASS)
     # The user's own `SoldOut(status=400)` looks like a refusal in isolation, but no backend error confirms it.
-    is_unconfirmed_refusal = kind is ErrorKind.UNKNOWN and classify_single(error) is ErrorKind.REFUSED
-    if is_unconfirmed_refusal:
+    if kind is ErrorKind.UNKNOWN and classify_single(error) is ErrorKind.REFUSED:
         message = "the status of your own exception may not be the backend's, so its call is in doubt"
         return _Suggestion(message, _HINT_USER_STATUS)
     if classification.proves_no_effect:  # of this one request; only the user knows whether the tool wrote earlier

@@ -27,29 +27,20 @@ _HEADER_PATHS = "response.headers headers resp"
 _METHOD_PATHS = "response.request.method request.method request_info.method response.http_verb fp._method method"
 _BODY_PATHS = "response.text body content"
 
-_REDIRECTS_WITHOUT_EFFECT = (301, 307, 308)
-"""Excludes 302 and 303, which may follow a successful POST."""
+_REDIRECTS_WITHOUT_EFFECT = (301, 307, 308)  # 302 and 303 may follow a successful POST
 
 
 @dataclass(frozen=True)
 class HttpResponse:
-    """An SDK-independent description of an error response."""
-
     status: int
     headers: Any = None
     method: str = ""  # of the request, if known
-    grpc_code: str = ""
-    """The gRPC code from which `status` was mapped."""
-    service_code: str = ""
-    """The API's error code, prefixed with the library name, as in `stripe.rate_limit`."""
-    has_known_retries: bool = False
-    """Whether the library's retry behavior is known."""
-    may_follow_write: bool = False
-    """Whether the library sent an earlier request that may have been executed."""
-    hides_retries: bool = False
-    """Whether the library may have retried without recording it."""
-    read_body: Callable[[], str] = str
-    """Returns the body, if available, without consuming it. May raise."""
+    grpc_code: str = ""  # from which `status` was mapped
+    service_code: str = ""  # the API's error code after the library's name, as in `stripe.rate_limit`
+    has_known_retries: bool = False  # we know how the library retries, so the next two fields can be trusted
+    may_follow_write: bool = False  # the library sent an earlier request that may have been executed
+    hides_retries: bool = False  # the library may have retried without recording it
+    read_body: Callable[[], str] = str  # does not consume the body. Returns "" if there is none, and may raise
 
     @property
     def retry_after(self) -> str | None:
@@ -105,7 +96,6 @@ def hints_at_server_error(error: BaseException) -> bool:
 
 
 def find_text(source: object, paths: str) -> str:
-    """Return the first str or bytes attribute at these paths as text, or ""."""
     text = next((value for value in iter_attributes(source, paths) if isinstance(value, str | bytes)), "")
     return text.decode(errors="replace") if isinstance(text, bytes) else text
 

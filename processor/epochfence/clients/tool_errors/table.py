@@ -144,11 +144,8 @@ BY_SQLSTATE = {
     **dict.fromkeys(("08", "57", "58", "40003"), LOST),
 }
 
-BY_SQLITE_CODE = {5: TRANSIENT, 6: TRANSIENT, 8: REFUSED}
-"""SQLITE_BUSY, SQLITE_LOCKED and SQLITE_READONLY of sqlite3.h."""
-
-BY_SMTP_DIGIT = {4: TRANSIENT, 5: REFUSED}
-"""By the first digit of the reply: RFC 5321, section 4.2.1."""
+BY_SQLITE_CODE = {5: TRANSIENT, 6: TRANSIENT, 8: REFUSED}  # SQLITE_BUSY, SQLITE_LOCKED and SQLITE_READONLY
+BY_SMTP_DIGIT = {4: TRANSIENT, 5: REFUSED}  # the first digit of the reply: RFC 5321, section 4.2.1
 
 KNOWN_LIBRARIES = frozenset(name.partition(".")[0] for name in BY_CLASS)
 """Packages that count as library code wherever they are installed."""

@@ -21,7 +21,6 @@ _user_packages = {"__main__", "epochfence"}
 
 
 def register_calling_package() -> None:
-    """Mark the package that called into epochfence as user code."""
     for frame, _ in traceback.walk_stack(sys._getframe()):
         package = str(frame.f_globals.get("__name__")).partition(".")[0]
         if package != "epochfence" and package not in sys.stdlib_module_names:
@@ -33,10 +32,10 @@ def is_user_class(error_class: type) -> bool:
     return _is_user_module(str(error_class.__module__))
 
 
-def is_general_purpose_class(error_class: type) -> bool:
-    """Return whether the class is from the standard library or from a client or driver listed in `table.py`."""
-    package = get_top_package(error_class)
-    return package in KNOWN_LIBRARIES or package in sys.stdlib_module_names
+def is_framework_class(library_class: type) -> bool:
+    """Whether the class is neither from the standard library, nor from a client or driver listed in `table.py`."""
+    package = get_top_package(library_class)
+    return package not in KNOWN_LIBRARIES and package not in sys.stdlib_module_names
 
 
 def find_user_frame(error: BaseException) -> tuple[FrameType, int] | None:
