@@ -6,14 +6,13 @@ makes the older one obsolete. First attempts go before retries, so that failing 
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import suppress
 from enum import Enum, auto
 from itertools import islice
 
 from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.system.asyncio_compat import timeout
 from epochfence.system.backoff import backoff_delays
+from epochfence.system.tasks import wait_for_event
 
 _BATCH_SIZE = 16
 _RETRY_FIRST_S = 1.0
@@ -67,7 +66,6 @@ class AlertQueue:
         await cancel_and_wait([] if self._task is None else [self._task])
 
     async def _deliver_pending(self) -> None:
-        """Deliver in concurrent batches, backing off when only retries remain."""
         delays_s = backoff_delays(_RETRY_FIRST_S, _RETRY_MAX_S)
         try:
             while self._pending_by_call_id:
@@ -76,9 +74,7 @@ class AlertQueue:
                 outcomes = await asyncio.gather(*map(self._attempt_delivery, batch))
                 self._batch_attempted.set()
                 if AlertOutcome.RETRY in outcomes and not self._unattempted:
-                    with suppress(TimeoutError):
-                        async with timeout(next(delays_s)):
-                            await self._wake.wait()
+                    await wait_for_event(self._wake, next(delays_s))
         finally:
             self._batch_attempted.set()
 

@@ -25,8 +25,6 @@ _WRITE_METHODS = ("POST", "PUT", "PATCH", "DELETE")
 
 
 class AttemptVerdict(Enum):
-    """What is known about the effect after an attempt."""
-
     SUCCESS = auto()
     NO_EFFECT = auto()
     REFUSED = auto()

@@ -9,8 +9,13 @@ drives `AlertNotifier`:
 3. `start_delivery` whenever it has caught up. Until then, an unread decision may have closed the call.
 4. `hold_back_positions` before it saves its offsets, so that a restart reads the queued decisions again.
 
-An *all-clear* reports that an escalated call has closed (its effect was undone or accepted), with the same guarantee.
-It is opt-in (`with_all_clear`), because a callback written for an earlier release would mistake it for an alert.
+An *all-clear* reports that an escalated call has closed (its effect was undone or kept), with the same guarantee. It is
+opt-in (`with_all_clear`), because a callback written for an earlier release would mistake it for an alert. Sent alerts
+are not stored, so a closing call gets an all-clear in three cases:
+
+1. This process tried to deliver its alert.
+2. This process read its escalation while catching up after a restart. The previous process may have sent the alert.
+3. It was escalated before the offset at which this process resumed. Only the call's history can show that.
 """
 
 from collections.abc import Callable, Mapping
@@ -90,26 +95,29 @@ class AlertNotifier:
         callback: AttentionFunction | None,
         handles_tool: Callable[[str], bool],
         on_delivered: Callable[[], None],
-        policy: RecoveryPolicy | None = None,
+        policy: RecoveryPolicy,
     ) -> None:
-        self._policy = policy or RecoveryPolicy()
+        self._policy = policy
         self._connection = connection
         self._callback = callback
         self._handles_tool = handles_tool
         self._queue = AlertQueue(self._deliver, on_done=on_delivered)
-        self._view_by_call_id: dict[str, CallView] = {}
-        """The tracked calls: each from its escalation until it closes."""
-        self._pending_error_logs: dict[str, str] = {}
-        """call_id -> tool, for the escalations that `start_delivery` has yet to pass to the logger."""
-        self._all_clears = _AllClearTracker(is_enabled=isinstance(callback, _WithAllClear))
+        self._view_by_call_id: dict[str, CallView] = {}  # each call from its escalation until it closes
+        self._pending_error_logs: dict[str, str] = {}  # call_id -> tool, for `start_delivery` to log
+        self._sends_all_clears = isinstance(callback, _WithAllClear)
+        self._is_restart = False
+        self._has_caught_up = False
+        self._alerted_calls: set[str] = set()  # cases 1 and 2 of the module's docstring
+        self._fully_observed_calls: set[str] = set()
+        """Calls seen since their first undo attempt. No escalation precedes that, so case 3 cannot apply."""
 
     def resume_from(self, positions: Mapping[int, int]) -> None:
-        self._all_clears.is_restart = bool(positions)
+        self._is_restart = bool(positions)
 
     @property
     def needs_closed_calls(self) -> bool:
         """Whether closed calls must be read too, to clear alerts sent before a restart."""
-        return self._all_clears.may_inherit_alerts
+        return self._sends_all_clears and self._is_restart
 
     def apply(self, committed: CommittedDecision) -> None:
         decision = committed.decision
@@ -120,22 +128,25 @@ class AlertNotifier:
             self._on_state_change(view, committed)
 
     def _apply_untracked(self, committed: CommittedDecision) -> None:
-        """Start tracking a newly escalated call. Any other may need an all-clear for an alert before a restart."""
         decision = committed.decision
         state = state_after(decision)  # None if the decision changes nothing
         if state is State.NEEDS_A_PERSON and self._handles_tool(decision.tool or ""):
             view = self._view_by_call_id[decision.call_id] = CallView.of(decision.call_id, [decision])
             self._on_state_change(view, committed)
         elif state is not None and self.needs_closed_calls and self._handles_tool(decision.tool or ""):
-            may_need_all_clear = self._all_clears.observe_untracked(decision, is_open=state.is_open)
-            if may_need_all_clear:
-                self._enqueue(committed)  # `_deliver_all_clear` checks whether it was escalated before the restart
+            if _dispatches_first_undo(decision):
+                self._fully_observed_calls.add(decision.call_id)
+            elif decision.event is EventType.COMPENSATION and not state.is_open:  # an undo's outcome closes the call
+                if decision.call_id not in self._fully_observed_calls:
+                    self._enqueue(committed)  # `_deliver_all_clear` checks for case 3
+                self._fully_observed_calls.discard(decision.call_id)
 
     def _on_state_change(self, view: CallView, committed: CommittedDecision) -> None:
         call_id = view.call_id
         if view.state is State.NEEDS_A_PERSON:
             self._pending_error_logs[call_id] = view.tool
-            self._all_clears.on_escalated(call_id)
+            if self.needs_closed_calls and not self._has_caught_up:
+                self._alerted_calls.add(call_id)  # case 2
             self._enqueue(committed)
             return
         # The call has closed, or its undo is being retried, so an undelivered alert is obsolete.
@@ -143,8 +154,8 @@ class AlertNotifier:
         self._queue.discard(call_id)
         if not view.state.is_open:
             del self._view_by_call_id[call_id]
-            self._all_clears.on_closed(call_id)
-            if self._all_clears.is_owed(call_id):
+            self._fully_observed_calls.discard(call_id)
+            if call_id in self._alerted_calls:
                 self._enqueue(committed)
 
     def _enqueue(self, committed: CommittedDecision) -> None:
@@ -152,7 +163,7 @@ class AlertNotifier:
             self._queue.put(committed)
 
     def start_delivery(self) -> None:
-        self._all_clears.has_caught_up = True
+        self._has_caught_up = True
         for call_id, tool in self._pending_error_logs.items():
             audit_command = format_command("audit timeline", call_id, log_options(self._connection))
             advice = "check its effect, then close it with `epochfence resolve`"
@@ -161,7 +172,6 @@ class AlertNotifier:
         self._queue.start()
 
     def hold_back_positions(self, positions: Mapping[int, int]) -> dict[int, int]:
-        """Return the positions, rewound to each partition's first undelivered decision."""
         earliest = dict(positions)
         for committed in self._queue:
             earliest[committed.partition] = min(committed.offset, earliest.get(committed.partition, committed.offset))
@@ -185,7 +195,8 @@ class AlertNotifier:
             return AlertOutcome.RETRY
 
     async def _deliver_alert(self, committed: CommittedDecision) -> AlertOutcome:
-        self._all_clears.on_alert(committed.decision.call_id)
+        if self._sends_all_clears:
+            self._alerted_calls.add(committed.decision.call_id)  # case 1
         if not await self._policy.deliver_alert(committed, partial(self._invoke_callback, committed, summary=None)):
             return AlertOutcome.RETRY
         return AlertOutcome.DELIVERED
@@ -193,14 +204,14 @@ class AlertNotifier:
     async def _deliver_all_clear(self, committed: CommittedDecision) -> AlertOutcome:
         call_id = committed.decision.call_id
         summary = await fetch_summary(self._connection, committed)
-        was_escalated = self._all_clears.is_owed(call_id) or summary.has_needed_a_person
+        was_escalated = call_id in self._alerted_calls or summary.has_needed_a_person
         if summary.state.is_open or not was_escalated:
             return AlertOutcome.UNNECESSARY
         if not await self._policy.deliver_alert(committed, partial(self._invoke_callback, committed, summary)):
             return AlertOutcome.RETRY
         is_escalated_again = call_id in self._view_by_call_id
         if not is_escalated_again:
-            self._all_clears.on_delivered(call_id)
+            self._alerted_calls.discard(call_id)
         return AlertOutcome.DELIVERED
 
     async def _invoke_callback(self, committed: CommittedDecision, summary: CallSummary | None) -> None:
@@ -208,57 +219,6 @@ class AlertNotifier:
         summary = summary or await fetch_summary(self._connection, committed)
         async with timeout(_CALLBACK_TIMEOUT_S):
             await call_function(self._callback, summary)
-
-
-class _AllClearTracker:
-    """Decides which closing calls get an all-clear. Sent alerts are not stored, so a restart must infer them:
-
-    1. This process tried to deliver its alert.
-    2. This process read its escalation while catching up after a restart. The previous process may have sent the alert.
-    3. It was escalated before the offset at which this process resumed. Only the call's history can show that.
-
-    The owner sets `is_restart` if it resumes from saved offsets, and `has_caught_up` at the end of the log.
-    """
-
-    def __init__(self, *, is_enabled: bool) -> None:
-        self.is_restart = False
-        self.has_caught_up = False
-        self._is_enabled = is_enabled
-        self._alerted_calls: set[str] = set()
-        self._fully_observed_calls: set[str] = set()
-        """Calls seen since their first undo attempt. No escalation precedes that, so case 3 cannot apply."""
-
-    @property
-    def may_inherit_alerts(self) -> bool:
-        return self._is_enabled and self.is_restart
-
-    def is_owed(self, call_id: str) -> bool:
-        """Whether case 1 or 2 applies."""
-        return call_id in self._alerted_calls
-
-    def on_alert(self, call_id: str) -> None:
-        if self._is_enabled:
-            self._alerted_calls.add(call_id)
-
-    def on_escalated(self, call_id: str) -> None:
-        if self.is_restart and not self.has_caught_up:  # case 2
-            self.on_alert(call_id)
-
-    def on_closed(self, call_id: str) -> None:
-        self._fully_observed_calls.discard(call_id)
-
-    def on_delivered(self, call_id: str) -> None:
-        self._alerted_calls.discard(call_id)
-
-    def observe_untracked(self, decision: Decision, *, is_open: bool) -> bool:
-        """Observe a state change of a call that was not seen escalated. Return True if it closes and may be case 3."""
-        if _dispatches_first_undo(decision):
-            self._fully_observed_calls.add(decision.call_id)
-        elif decision.event is EventType.COMPENSATION and not is_open:  # an undo's outcome closes the call
-            may_have_missed_escalation = decision.call_id not in self._fully_observed_calls
-            self.on_closed(decision.call_id)
-            return may_have_missed_escalation
-        return False
 
 
 def _dispatches_first_undo(decision: Decision) -> bool:
@@ -279,8 +239,7 @@ async def fetch_summary(connection: Connection, committed: CommittedDecision) ->
         async with timeout(_HISTORY_TIMEOUT_S):
             if tool_call_offset is not None:
                 summary.take_tool_call(await connection.tool_call(committed.partition, tool_call_offset))
-            # The lambda is the stop condition, so all of them are read.
-            for earlier in await as_log_reader(connection).decisions_before(committed, lambda _: False):
+            for earlier in await as_log_reader(connection).decisions_before(committed, lambda _: False):  # all of them
                 summary.take(earlier.decision)
     summary.take(committed.decision)
     return summary

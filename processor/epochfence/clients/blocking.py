@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Required
 from epochfence.clients import compensator, gateway, planner
 from epochfence.clients.attention import AttentionFunction
 from epochfence.clients.compensator import CompensationFunction
-from epochfence.clients.connections import opening as log_connection
+from epochfence.clients.connections import opening
 from epochfence.clients.connections.interface import Connection, ConnectionClosedError, OwnerLoop
 from epochfence.clients.dispatch_loop import GRACE_MS, DispatchLoop
 from epochfence.clients.function_runner import ToolFunction
@@ -67,7 +67,7 @@ class BlockingConnection:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, connection: Connection) -> None:
         self.connection = connection
-        self.home = OwnerLoop(loop)  # `home.is_current_process` is False in a forked child
+        self.home = OwnerLoop(loop)
         self._loop = loop
 
     def wait_for(self, work: Coroutine[Any, Any, Value]) -> Value:
@@ -77,19 +77,16 @@ class BlockingConnection:
         """
         try:
             self.home.require_same_process()
-            self._require_another_thread()
+            if find_running_loop() is self._loop:
+                raise MisplacedError(
+                    "a blocking client was called in a coroutine that its own thread runs, and would wait for itself. "
+                    "Write a plain function (`def`, not `async def`), or await an `epochfence.clients.Planner` on "
+                    "`connection.connection`"
+                )
         except MisplacedError:
             work.close()
             raise
         return wait_for_coroutine(work, self._loop, closed_error=ConnectionClosedError)
-
-    def _require_another_thread(self) -> None:
-        if find_running_loop() is self._loop:
-            raise MisplacedError(
-                "a blocking client was called in a coroutine that its own thread runs, and would wait for itself. "
-                "Write a plain function (`def`, not `async def`), or await an `epochfence.clients.Planner` on "
-                "`connection.connection`"
-            )
 
     def soon(self, act: Callable[..., object], *args: object) -> None:
         """Call a function in the connection's thread, without waiting for it."""
@@ -109,13 +106,13 @@ def connect(settings: "Settings | str | None" = None) -> Iterator[BlockingConnec
     raises the errors of `epochfence.clients.connect`.
     """
     with event_loop() as loop:
-        context_manager = log_connection.connect(settings)
-        opening = asyncio.run_coroutine_threadsafe(context_manager.__aenter__(), loop)
-        connection = BlockingConnection(loop, opening.result())
+        context_manager = opening.connect(settings)
+        entered = asyncio.run_coroutine_threadsafe(context_manager.__aenter__(), loop)
+        connection = BlockingConnection(loop, entered.result())
         try:
             yield connection
         finally:
-            if connection.home.is_current_process:
+            if connection.home.is_current_process:  # not in a forked child
                 asyncio.run_coroutine_threadsafe(context_manager.__aexit__(None, None, None), loop).result()
 
 
@@ -164,7 +161,6 @@ def waiting(
     method: "Callable[Concatenate[planner.Planner, Parameters], Coroutine[Any, Any, Value]]",
 ) -> "Callable[Concatenate[Planner, Parameters], Value]":
     """Wrap a method of the async planner as a blocking method with the same signature."""
-
     explained = explain_arguments(f"the options of {method.__name__}() by name, after its required arguments")(method)
 
     @wraps(method)

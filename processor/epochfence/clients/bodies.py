@@ -83,9 +83,8 @@ def _to_canonical_json(value: Any) -> str:
         raise NoBodyError(value, "it contains itself, a number such as NaN, or a name twice") from None
 
 
-def _reject_duplicate_keys(pairs: Iterable[tuple[str, Any]]) -> dict[str, Any]:
+def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     """Build a dict, raising ValueError if keys collide as strings, as in {1: …, "1": …}."""
-    pairs = list(pairs)
     by_name = dict(pairs)
     if len(by_name) < len(pairs):
         raise ValueError("a name is there twice")
@@ -127,18 +126,15 @@ def _sort_dumped_sets(value: Any, dumped: Any) -> Any:
         return _sort_dumped_sets(value.root, dumped)
     if isinstance(value, Set) and isinstance(dumped, list):
         return _sort_by_json(dumped)
+    if isinstance(dumped, dict) and not isinstance(value, Mapping):
+        return {name: _sort_dumped_sets(getattr(value, name, None), item) for name, item in dumped.items()}
     if isinstance(dumped, dict):
-        if isinstance(value, Mapping) and len(value) == len(dumped) and not all(isinstance(key, str) for key in value):
+        if len(value) == len(dumped) and not all(isinstance(key, str) for key in value):
             value = dict(zip(dumped, value.values(), strict=True))  # the dump has the keys as text, in the same order
-        get_original: Callable[[str], Any] = value.get if isinstance(value, Mapping) else partial(_get_field, value)
-        return {name: _sort_dumped_sets(get_original(name), item) for name, item in dumped.items()}
+        return {name: _sort_dumped_sets(value.get(name), item) for name, item in dumped.items()}
     if isinstance(value, Sequence) and isinstance(dumped, list) and len(value) == len(dumped):
         return [_sort_dumped_sets(*pair) for pair in zip(value, dumped, strict=True)]
     return dumped
-
-
-def _get_field(value: Any, name: str) -> Any:
-    return getattr(value, name, None)
 
 
 _validated_functions: "WeakSet[Callable[..., Any]]" = WeakSet()

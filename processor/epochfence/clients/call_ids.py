@@ -37,9 +37,9 @@ def mint() -> str:
     """Return a new UUIDv7 (RFC 9562). These ids sort by creation time, to the millisecond."""
     milliseconds = time.time_ns() // 1_000_000
     random_bits = int.from_bytes(os.urandom(10), "big")
-    value = (milliseconds & (1 << 48) - 1) << 80 | random_bits
-    value = value & ~(0xF << 76) | 0x7 << 76  # the version, 7
-    value = value & ~(0x3 << 62) | 0x2 << 62  # the variant of RFC 9562
+    value = ((milliseconds & ((1 << 48) - 1)) << 80) | random_bits
+    value = (value & ~(0xF << 76)) | (0x7 << 76)  # the version, 7
+    value = (value & ~(0x3 << 62)) | (0x2 << 62)  # the variant of RFC 9562
     text = f"{value:032x}"
     return f"{text[:8]}-{text[8:12]}-{text[12:16]}-{text[16:20]}-{text[20:]}"
 
@@ -76,7 +76,6 @@ def for_business_key(kind: str, *key: str) -> str:
 
 
 def _join_parts(*parts: str) -> str:
-    """Join the parts unambiguously, and hash the result if it is too long for a call_id."""
     if not all(parts):
         raise UsageError(
             "a part of the call's id is empty, so different calls could get the same id. Pass non-empty ids"

@@ -20,14 +20,7 @@ from typing import NamedTuple
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.decision_cache import SEARCH_TIMEOUT_S, DecisionCache, dispatches_undo
 from epochfence.clients.final_outcome import fetch_final_outcome, require_incarnation
-from epochfence.clients.outcomes import (
-    Cancelled,
-    Compensating,
-    Escalated,
-    PermitOrOutcome,
-    Running,
-    Unknown,
-)
+from epochfence.clients.outcomes import Cancelled, Compensating, Escalated, PermitOrOutcome, Running, Unknown
 from epochfence.clients.round_trip import CallConflictError, CallRefusedError, NoSuchCallError, new_id, submit_event
 from epochfence.errors import ClusterError
 from epochfence.log.committed_decision import CommittedDecision
@@ -48,13 +41,10 @@ _HINT_BY_REASON = {
 
 
 class DecisionMetadata(NamedTuple):
-    """The parts of a decision that determine which client starts the tool, if several opened the same call.
-
-    `decision_latency_ms` is the time from the event's append to its decision, by the brokers' clocks.
-    """
+    """The parts of a decision by which `start_election` chooses the client that starts the tool."""
 
     event_id: str
-    decision_latency_ms: int
+    decision_latency_ms: int  # from the event's append to its decision, by the brokers' clocks
     dispatch: Dispatch | None
 
 
@@ -98,7 +88,8 @@ class CallSubscription:
     async def submit(self, event: Event, timeout_ms: int) -> PermitOrOutcome:
         """Append an event, wait for its decision, and return the call's resulting state.
 
-        Returns `Unknown` if the cluster or the processor does not respond. For other errors, see `resolve_state`.
+        Returns `Unknown` if the decision does not arrive within `timeout_ms`, or if the earlier ones cannot be read
+        within another `timeout_ms`. For other errors, see `resolve_state`.
         """
         # Optional history searches may use at most half of the timeout.
         self._cache.search_timeout_s = min(SEARCH_TIMEOUT_S, timeout_ms / 1000 / 2)
@@ -140,9 +131,8 @@ class CallSubscription:
         if decision.status is Status.COMMITTED:
             return await fetch_final_outcome(self._connection, self._cache, record)
         reason = await self._cache.find_abort_reason()
-        if decision.status is Status.COMPENSATING:
-            return Compensating(decision.call_id, require_incarnation(decision), decision.live_epoch, reason)
-        return Escalated(decision.call_id, require_incarnation(decision), decision.live_epoch, reason)
+        state_class = Compensating if decision.status is Status.COMPENSATING else Escalated
+        return state_class(decision.call_id, require_incarnation(decision), decision.live_epoch, reason)
 
     async def _build_running_state(self, record: CommittedDecision, is_own_event: bool) -> Running:
         """Describe an open call, with the key and timeout from its dispatch or, failing that, from its ToolCall.
@@ -163,17 +153,15 @@ class CallSubscription:
             call = await self._connection.tool_call(record.partition, incarnation)
             key = call.idempotency_key or f"{call.call_id}@{incarnation}"
             timeout_ms = call.timeout_ms
-        deadline_s = asyncio.get_running_loop().time() + timeout_ms / 1000
-        opened_here = is_own_event and decision.dispatch is not None
         return Running(
             call_id=decision.call_id,
             incarnation=incarnation,
             epoch=decision.live_epoch,
             idempotency_key=key,
             timeout_ms=timeout_ms,
-            deadline_s=deadline_s,
+            deadline_s=asyncio.get_running_loop().time() + timeout_ms / 1000,
             execution_id=new_id(),
-            opened_here=opened_here,
+            opened_here=is_own_event and decision.dispatch is not None,
         )
 
     async def read_error_detail(self) -> str:

@@ -27,7 +27,7 @@ async def find_last_transition(connection: Connection, later: CommittedDecision)
         with suppress(LogError):
             return (await connection.decision(later.partition, state.commit_seq)).decision
         return None
-    # A clean-up (the undo of a late effect) started another epoch after the commit, and only a search can find it. On a
+    # The undo of a late effect, or an operator, started another epoch after the commit. Only a search can find it. On a
     # busy log the search times out every time, so its errors are not worth a retry.
     with suppress(EpochfenceError):
         earlier = await as_log_reader(connection).decisions_before(later, lambda _: False)  # never stop early

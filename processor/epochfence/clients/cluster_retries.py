@@ -18,7 +18,6 @@ RETRY_MAX_S = 5.0
 
 
 def retry_delays_s() -> Iterator[float]:
-    """Return an endless series of delays that double up to RETRY_MAX_S."""
     return backoff_delays(RETRY_FIRST_S, RETRY_MAX_S)
 
 

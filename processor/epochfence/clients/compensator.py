@@ -4,14 +4,9 @@ Suppose a seat reservation times out. The seat may be reserved anyway, so the pr
 carries a *dispatch*: a command to undo (compensate) the call. If the undo fails or times out, the processor dispatches
 it again, with a new fencing token and the same idempotency key.
 
-The base class, `DispatchLoop`, reads the decisions, keeps the pending dispatches in `_dispatches`, and passes each to
-`_handle_dispatch`. That runs the undo, records a success in the *journal* (the compensator's own durable store), and
-only then reports it. After a crash, a journaled success is reported without running the function again. Otherwise the
-function reruns, so it must first check what is left of the effect.
-
-`_policy` adjusts retry delays, alerts, shutdown, which tools' decisions are read, and the saved read positions. By
-default it only caps the delay. An agent's policy, for example, lets the process exit without an undo that is not due
-for minutes, since another replica can run it.
+`DispatchLoop` passes each dispatch to `_handle_dispatch`. That runs the undo, records a success in the *journal* (the
+compensator's own durable store), and only then reports it. After a crash, a journaled success is reported without
+running the function again. Otherwise the function reruns, so it must first check what is left of the effect.
 """
 
 import asyncio
@@ -158,10 +153,9 @@ class Compensator(DispatchLoop):
         asyncio.run(main())
     """
 
-    # Settings of the base class.
-    one_at_a_time_of_a_call = True  # attempts for the same call run serially
-    skips_finished_calls = True  # at startup, their old decisions need not be read
-    answers_with = Compensation  # the event that reports an outcome
+    one_at_a_time_of_a_call = True
+    skips_finished_calls = True
+    answers_with = Compensation
 
     @explain_arguments('Compensator(connection, {"ship": undo_ship}, journal=FileJournal(path))')
     def __init__(
@@ -197,28 +191,22 @@ class Compensator(DispatchLoop):
                 f"they are {retry_first_ms} and {retry_max_ms} milliseconds"
             )
         super().__init__(connection, name, _is_compensation, concurrency, concurrency_per_tool)
-
-        # Options.
         self._handlers = handlers
         self._registered: dict[str, CompensationFunction] = {}
         self._journal = journal
         self._retry_first_ms = retry_first_ms
         self._retry_max_ms = retry_max_ms
-        self._owns_call = is_ours
+        self._is_ours = is_ours
         self._policy = policy or RecoveryPolicy()
         self._grace_ms = grace_ms
 
-        # Alerts, and messages that are logged only once.
         request_save = self._positions_changed.set  # makes the base class call `_save`
         self._alerts = AlertNotifier(connection, on_attention, self._should_alert_for, request_save, self._policy)
         self._warned_tools: set[str] = set()
         self._logged_failing_keys: BoundedDict[str, None] = BoundedDict(_MAX_FAILING_KEYS)
-
         self._sender = UndoSender(connection, self._start_background_task)
-
-        # Shutdown: see `_drain`.
         self._sent_events = SentEvents(connection)
-        self._calls_to_drain: frozenset[str] | None = None
+        self._calls_to_drain: frozenset[str] | None = None  # set by `_drain`
 
     @explain_arguments('register("ship", undo_ship)')
     def register(self, tool: str, function: CompensationFunction) -> None:
@@ -251,7 +239,6 @@ class Compensator(DispatchLoop):
             running_compensators.discard(self)
 
     async def _open_journal(self) -> Mapping[int, int]:
-        """At startup, return the offset at which to resume reading each partition."""
         self._sent_events.mark_startup()
         topic_id = self._connection.decisions_topic_id
         owner = self.name + self._policy.positions_suffix  # the key under which the positions are saved
@@ -264,11 +251,10 @@ class Compensator(DispatchLoop):
         return self._alerts.needs_closed_calls
 
     def _tool_prefix(self) -> str:
-        """The reader may skip decisions about tools whose names lack this prefix."""
         return self._policy.tool_prefix()
 
     async def _recover(self) -> None:
-        """Once the reader has caught up, log the backlog of undos. The base class schedules them as usual."""
+        """Only log the backlog of undos: they are scheduled like any others."""
         pending = Counter(undo.tool for undo in self._dispatches if self._has_handler(undo.tool))
         if pending:
             message = "the compensator undoes calls that were given up before it started"
@@ -281,11 +267,7 @@ class Compensator(DispatchLoop):
         await self._completed_undos.close()
 
     async def _save(self, positions: Mapping[int, int]) -> None:
-        """Save the read positions, and clean up the journal. Called periodically and on exit.
-
-        A restart finds unfinished work, such as an undelivered alert, by rereading its decision. The saved positions
-        must therefore stay before that decision.
-        """
+        """Keep the positions before the decision of any unfinished work, such as an alert, for a restart to reread."""
         now_ms = self._connection.now_ms()
         positions = self._policy.hold_back_positions(positions)
         positions = self._alerts.hold_back_positions(positions)
@@ -302,7 +284,7 @@ class Compensator(DispatchLoop):
         2. Start the pending undos immediately, and retry until they are done. Ignore newer calls, or a steady load
            would prevent shutdown.
         """
-        await self._wait_until(lambda: self._caught_up)  # the base class has read to the end of the log
+        await self._wait_until(lambda: self._caught_up)
         await self._policy.before_stopping()  # it may send last events, which step 1 must include
         self._sent_events.mark_shutdown()
         await self._wait_until(lambda: self._caught_up and self._sent_events.are_all_decided())
@@ -340,7 +322,7 @@ class Compensator(DispatchLoop):
         return self._policy.backoff_ms(open_dispatch, head_start_ms, backoff_ms) / 1000
 
     def _remaining_head_start_ms(self, open_dispatch: OpenDispatch) -> int:
-        if self._owns_call is None or self._owns_call(open_dispatch.call_id):
+        if self._is_ours is None or self._is_ours(open_dispatch.call_id):
             return 0
         elapsed_ms = max(self._connection.now_ms() - open_dispatch.decided_at_ms, 0)
         return max(min(OWNER_HEAD_START_MS, open_dispatch.timeout_ms // 2) - elapsed_ms, 0)
@@ -406,14 +388,14 @@ class Compensator(DispatchLoop):
             # If another compensator journaled this key first, report its execution and payload.
             execution_id = stored.execution_id
             payload = stored.payload
-        elif run.attempt >= _LOG_ERROR_FROM_ATTEMPT and not _is_undo_refused_or_missing(reason):
-            self._log_repeated_failure(run, dispatch.idempotency_key, reason)
+        elif run.attempt >= _LOG_ERROR_FROM_ATTEMPT and not reason.startswith((ReasonCode.REFUSED, ReasonCode.NO_UNDO)):
+            self._log_repeated_failure(run, reason)
         await self._report_outcome(open_dispatch, execution_id, outcome, payload, reason)
 
-    def _log_repeated_failure(self, run: CompensationRun, key: str, reason: str) -> None:
-        if key in self._logged_failing_keys:
+    def _log_repeated_failure(self, run: CompensationRun, reason: str) -> None:
+        if run.idempotency_key in self._logged_failing_keys:
             return
-        self._logged_failing_keys[key] = None
+        self._logged_failing_keys[run.idempotency_key] = None
         audit_command = format_command("audit timeline", run.call_id, log_options(self._connection))
         reason_code, _, _ = reason.partition("\n")
         log.error("an undo keeps failing", tool=run.tool, call_id=run.call_id, why=reason_code, see=audit_command)
@@ -421,9 +403,8 @@ class Compensator(DispatchLoop):
     async def _report_outcome(
         self, open_dispatch: OpenDispatch, execution_id: str, outcome: Outcome, payload: bytes | None, reason: str = ""
     ) -> None:
-        """Send a Compensation under the dispatch's token. `reason` explains a failed or unknown outcome."""
         event = Compensation(
-            event_id=new_id(reason),  # the reason travels inside the id
+            event_id=new_id(reason),  # the id carries the reason for a failed or unknown outcome
             call_id=open_dispatch.call_id,
             epoch=open_dispatch.token.epoch,
             incarnation=open_dispatch.token.incarnation,
@@ -459,7 +440,6 @@ class Compensator(DispatchLoop):
     def postpone(self, run: CompensationRun) -> None:
         """Requeue the attempt's dispatch with its backoff delay. The attempt must then raise NoAnswer."""
         open_dispatch = self._dispatches.get(run.call_id, run.token)
-        # The base class keeps delayed dispatches in `_queue`, and those ready to start in `_due`.
         waiting = ((queued.call_id, queued.token) for queued in (*self._queue, *self._due))
         if open_dispatch is not None and (run.call_id, run.token) not in waiting:
             self._enqueue(open_dispatch)
@@ -477,30 +457,20 @@ def _is_compensation(dispatch: Dispatch) -> bool:
     return dispatch.action is Action.COMPENSATE
 
 
-def _is_undo_refused_or_missing(reason: str) -> bool:
-    return reason.startswith((ReasonCode.REFUSED, ReasonCode.NO_UNDO))
-
-
 async def _run_undo(function: CompensationFunction, run: CompensationRun, include_messages: bool) -> FunctionOutcome:
-    """Run the function and return (outcome, payload, reason). Raises only NoAnswer and CancelledError.
-
-    A failure's reason starts with a reason code. `include_messages` adds the error message after a newline.
-    """
-    result = await run_and_capture(function, run, threads=callback_threads)
-    if isinstance(result.error, NoAnswer):
-        raise result.error
-    if isinstance(result.error, NotCompensated):
-        text = mask_credentials((result.error.payload or b"").decode(errors="replace"))
-        if text == ReasonCode.NO_UNDO:
-            reason = text  # the tool has no undo: the payload is itself the reason code
-        elif include_messages:
-            reason = f"{result.error.remark}\n{text}"
-        else:
-            reason = f"{result.error.remark}\n"
-        return FunctionOutcome(Outcome.FAILED, result.error.payload, reason)
-    if result.error is None:
-        return FunctionOutcome(Outcome.OK, result.payload)
-    reason = warn_unknown_outcome("a compensation", run.tool, run.call_id, result.error)
+    """Raises only NoAnswer and CancelledError. With `include_messages`, the reason also has the error's message."""
+    payload, error = await run_and_capture(function, run, threads=callback_threads)
+    if error is None:
+        return FunctionOutcome(Outcome.OK, payload)
+    if isinstance(error, NoAnswer):
+        raise error
+    if isinstance(error, NotCompensated):
+        text = mask_credentials((error.payload or b"").decode(errors="replace"))
+        if text == ReasonCode.NO_UNDO:  # the tool has no undo: the payload is itself the reason code
+            return FunctionOutcome(Outcome.FAILED, error.payload, reason=text)
+        detail = text if include_messages else ""
+        return FunctionOutcome(Outcome.FAILED, error.payload, reason=f"{error.remark}\n{detail}")
+    reason = warn_unknown_outcome("a compensation", run.tool, run.call_id, error)
     if include_messages:
-        reason = append_error_detail(reason, result.error)
+        reason = append_error_detail(reason, error)
     return FunctionOutcome(Outcome.UNKNOWN, None, reason)

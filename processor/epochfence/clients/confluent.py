@@ -89,11 +89,6 @@ def _resolve_settings(settings: Settings | None) -> Settings:
     return settings
 
 
-def _get_topic(ctx: SerializationContext) -> str:
-    require_attribute(ctx, "topic", "ctx", "SerializationContext(topic, MessageField.VALUE)")
-    return ctx.topic
-
-
 def _with_default_logging(config: dict[str, Any]) -> dict[str, Any]:
     """Remove epochfence's logger, which is silent by default and would hide broker connection errors."""
     return {name: value for name, value in config.items() if name != "logger"}
@@ -134,7 +129,7 @@ class EventSerializer(Serializer):
 
     def __call__(self, obj: Event | Mapping[str, Any], ctx: SerializationContext | None = None) -> bytes:
         """Encode the event. Raises SerializationError if it is malformed or belongs to another topic."""
-        topic = None if ctx is None else _strip_topic_prefix(_get_topic(ctx))
+        topic = None if ctx is None else _get_base_topic(ctx)
         event = self._from_fields(obj, topic) if isinstance(obj, Mapping) else obj
         event_type = type(event)
         if event_type not in TOPIC_BY_EVENT_CLASS:
@@ -206,7 +201,10 @@ def _suggest_conversion(fields: Mapping[str, Any]) -> str:
     return ""
 
 
-def _strip_topic_prefix(topic: str, valid_names: Collection[str] = INPUT_TOPICS) -> str:
+def _get_base_topic(ctx: SerializationContext, valid_names: Collection[str] = INPUT_TOPICS) -> str:
+    """Return the name of the context's topic without its prefix."""
+    require_attribute(ctx, "topic", "ctx", "SerializationContext(topic, MessageField.VALUE)")
+    topic = ctx.topic
     for name in valid_names:
         if topic.endswith(name):
             return name
@@ -255,7 +253,7 @@ class RecordDeserializer(Deserializer):
         if value is None:
             return None
         require_attribute(value, "startswith", "value", "the bytes from message.value()")
-        topic = DECISIONS if ctx is None else _strip_topic_prefix(_get_topic(ctx), self._decoders)
+        topic = DECISIONS if ctx is None else _get_base_topic(ctx, self._decoders)
         try:
             decoded: Decision | Event = self._decoders[topic].decode(value)
         except DecodeError as error:
@@ -354,8 +352,7 @@ class SealedConsumer:
                 empty_batch = FetchedBatch([], {partition: tp.offset}, set())
                 self._offsets_to_commit |= self._filters[partition].add_batch(empty_batch).resume_offsets
             else:
-                # Raises if the consumer has also skipped archived decisions.
-                self._fetch_start(partition, tp.offset)
+                self._fetch_start(partition, tp.offset)  # raises if the consumer has also skipped archived decisions
                 self._offsets_to_commit[partition] = tp.offset
 
     def _on_assign(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
@@ -403,9 +400,8 @@ class SealedConsumer:
                 self._synced_partitions.discard(partition)
                 self._consumer.seek(TopicPartition(self._topic, partition, seek_offset))
                 return []
-        sealed = [
-            decode_committed(self._topic, encoded, self._decoder) for encoded in self._filters[partition].add(record)
-        ]
+        records = self._filters[partition].add(record)
+        sealed = [decode_committed(self._topic, encoded, self._decoder) for encoded in records]
         self._synced_partitions.add(partition)
         if sealed:
             self._offsets_to_commit[partition] = record.offset + 1

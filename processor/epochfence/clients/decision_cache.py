@@ -55,7 +55,6 @@ class DecisionCache:
         return CallView.of(self._call_id, (by_seq[seq] for seq in sorted(by_seq) if seq <= last.decision.seq))
 
     async def find_abort_reason(self) -> str:
-        """Return why the call was aborted, or "unknown"."""
         if self._with_reason:
             history = await self.fetch_history_or_cached(dispatches_undo)
         else:
@@ -64,7 +63,6 @@ class DecisionCache:
         return view.given_up_why or "unknown"
 
     async def fetch_history_or_cached(self, stop_at: Callable[[CommittedDecision], bool]) -> list[CommittedDecision]:
-        """Like `fetch_history`, but fall back to the cache on an error or timeout."""
         try:
             return await self.fetch_history(stop_at, self.search_timeout_s)
         except (EpochfenceError, TimeoutError) as error:
@@ -82,7 +80,7 @@ class DecisionCache:
         cached = self._get_cached_prefix()
         if self.newest is None or len(cached) >= self.newest.decision.call_seq or any(map(stop_at, cached)):
             return cached
-        if not isinstance(self._connection, LooksBack):  # it has no `decisions_before`
+        if not isinstance(self._connection, LooksBack):  # a user-defined connection may have no `decisions_before`
             return cached
         async with timeout(timeout_s):
             before = await self._connection.decisions_before(self.newest, stop_at)

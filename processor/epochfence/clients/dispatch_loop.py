@@ -94,28 +94,23 @@ class DispatchLoop(ABC):
         self._caught_up = False
         self.has_skipped = False
         """Whether the reader skipped old decisions, by resuming from a journal or a snapshot."""
-        self._changed = asyncio.Event()
-        """Wakes `_wait_until` after each batch or failure."""
+        self._changed = asyncio.Event()  # wakes `_wait_until` after each batch or failure
         self._positions_changed = asyncio.Event()
         self._last_save_succeeded = True
 
         # Scheduling.
-        self._queue: list[QueuedDispatch] = []
-        """A heap ordered by earliest start time, and then by `_enqueue_count`."""
+        self._queue: list[QueuedDispatch] = []  # a heap by earliest start time, and then by `_enqueue_count`
         self._enqueue_count = 0
         check_options(concurrency=concurrency, concurrency_per_tool=concurrency_per_tool)
         self._due = DueDispatches(concurrency, concurrency_per_tool)
-        self._deferred_by_call: dict[str, QueuedDispatch] = {}
-        """call_id -> dispatch that waits for the call's running handler to finish."""
+        self._deferred_by_call: dict[str, QueuedDispatch] = {}  # each waits for its call's running handler to finish
         self._wake_scheduler = asyncio.Event()
         self._timer: asyncio.TimerHandle | None = None
 
         # Handling.
-        # Lets a task wait until this loop has read everything that is in the log so far.
         self._barrier = ReadBarrier(as_log_reader(connection).committed_ends)
         self._running: dict[asyncio.Task[None], str] = {}  # handler task -> call_id
-        self._background_tasks: set[asyncio.Task[None]] = set()
-        """Tasks exempt from `concurrency`, such as resends."""
+        self._background_tasks: set[asyncio.Task[None]] = set()  # exempt from `concurrency`, such as resends
 
         # Shutdown and failure.
         self._stopping = asyncio.Event()
@@ -155,7 +150,7 @@ class DispatchLoop(ABC):
 
     @abstractmethod
     def _on_decision(self, committed: CommittedDecision) -> None:
-        """Called for every decision, including those on this client's own events."""
+        """Called for every decision that is read, including those on this client's own events."""
 
     @abstractmethod
     async def _close(self) -> None:
@@ -296,13 +291,14 @@ class DispatchLoop(ABC):
         return task
 
     def _record_failure(self, task: "asyncio.Task[None]") -> None:
-        if not task.cancelled() and task.exception() is not None:
-            self._failure = self._failure or task.exception()
-            if isinstance(self._failure, Exception):  # KeyboardInterrupt and SystemExit need no log line
-                exc_type = type(self._failure).__name__
-                log.error("a gateway or compensator ends", name=self.name, why=str(self._failure), kind=exc_type)
-            self._failed.set()
-            self._changed.set()
+        if task.cancelled() or task.exception() is None:
+            return
+        self._failure = self._failure or task.exception()
+        if isinstance(self._failure, Exception):  # KeyboardInterrupt and SystemExit need no log line
+            kind = type(self._failure).__name__
+            log.error("a gateway or compensator ends", name=self.name, why=str(self._failure), kind=kind)
+        self._failed.set()
+        self._changed.set()
 
     def _start_background_task(self, coroutine: Coroutine[Any, Any, None]) -> "asyncio.Task[None]":
         task = self._spawn_supervised(coroutine)
@@ -409,10 +405,9 @@ class DispatchLoop(ABC):
         self._wake_scheduler.clear()
 
     def _enqueue_new(self) -> None:
-        """Queue newly opened dispatches, and compact the queues once most of their entries are stale."""
         for open_dispatch in self._dispatches.pop_new():
             self._enqueue(open_dispatch)
-        if len(self._queue) + len(self._due) > 2 * len(self._dispatches) + _MAX_STALE_ENTRIES:
+        if len(self._queue) + len(self._due) > 2 * len(self._dispatches) + _MAX_STALE_ENTRIES:  # most have ended
             self._queue = list(filter(self._is_open, self._queue))
             heapify(self._queue)
             self._due.keep_only(self._is_open)
@@ -428,11 +423,14 @@ class DispatchLoop(ABC):
         heappush(self._queue, queued)
 
     def _collect_due(self) -> None:
-        now_s = asyncio.get_running_loop().time()
+        loop = asyncio.get_running_loop()
+        now_s = loop.time()
         while self._queue and self._queue[0].not_before_s <= now_s:
             self._due.add(heappop(self._queue))
         if self._queue:
-            self._wake_at(self._queue[0].not_before_s)
+            if self._timer is not None:
+                self._timer.cancel()
+            self._timer = loop.call_at(self._queue[0].not_before_s, self._wake_scheduler.set)
 
     def _pop_due(self) -> OpenDispatch | None:
         while (queued := self._due.pop()) is not None:
@@ -455,19 +453,13 @@ class DispatchLoop(ABC):
         self._wake_scheduler.set()
 
     def _requeue_tool(self, tool: str) -> None:
-        """Requeue the open dispatches of a tool whose function has just been registered."""
         self._enqueue_new()
         waiting = {queued.call_id for queued in (*self._queue, *self._due)}
-        waiting.update(self._deferred_by_call, self._running.values())
+        scheduled = {*waiting, *self._deferred_by_call, *self._running.values()}
         for open_dispatch in self._dispatches:
-            if open_dispatch.tool == tool and open_dispatch.call_id not in waiting:
+            if open_dispatch.tool == tool and open_dispatch.call_id not in scheduled:
                 self._enqueue(open_dispatch)
         self._wake_scheduler.set()
-
-    def _wake_at(self, when_s: float) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer = asyncio.get_running_loop().call_at(when_s, self._wake_scheduler.set)
 
     def _start(self, open_dispatch: OpenDispatch) -> None:
         task = self._spawn_supervised(self._handle_if_open(open_dispatch))
@@ -497,7 +489,6 @@ class DispatchLoop(ABC):
             self._wake_scheduler.set()
 
     async def _load_dispatch(self, open_dispatch: OpenDispatch) -> Dispatch:
-        """Return the full dispatch, refetching it from the log if its payloads are not cached."""
         dispatch = self._dispatches.pop_cached_dispatch(open_dispatch)
         if dispatch is None:
             committed = await retry(lambda: self._connection.decision(open_dispatch.partition, open_dispatch.seq))

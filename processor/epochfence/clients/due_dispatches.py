@@ -57,7 +57,6 @@ class DueDispatches:
             self.add(queued)
 
     def pop(self) -> QueuedDispatch | None:
-        """Pop the next dispatch for which a slot is free, or return None."""
         tool = min(self._queues, key=lambda tool: (self._running[tool], self._queues[tool][0]), default=None)
         if tool is None or not self._has_slot_for(tool):
             return None

@@ -104,7 +104,7 @@ class _FencedTopic(faust.Topic):
         _require_aiokafka(app)
         self.settings = settings
         self._name = name
-        self._acts_on_dispatches = acts
+        self._needs_exactly_once = acts  # the app acts on dispatches, or reports their outcomes
         self._is_verified = False
         self._partition_count: int | None = None
         # Marking the topic internal makes Faust call `declare` before it subscribes.
@@ -119,14 +119,14 @@ class _FencedTopic(faust.Topic):
                 "remove producer_partitioner from the app: events need Faust's default partitioner (murmur2 of the key)"
             )
         guarantee = conf.processing_guarantee
-        if self._acts_on_dispatches and guarantee is not ProcessingGuarantee.EXACTLY_ONCE:
+        if self._needs_exactly_once and guarantee is not ProcessingGuarantee.EXACTLY_ONCE:
             raise UsageError(
                 f"to act on dispatches, the app needs processing_guarantee='exactly_once', not {guarantee.value!r}"
             )
 
     def _clone_args(self) -> Any:
         inherited = super()._clone_args()
-        return {**inherited, "settings": self.settings, "name": self._name, "acts": self._acts_on_dispatches}
+        return {**inherited, "settings": self.settings, "name": self._name, "acts": self._needs_exactly_once}
 
     def derive_topic(self, **kwargs: Any) -> Any:
         """Raises UsageError, because a topic of the protocol has no derived topics."""
@@ -145,7 +145,7 @@ class _FencedTopic(faust.Topic):
         self._is_verified = True
 
     def _require_topic(self) -> None:
-        """Verify the topic and fetch the log's pinned partition count, which ignores partitions added later. Blocks."""
+        """Verify the topic, and fetch the partition count that the log was created with. Blocks."""
         topic = self.get_topic_name()
         # Hold a reference until the response arrives: an admin client closes when it is garbage-collected.
         admin = self._open_admin()
@@ -198,7 +198,7 @@ class EventTopic(_FencedTopic):
         return super().as_future_message(call_key, encode_event(value), None, *args, **kwargs)
 
     async def publish_message(self, fut: FutureMessage, wait: bool = False) -> Any:
-        """Send the message, partitioned by the pinned partition count. Raises UsageError if the topic is missing."""
+        """Send the message to its call's partition. Raises UsageError if the topic is missing."""
         await self.declare()
         if self._partition_count is not None:
             partition = partition_for_key(cast(bytes, fut.message.key), self._partition_count)
@@ -206,9 +206,9 @@ class EventTopic(_FencedTopic):
         return await super().publish_message(fut, wait)
 
     async def _get_producer(self) -> Any:
-        """Bypass Faust's transaction manager for topics unknown to the consumer.
+        """Bypass Faust's transaction manager if the consumer has no metadata about this topic.
 
-        It would forward their records to the non-transactional producer anyway, but drop the explicit partition.
+        The manager would pass such a record to the non-transactional producer anyway, but drop its explicit partition.
         """
         producer = await super()._get_producer()
         if self.app.in_transaction and self.app.consumer.key_partition(self.get_topic_name(), b"") is None:
@@ -244,7 +244,7 @@ class DecisionsTopic(_FencedTopic):
         return self.app.create_event(message.key, committed, message.headers, message)
 
     async def glance(self, record: Any) -> SealFields:
-        """Decode only the fields needed to check a decision's seal. Raises DecodeError for any other record."""
+        """Decode only `seq` and the checkpoint, for `faust_consumer.py`. Raises DecodeError if it is no decision."""
         return await self._decode_with_schema(record, lambda decoder: decoder.peek(record.value))
 
     async def _decode_with_schema(self, record: Any, decode: Callable[[OutputDecoder], Value]) -> Value:

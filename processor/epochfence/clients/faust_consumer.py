@@ -9,7 +9,8 @@ decision is valid only once *sealed*: followed by the checkpoint that ends its t
 3. `_to_message` marks a record as delivered, and `_collect_acks` as processed once Faust has acknowledged it.
 4. `_new_offset` lets Faust commit up to the first unprocessed decision.
 
-The app's other topics keep Faust's own offset tracking. `tp` is Faust's name for a topic-partition.
+The app's other topics keep Faust's own offset tracking. The remaining overrides are unrelated to sealing: each works
+around the defect of Faust that its docstring names. `tp` is Faust's name for a topic-partition.
 """
 
 import asyncio
@@ -259,14 +260,13 @@ class _CommittedConsumer(driver.Consumer):
     # ---- fetching ---------------------------------------------------------------------------------------------------
 
     async def _getmany(self, active_partitions: Any, timeout: float) -> Any:
-        """Fetch as Faust does, and hold back each decision until a checkpoint seals it."""
         async with self._fetch_lock:
             fetched = await super()._getmany(active_partitions, timeout)
             records = {tp: batch for tp, batch in fetched.items() if self._find_decisions_topic(tp) is None}
             self._collect_acks()
             for tp, progress in list(self._progress.items()):
                 await self._add_records(tp, progress, fetched.get(tp, []))
-                # While the worker stops or rebalances, its last transaction may have ended already.
+                # Skipping causes a commit, but a worker that stops or rebalances may have ended its last transaction.
                 if self.flow_active:
                     progress.skip_markers(self._thread.fetch_positions.get(tp, 0))  # Kafka's transaction markers
                 # Faust drops the remainder of a batch when the app pauses the partition, so offer it again.
@@ -281,10 +281,10 @@ class _CommittedConsumer(driver.Consumer):
         assert topic is not None
         for record in records:
             try:
-                header = await topic.glance(record)
+                seal_fields = await topic.glance(record)
             except DecodeError:
-                header = None
-            progress.add(record, header)
+                seal_fields = None
+            progress.add(record, seal_fields)
             if progress.lost_seq is not None:
                 raise lost_decisions_error(tp.topic, tp.partition, progress.lost_seq)
 
@@ -294,7 +294,7 @@ class _CommittedConsumer(driver.Consumer):
         return super()._to_message(tp, record)
 
     async def _add_gap(self, tp: Any, offset_from: int, offset_to: int) -> None:
-        if self._find_decisions_topic(tp) is None:
+        if self._find_decisions_topic(tp) is None:  # `PartitionProgress` needs no record of the gaps in offsets
             await super()._add_gap(tp, offset_from, offset_to)
 
     # ---- committing -------------------------------------------------------------------------------------------------
@@ -335,7 +335,7 @@ class _CommittedConsumer(driver.Consumer):
         if self.app.tables and not await _drain_send_buffer(producer.buffer):
             return False
         if self.in_transaction:
-            await producer.flush()  # events bypass Faust's transactions
+            await producer.flush()  # what is sent to an `EventTopic` bypasses Faust's transactions
         return await super()._commit_offsets(offsets, start_new_transaction)
 
     async def commit_and_end_transactions(self) -> None:
@@ -358,4 +358,4 @@ def install_consumer(app: faust.App, decisions_topic_class: type) -> None:
         transport.open_batches = OpenBatches(decisions_topic_class)
         conf: Any = app.conf
         with warnings.catch_warnings(action="ignore", category=AlreadyConfiguredWarning):
-            conf.Stream = transport.open_batches.extend(conf.Stream)
+            conf.Stream = transport.open_batches.extend(conf.Stream)  # makes `stream.take()` survive an agent's restart

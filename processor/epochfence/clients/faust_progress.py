@@ -28,10 +28,8 @@ class PartitionProgress(Generic[Record]):
     """Delivery and acknowledgement state for the decisions from offset `start` onward."""
 
     def __init__(self, start: int) -> None:
-        self.position = start
-        """Every decision before this offset is finished."""
-        self.undelivered: deque[Record] = deque()
-        """Sealed decisions not yet handed to Faust."""
+        self.position = start  # every decision before this offset is finished
+        self.undelivered: deque[Record] = deque()  # sealed decisions not yet handed to Faust
         self._last_commit = start
         self._unfinished: deque[int] = deque()
         self._acknowledged: set[int] = set()
@@ -49,15 +47,12 @@ class PartitionProgress(Generic[Record]):
         self._seal = Seal()
         self._ends_with_void = False
 
-    def add(self, record: Record, header: SealFields | None) -> None:
-        """Add the next fetched record.
-
-        `header` is None for an undecodable record. It is delivered anyway, so that its decoding error stops the worker.
-        """
+    def add(self, record: Record, seal_fields: SealFields | None) -> None:
+        """`seal_fields` is None for an undecodable record. It is delivered, so that its error stops the worker."""
         if record.offset < self.position:
             # Earlier records only prime the seal. The last of them is a valid decision, which the next must follow.
             self._seal = Seal()
-        sealed = [record] if header is None else self._seal.add(record, header.seq, header.checkpoint)
+        sealed = [record] if seal_fields is None else self._seal.add(record, seal_fields.seq, seal_fields.checkpoint)
         if self._seal.drain_void():
             self._ends_with_void = True
         if sealed:

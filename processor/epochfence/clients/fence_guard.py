@@ -39,20 +39,8 @@ from epochfence.system.usage_hints import explain_arguments, explain_attributes,
 from epochfence.wire.routing import key_of
 
 with extra("sql"):
-    from sqlalchemy import (
-        BigInteger,
-        Column,
-        Connection,
-        Engine,
-        LargeBinary,
-        MetaData,
-        Table,
-        Transaction,
-        delete,
-        event,
-        select,
-        tuple_,
-    )
+    import sqlalchemy as sa
+    from sqlalchemy import BigInteger, Column, Connection, Engine, LargeBinary, MetaData, Table, Transaction
     from sqlalchemy.dialects import postgresql, sqlite
     from sqlalchemy.exc import DBAPIError, ProgrammingError
     from sqlalchemy.ext.asyncio import AsyncConnection, AsyncSession
@@ -71,16 +59,14 @@ _ASYNC_CONNECTION_HINT = (
     "With a synchronous connection, call the method without _async"
 )
 
-_INFO_KEY = "epochfence.fence_guard"
-"""The key in `Connection.info` under which `check` stores its `_CheckedToken`."""
+_INFO_KEY = "epochfence.fence_guard"  # the key of the `_CheckedToken` in `Connection.info`
 
 
 class _CheckedToken(NamedTuple):
     transaction: "ref[Transaction]"
     guard: "FenceGuard"
     call_id: str
-    token: FenceToken | None
-    """None after a rollback to a savepoint, which may have removed the token."""
+    token: FenceToken | None  # None after a rollback to a savepoint, which may have removed the token
 
 
 class FencedOffError(EpochfenceError):
@@ -162,12 +148,12 @@ class FenceGuard:
         insert = _INSERT_BY_DIALECT[dialect](table).values(
             call_id=key, incarnation=token.incarnation, epoch=token.epoch, seen_at_ms=wall_clock_ms()
         )
-        stored = tuple_(table.c.incarnation, table.c.epoch)
+        stored = sa.tuple_(table.c.incarnation, table.c.epoch)
         presented = insert.excluded
         upsert = insert.on_conflict_do_update(
             index_elements=[table.c.call_id],
             set_={name: presented[name] for name in ("incarnation", "epoch", "seen_at_ms")},
-            where=stored <= tuple_(presented.incarnation, presented.epoch),
+            where=stored <= sa.tuple_(presented.incarnation, presented.epoch),
         )
         try:
             accepted = core_connection.execute(upsert.returning(table.c.epoch)).one_or_none() is not None
@@ -199,7 +185,7 @@ class FenceGuard:
         """Return the call's highest stored token, or None if there is none. Takes no lock."""
         columns = self.table.c
         core_connection = _get_core_connection(connection)
-        query = select(columns.incarnation, columns.epoch).where(columns.call_id == key_of(call_id))
+        query = sa.select(columns.incarnation, columns.epoch).where(columns.call_id == key_of(call_id))
         row = core_connection.execute(query).one_or_none()
         return None if row is None else FenceToken(*row)
 
@@ -211,7 +197,7 @@ class FenceGuard:
         write that arrives after the deletion is accepted.
         """
         check_options(older_than_ms=older_than_ms)
-        statement = delete(self.table).where(self.table.c.seen_at_ms < wall_clock_ms() - older_than_ms)
+        statement = sa.delete(self.table).where(self.table.c.seen_at_ms < wall_clock_ms() - older_than_ms)
         return _get_core_connection(connection).execute(statement).rowcount
 
     async def forget_async(self, connection: AsyncConnection | AsyncSession, older_than_ms: int) -> int:
@@ -244,8 +230,8 @@ def _install_listeners(engine: Engine) -> None:
         "rollback_savepoint": _on_savepoint_rollback,
     }
     for name, listener in listeners.items():
-        if not event.contains(engine, name, listener):
-            event.listen(engine, name, listener)
+        if not sa.event.contains(engine, name, listener):
+            sa.event.listen(engine, name, listener)
 
 
 def _verify_token_on_commit(connection: Connection) -> None:

@@ -18,14 +18,7 @@ from functools import partial
 
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.decision_cache import DecisionCache
-from epochfence.clients.outcomes import (
-    Committed,
-    Compensated,
-    Failed,
-    Kept,
-    KeptAnswer,
-    PermitOrOutcome,
-)
+from epochfence.clients.outcomes import Committed, Compensated, Failed, Kept, KeptAnswer, PermitOrOutcome
 from epochfence.errors import ClusterError, LogError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.decisions import Decision

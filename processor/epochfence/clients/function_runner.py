@@ -109,24 +109,21 @@ async def run_tool(
     no_effect: NoEffectDeclaration | None = None,
 ) -> FunctionOutcome:
     """Run a tool and classify its outcome. `include_messages` stores error messages. Raises only CancelledError."""
-    result = await run_and_capture(function, run, start_deadline_s=run.deadline_s)
-    matches_no_effect = result.error is not None and no_effect is not None and no_effect.covers(result.error)
-    is_declared = matches_no_effect or isinstance(result.error, NoEffect)
-    verdict = classify_attempt(result.error, is_declared_no_effect=is_declared)
-    if verdict is AttemptVerdict.SUCCESS:
-        return FunctionOutcome(Outcome.SUCCESS, result.payload or b"")
-    assert result.error is not None
-    if verdict is AttemptVerdict.NO_EFFECT:
+    payload, error = await run_and_capture(function, run, start_deadline_s=run.deadline_s)
+    if error is None:
+        return FunctionOutcome(Outcome.SUCCESS, payload or b"")
+    matches_no_effect = no_effect is not None and no_effect.covers(error)
+    is_declared = matches_no_effect or isinstance(error, NoEffect)
+    if classify_attempt(error, is_declared_no_effect=is_declared) is AttemptVerdict.NO_EFFECT:
         if no_effect is not None and matches_no_effect:
-            no_effect.warn_if_unchecked(result.error)  # the declared class might also cover a 5xx
-        return FunctionOutcome(Outcome.FAILURE, _build_failure_payload(result.error, include_messages=include_messages))
+            no_effect.warn_if_unchecked(error)  # the declared class might also cover a 5xx
+        return FunctionOutcome(Outcome.FAILURE, _build_failure_payload(error, include_messages=include_messages))
     if no_effect is not None:
-        no_effect.suggest_declaration(result.error)  # logs a hint for the developer
-    if isinstance(result.error, AbortedError):
-        error = result.error.reason
+        no_effect.suggest_declaration(error)
+    if isinstance(error, AbortedError):
+        error = error.reason
         reason = f"{ERROR_PREFIX}{type(error).__name__}"
     else:
-        error = result.error
         reason = warn_unknown_outcome("a tool", run.tool, run.call_id, error)
     return FunctionOutcome(Outcome.UNKNOWN, None, append_error_detail(reason, error, include_messages=include_messages))
 
@@ -170,8 +167,6 @@ def warn_unknown_outcome(subject: str, tool: str, call_id: str, error: BaseExcep
 
 
 class CapturedResult(NamedTuple):
-    """A function's serialized return value, or the exception that it raised."""
-
     payload: bytes | None
     error: BaseException | None
 
@@ -234,10 +229,6 @@ class LoopBoundFunction:
     def __init__(self, function: Callable[[Any], Any], loop: asyncio.AbstractEventLoop) -> None:
         self.function = function
         self.loop = loop
-
-    @property
-    def is_loop_closed(self) -> bool:
-        return self.loop.is_closed()
 
     async def __call__(self, argument: Any) -> Body:
         coroutine = run_and_capture(self.function, argument)

@@ -2,7 +2,7 @@
 
 The gateway reads commands such as "run `reserve`" (*dispatches*) from the processor's log of decisions. If it crashes
 after reserving, it reads that command again. So it keeps a durable *journal*, keyed by the call's id and the dispatch's
-fencing token. The base class reads the log, and calls:
+fencing token. `DispatchLoop` calls:
 
 1. `_handle_dispatch`, which journals the start (`_claim_start`) and only then runs the tool. `_report_outcome` journals
    the result and only then sends it.
@@ -84,8 +84,8 @@ class ToolGateway(DispatchLoop):
         asyncio.run(main())
     """
 
-    skips_finished_calls = True  # startup need not read their decisions
-    answers_with = Result  # the event type that reports an outcome
+    skips_finished_calls = True
+    answers_with = Result
 
     @explain_arguments('ToolGateway(connection, {"ship": ship}, journal=FileJournal(path))')
     def __init__(
@@ -128,14 +128,10 @@ class ToolGateway(DispatchLoop):
         self._unknown_tools = unknown_tools
         self._warned_tools: set[str] = set()
         self._compensator_check = MissingCompensatorCheck(connection, compensated_elsewhere)
-        self._interrupted: dict[tuple[str, FenceToken], Start] = {}
-        """Starts that a previous process left without a result, by (call_id, token)."""
-        self._pending_reruns: dict[tuple[str, FenceToken], Start] = {}
-        """The interrupted starts whose tools are idempotent."""
-        self._undecided_results: dict[str, tuple[Start, RecordedAnswer]] = {}
-        """event_id -> result whose decision has not been read yet."""
-        self._settled: list[Start] = []
-        """Starts whose results have been decided since the last save."""
+        self._interrupted: dict[tuple[str, FenceToken], Start] = {}  # may have run before a crash or journal failover
+        self._pending_reruns: dict[tuple[str, FenceToken], Start] = {}  # those from a crash whose tools are idempotent
+        self._undecided_results: dict[str, tuple[Start, RecordedAnswer]] = {}  # by event_id
+        self._settled: list[Start] = []  # since the last save
         self._pruned_at_ms = 0
 
     def _is_for_this_runner(self, dispatch: Dispatch) -> bool:
@@ -148,7 +144,6 @@ class ToolGateway(DispatchLoop):
     # ---- lifecycle and journal ---------------------------------------------------------------------------------------
 
     async def _open_journal(self) -> Mapping[int, int]:
-        """Load the unsettled starts of a previous process, and return the offsets to resume from."""
         topic_id = self._connection.decisions_topic_id
         require_attribute(self._journal, "starts", "journal", "FileJournal(path) or SqlJournal(engine)")
         self._start_journal: StartJournal = await run_in_thread(self._journal.starts, topic_id, self.runner, self.name)
@@ -179,10 +174,6 @@ class ToolGateway(DispatchLoop):
         log.warning("a tool was started and never answered, so its outcome is unknown", call_id=start.call_id)
         self._start_background_task(self._report_outcome(start, Outcome.UNKNOWN, None, _INTERRUPTED_REASON))
 
-    def _abandon_overdue_reruns(self) -> None:
-        for key in [key for key in self._pending_reruns if not self._is_dispatch_open(*key)]:
-            self._report_unknown(self._pending_reruns.pop(key))
-
     async def _close(self) -> None:
         await self._start_writer.close()
         await self._result_writer.close()
@@ -190,7 +181,9 @@ class ToolGateway(DispatchLoop):
     async def _save(self, positions: Mapping[int, int]) -> None:
         """Mark starts as settled before saving the read positions, since a restart will not reread their decisions."""
         if not self._stopping.is_set():
-            self._abandon_overdue_reruns()
+            too_late_to_rerun = [key for key in self._pending_reruns if not self._is_dispatch_open(*key)]
+            for key in too_late_to_rerun:
+                self._report_unknown(self._pending_reruns.pop(key))
         settled = list(self._settled)  # the reader may append more while these are written
         now_ms = self._connection.now_ms()
         await run_in_thread(self._start_journal.settle, settled, now_ms)
@@ -281,8 +274,7 @@ class ToolGateway(DispatchLoop):
         return [None] * len(results)
 
     async def _report_outcome(self, start: Start, outcome: Outcome, payload: bytes | None, reason: str = "") -> None:
-        """`reason` explains an unknown outcome."""
-        result = RecordedAnswer(new_id(reason), outcome, payload)  # the event id carries the reason
+        result = RecordedAnswer(new_id(reason), outcome, payload)  # the id carries the reason for an unknown outcome
         fenced_error: FencedError | None = None
         try:
             await self._result_writer.submit((start, result))

@@ -43,23 +43,17 @@ class LedgerEntry:
 
 @dataclass(frozen=True)
 class LedgerHead:
-    """The state of a ledger after a request."""
-
     name: str
     incarnation: int | None
     """None if the ledger does not exist or has expired. Increases when a ledger is recreated."""
     count: int
     closed: bool  # no further appends are accepted
-    accepted: bool
-    """Whether the request was a successful append. Its entry is then number `count`."""
-    now_ms: int
-    """The log's timestamp of the request."""
-    retention_ms: int
-    max_body_bytes: int
-    """The processor's setting, as is `retention_ms`."""
+    accepted: bool  # the request was a successful append, whose entry is number `count`
+    now_ms: int  # the log's timestamp of the request
+    retention_ms: int  # the processor's setting
+    max_body_bytes: int  # the processor's setting
     partition: int
-    newest_seq: int
-    """Together with `partition`, locates the newest entry in `decisions`."""
+    newest_seq: int  # with `partition`, locates the newest entry in `decisions`
 
 
 class LedgersUnavailableError(UsageError):
@@ -171,8 +165,7 @@ class Ledgers:
         after = max(after, 0)
         for number in range(head.count, after, -1):
             read_ahead = number - 1 - after
-            # The caller may stop early, so grow the read-ahead with the number of entries consumed.
-            if lazily:
+            if lazily:  # the caller may stop early, so grow the read-ahead with the number of entries consumed
                 read_ahead = min(read_ahead, max(_INITIAL_READ_AHEAD, head.count - number))
             linked = self._cache.get(head.partition, seq) or await self._fetch_entry(head, seq, read_ahead)
             if linked is None or (linked.incarnation, linked.entry.number) != (head.incarnation, number):
@@ -190,10 +183,9 @@ class Ledgers:
 
         If entries are close together, also prefetch about `read_ahead` earlier ones into the cache.
         """
-        connection = self._connection
         try:
             async with timeout(self._decision_timeout_ms / 1000):
-                committed = await connection.decision(head.partition, seq)
+                committed = await self._connection.decision(head.partition, seq)
                 linked = self._cache.add(committed)
                 if linked is None or read_ahead < 2 or self._cache.get(head.partition, linked.previous_seq) is not None:
                     return linked
@@ -201,7 +193,7 @@ class Ledgers:
                 if gap <= _MAX_PREFETCH_GAP:
                     # Extrapolate from this gap, with a margin because gaps vary.
                     prefetch_count = min(_MAX_PREFETCH_DECISIONS, 4 * gap * read_ahead)
-                    for earlier in await as_log_reader(connection).decisions_near(committed, prefetch_count):
+                    for earlier in await as_log_reader(self._connection).decisions_near(committed, prefetch_count):
                         self._cache.add(earlier)
                 return linked
         except TimeoutError:
@@ -210,7 +202,6 @@ class Ledgers:
 
 
 def _parse_response(committed: CommittedDecision, body_bytes: int) -> LedgerResponse:
-    """Extract the ledger response from a decision, or raise if the request itself was rejected."""
     decision = committed.decision
     response = parse_ledger_response(decision)
     min_version = ledgers.MIN_LEDGER_RULES_VERSION
@@ -254,7 +245,6 @@ class _EntryCache:
         return linked
 
     def add(self, committed: CommittedDecision) -> _LinkedEntry | None:
-        """Cache and return the decision's entry, or return None if it has none."""
         linked = self._entries.get((committed.partition, committed.decision.seq))
         return linked or self.add_response(committed, parse_ledger_response(committed.decision))
 

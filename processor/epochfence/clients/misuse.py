@@ -58,7 +58,6 @@ def require_settings(settings: object) -> None:
 
 
 def warn_if_seconds(name: str, value_ms: object) -> None:
-    """Warn if a parameter in milliseconds seems to hold seconds."""
     if isinstance(value_ms, int | float) and name not in _warned_durations:
         warn_of_unit(name, suspect_seconds(name, value_ms))
 

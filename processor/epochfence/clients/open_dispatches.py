@@ -50,10 +50,8 @@ class OpenDispatches:
         self._max_cached_bytes = max_cached_bytes
         self._cached_bytes = 0
         self._by_call_id: dict[str, OpenDispatch] = {}
-        self._offsets: dict[int, dict[int, None]] = {}
-        """Partition -> offsets of its open dispatches, ascending."""
-        self._new: dict[str, OpenDispatch] = {}
-        """call_id -> dispatch that `pop_new` has not yielded yet."""
+        self._offsets: dict[int, dict[int, None]] = {}  # partition -> the offsets of its open dispatches, ascending
+        self._new: dict[str, OpenDispatch] = {}  # by call_id, until `pop_new` yields them
         self._next_offsets: dict[int, int] = {}
 
     def __len__(self) -> int:
@@ -120,7 +118,6 @@ class OpenDispatches:
         return bool(self._new)
 
     def pop_new(self) -> Iterator[OpenDispatch]:
-        """Yield each newly opened dispatch once, in decision order."""
         while self._new:
             yield self._new.pop(next(iter(self._new)))
 

@@ -244,8 +244,10 @@ class Operator:
         with self._connection.watch(call_id) as watch:
             state_response = await self._query_resolvable_state(watch, call_id)
             state = state_response.decision
-            if reviewed is not None:
-                await self._raise_if_changed(call_id, reviewed, state_response)
+            if reviewed is not None and _has_changed(reviewed, state):
+                closing = await _describe_closing(self._connection, state_response)
+                detail = f" ({closing})" if closing else ""
+                raise CallChangedError(f"call {call_id!r} has changed since it was listed{detail}")
             has_open_epoch = await self._has_open_epoch(state_response)
             tracker = ChangeTrackingWatch(watch)
             for _ in range(_MAX_REQUESTS):
@@ -266,19 +268,12 @@ class Operator:
                 yield response
                 state = response.decision
 
-    async def _raise_if_changed(self, call_id: str, reviewed: CallRecord, state_response: CommittedDecision) -> None:
-        if _has_changed(reviewed, state_response.decision):
-            closing = await _describe_closing(self._connection, state_response)
-            detail = f" ({closing})" if closing else ""
-            raise CallChangedError(f"call {call_id!r} has changed since it was listed{detail}")
-
     async def _has_open_epoch(self, state_response: CommittedDecision) -> bool:
         """Whether the call still awaits compensation, or an operator has started an epoch and not yet closed it."""
         state = state_response.decision
         if _is_escalated_or_unsettled(state):
             return True
-        has_epoch_since_closing = state.live_epoch != state.committed_epoch
-        if not has_epoch_since_closing:
+        if state.live_epoch == state.committed_epoch:  # no epoch has started since it closed
             return False
         transition = await find_last_transition(self._connection, state_response)
         return transition is not None and prepares_manual_resolution(transition)
@@ -311,8 +306,7 @@ class _OperatorRequests:
         self._timeout_ms = timeout_ms
 
     async def query_state(self, watch: Watch, call_id: str) -> CommittedDecision:
-        event = build_state_query(call_id, self._name, self._connection.now_ms())
-        response = await submit_event(self._connection, watch, event, self._timeout_ms)
+        response = await self._submit(watch, build_state_query(call_id, self._name, self._connection.now_ms()))
         if response.decision.status is None:
             raise NoSuchCallError(
                 f"there is no call {call_id!r}: it was never opened, or it has expired (retention_ms)"
@@ -321,8 +315,7 @@ class _OperatorRequests:
 
     async def start_epoch(self, watch: Watch, state: Decision, reason_code: str = "") -> CommittedDecision:
         """Start a new epoch, even if the call has reached its limit on epochs."""
-        event = self._build_timeout(state, Cause.OPERATOR, reason_code)
-        return await submit_event(self._connection, watch, event, self._timeout_ms)
+        return await self._submit(watch, self._build_timeout(state, Cause.OPERATOR, reason_code))
 
     async def close_call(self, watch: Watch, state: Decision, reason: str, execution_id: str) -> CommittedDecision:
         assert state.incarnation is not None, "a call that waits for a person has been opened"
@@ -337,13 +330,16 @@ class _OperatorRequests:
             source=self._name,
             occurred_at_ms=self._connection.now_ms(),
         )
-        return await submit_event(self._connection, watch, event, self._timeout_ms)
+        return await self._submit(watch, event)
 
     async def escalate(self, state: Decision) -> CommittedDecision:
         """Report a timeout, as the processor's watchdog would. With no epochs left, that escalates the call."""
         event = self._build_timeout(state, Cause.WATCHDOG)
         with self._connection.watch(state.call_id) as watch:
-            return await submit_event(self._connection, watch, event, self._timeout_ms)
+            return await self._submit(watch, event)
+
+    async def _submit(self, watch: Watch, event: Timeout | Compensation) -> CommittedDecision:
+        return await submit_event(self._connection, watch, event, self._timeout_ms)
 
     def format_reason(self, reason_code: str, note: str) -> str:
         """Combine the reason code and the signed note, which travel in the event id. Raises UsageError if too long."""

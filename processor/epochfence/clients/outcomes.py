@@ -60,8 +60,7 @@ class Permit(HasUuid):
         return FenceToken(self.incarnation, self.epoch)
 
 
-Running = Permit  # `Permit` is the released name and must stay. Internal code uses `Running`.
-"""A `Permit` seen as the state of a call, which any process may be running."""
+Running = Permit  # seen as the state of a call, which any process may be running. `Permit` is the released name
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,8 +72,7 @@ class Committed(_Outcome):
     epoch: int
     payload: bytes
     unsettled: bool = False
-    seq: int = field(default=0, compare=False, repr=False, kw_only=True)
-    """The sequence number of the committing decision in the call's partition."""
+    seq: int = field(default=0, compare=False, repr=False, kw_only=True)  # of the decision that closed the call
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,8 +92,7 @@ class Failed(_Outcome):
     epoch: int
     payload: bytes | None
     unsettled: bool = False
-    seq: int = field(default=0, compare=False, repr=False, kw_only=True)
-    """The sequence number of the committing decision in the call's partition."""
+    seq: int = field(default=0, compare=False, repr=False, kw_only=True)  # of the decision that closed the call
 
 
 @dataclass(frozen=True, slots=True)

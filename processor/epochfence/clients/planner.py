@@ -286,7 +286,7 @@ class Planner:
     async def wait(self, permit: Permit) -> CallOutcome:
         """Wait for the call's outcome, wherever its tool runs. Request a fence at the permit's deadline."""
         require_attribute(permit, "call_id", "permit", _PERMIT_HINT)
-        with self._watch(permit.call_id) as subscription:
+        with CallSubscription(self._connection, permit.call_id) as subscription:
             state = await subscription.submit(self._build_state_query(permit.call_id), self._decision_timeout_ms)
             if not isinstance(state, Permit):
                 return state
@@ -305,10 +305,10 @@ class Planner:
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + within_ms / 1000
         query = self._build_state_query(call_id)
-        with self._watch(call_id) as subscription:
+        with CallSubscription(self._connection, call_id) as subscription:
             state = await subscription.submit(query, self._decision_timeout_ms)
             try:
-                while _is_open(state):
+                while _may_still_change(state):
                     committed = await wait_for_decision(subscription, deadline_s)
                     if committed is None:
                         break
@@ -335,7 +335,7 @@ class Planner:
     ) -> CallOutcome:
         """Have a gateway run the tool, and wait for the outcome, fencing at the deadline. See `open` for arguments."""
         call = self._build_tool_call(tool, arguments, call_id, timeout_ms, idempotency_key, runner, terms, labels)
-        with self._watch(call.call_id) as subscription:
+        with CallSubscription(self._connection, call.call_id) as subscription:
             state = await subscription.submit(call, self._decision_timeout_ms)
             if not isinstance(state, Permit):
                 return state
@@ -371,7 +371,8 @@ class Planner:
         except UsageError as error:
             error.add_note(_RUN_OR_CALL_HINT)
             raise
-        name = tool or _get_function_name(function)
+        unwrapped = function.func if isinstance(function, partial) else function
+        name = tool or getattr(unwrapped, "__name__", "")
         if not name or name == "<lambda>":
             raise UsageError("this function has no name: pass the tool's name as tool=…")
         validate_tool_functions({name: function})
@@ -389,7 +390,7 @@ class Planner:
     async def _run(self, call: ToolCall, function: ToolFunction, idempotent: bool) -> CallOutcome:
         """Run the call in a shielded task, which outlives a cancelled caller."""
         await require_write_access(self._connection, Result)
-        subscription = self._watch(call.call_id)
+        subscription = CallSubscription(self._connection, call.call_id)
         task = asyncio.create_task(self._open_and_wait(self._create_driver(subscription), call, function, idempotent))
         try:
             return await asyncio.shield(task)
@@ -407,10 +408,6 @@ class Planner:
         state = await driver.open(call, function, idempotent=idempotent)
         return await driver.wait_for_outcome(state) if isinstance(state, Permit) else state
 
-    def _watch(self, call_id: str) -> CallSubscription:
-        """Subscribe to a call's decisions. The caller must close the subscription."""
-        return CallSubscription(self._connection, call_id)
-
     def _create_driver(self, subscription: CallSubscription) -> CallDriver:
         return CallDriver(self._connection, subscription, self.name, self._decision_timeout_ms, self._tools)
 
@@ -418,7 +415,7 @@ class Planner:
 
     async def _submit(self, event: Event) -> PermitOrOutcome:
         """Append an event. Return the call's resulting state, or Unknown if no decision arrives in time."""
-        with self._watch(event.call_id) as subscription:
+        with CallSubscription(self._connection, event.call_id) as subscription:
             return await subscription.submit(event, self._decision_timeout_ms)
 
     def _build_state_query(self, call_id: str) -> Timeout:
@@ -478,12 +475,6 @@ class Planner:
         )
 
 
-def _get_function_name(function: ToolFunction) -> str:
-    if isinstance(function, partial):
-        function = function.func
-    return getattr(function, "__name__", "")
-
-
 def _retrieve_exception(task: "asyncio.Task[Any]") -> None:
     """Prevent asyncio's "exception was never retrieved" message for a task whose caller was cancelled."""
     if not task.cancelled():
@@ -505,8 +496,7 @@ def _validate_call_options(tool: str, timeout_ms: int, runner: str, idempotency_
         raise UsageError("policy REPLAY needs an idempotency_key, because the tool may run more than once")
 
 
-def _is_open(state: PermitOrOutcome) -> bool:
-    """Whether the call can still change without a new request."""
+def _may_still_change(state: PermitOrOutcome) -> bool:
     if isinstance(state, Committed | Failed | Compensated):
         return state.unsettled  # a late effect still awaits its undo
     return isinstance(state, Permit | Compensating)

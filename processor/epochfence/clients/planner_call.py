@@ -1,10 +1,6 @@
 """Drive one call of a planner (the client that requests calls) to its outcome, and run its tool in this process.
 
-Two replicas may request the same booking, but only one may run it. So the log's order gives one event the *right to
-start*, and only that event's sender runs the tool.
-- Normally that event is the ToolCall that opened the call.
-- If that was decided so late that its sender may have left, it is the first *claim*: a state query with a special id.
-- If the holder leaves without starting, `ABANDONED_START_RIGHTS` passes its right to the next caller in its process.
+Two replicas may request the same booking, but only the one with the *right to start* may run it (`start_rights.py`).
 
 1. `CallDriver.open` sends the ToolCall. Every planner gets a `Permit`, which only identifies the current attempt, or
    epoch. If this planner also has the right to start, `RunningTools` runs the tool in a task and logs its result.
@@ -65,7 +61,6 @@ def build_timeout_event(permit: Permit, source: str, now_ms: int) -> Timeout:
 def build_result_event(
     permit: Permit, outcome: Outcome, payload: bytes | None, source: str, now_ms: int, reason: str = ""
 ) -> Result:
-    """Build the event that reports a tool's outcome. `reason` explains an unknown outcome."""
     event_id = new_id(reason)
     incarnation, epoch = permit.token
     return Result(event_id, permit.call_id, epoch, incarnation, permit.execution_id, outcome, payload, source, now_ms)
@@ -109,11 +104,11 @@ async def claim_unused_start_right(connection: Connection, call_id: str, source:
     Returns None if the call is past its first epoch, another planner has the right, or `timeout_ms` elapses.
     """
     query = build_state_query(call_id, source, connection.now_ms(), new_start_claim_id())
-    with CallSubscription(connection, call_id) as history:
-        state = await history.submit(query, timeout_ms)
+    with CallSubscription(connection, call_id) as subscription:
+        state = await subscription.submit(query, timeout_ms)
         if not isinstance(state, Permit) or state.epoch != 1:
             return None
-        decisions = await history.fetch_decision_metadata()
+        decisions = await subscription.fetch_decision_metadata()
     holder_id = find_winning_event_id(decisions) if decisions else None
     if holder_id is None:
         return None
@@ -140,7 +135,6 @@ class RunningTools:
         return list(self._tasks)
 
     def track(self, task: "asyncio.Task[Any]") -> None:
-        """Hold a reference to the task until it finishes, and make `close` wait for it."""
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
@@ -169,12 +163,9 @@ class RunningTools:
             outcome, payload, reason = await self._run_in_slot(function, run)
         except asyncio.CancelledError:
             # The planner is closing. Still report UNKNOWN: it is the only sign that the tool may have had an effect.
-            log.warning(
-                "a tool was cancelled or abandoned, so its outcome is unknown", tool=run.tool, call_id=run.call_id
-            )
-            outcome = Outcome.UNKNOWN
-            payload = None
-            reason = "stopped: its planner was closed"
+            message = "a tool was cancelled or abandoned, so its outcome is unknown"
+            log.warning(message, tool=run.tool, call_id=run.call_id)
+            outcome, payload, reason = FunctionOutcome(Outcome.UNKNOWN, None, "stopped: its planner was closed")
         result = build_result_event(permit, outcome, payload, self._source, self._connection.now_ms(), reason)
         try:
             await retry(lambda: self._connection.append(result))
@@ -200,8 +191,8 @@ class RunningTools:
         query = build_state_query(run.call_id, self._source, self._connection.now_ms())
         remaining_ms = max(round((run.deadline_s - loop.time()) * 1000), 1)
         try:
-            with CallSubscription(self._connection, run.call_id, with_reason=False) as history:
-                state = await history.submit(query, remaining_ms)
+            with CallSubscription(self._connection, run.call_id, with_reason=False) as subscription:
+                state = await subscription.submit(query, remaining_ms)
         except EpochfenceError:
             return False
         return isinstance(state, Permit) and state.token == run.token and loop.time() < run.deadline_s
@@ -227,23 +218,22 @@ class RunningTools:
 
 
 class CallDriver:
-    """Drives one call to its outcome. `history` must be watching before the call is opened."""
+    """Drives one call to its outcome. Create `subscription` before the call is opened."""
 
     def __init__(
         self,
         connection: Connection,
-        history: CallSubscription,
+        subscription: CallSubscription,
         source: str,
         answer_timeout_ms: int,
         tools: RunningTools,
     ) -> None:
         self._connection = connection
-        self._history = history
+        self._subscription = subscription
         self._source = source
         self._decision_timeout_ms = answer_timeout_ms
         self._tools = tools
-        self._local_tool: tuple[ToolFunction, ToolCall] | None = None
-        """The function and the call, if this planner runs the tool."""
+        self._local_tool: tuple[ToolFunction, ToolCall] | None = None  # set if this planner runs the tool
         self._own_execution_ids: set[str] = set()
         self._own_timeout_ids: set[str] = set()
 
@@ -258,10 +248,10 @@ class CallDriver:
         own_event_ids = {call.event_id}
         state = None
         try:
-            state = await self._history.submit(call, self._decision_timeout_ms)
+            state = await self._subscription.submit(call, self._decision_timeout_ms)
             while isinstance(state, Permit):
-                decisions = [] if idempotent else await self._history.fetch_decision_metadata()
-                if isinstance(function, LoopBoundFunction) and function.is_loop_closed:
+                decisions = [] if idempotent else await self._subscription.fetch_decision_metadata()
+                if isinstance(function, LoopBoundFunction) and function.loop.is_closed():
                     state = Unknown(call.call_id, "the event loop of the tool was closed before the tool began")
                     break
                 if idempotent:  # it may run twice, so it needs no right
@@ -274,12 +264,11 @@ class CallDriver:
                 # No event holds the right yet. Claim it, then check which claim was first.
                 query = build_state_query(call.call_id, self._source, self._connection.now_ms(), new_start_claim_id())
                 own_event_ids.add(query.event_id)
-                state = await self._history.submit(query, self._decision_timeout_ms)
+                state = await self._subscription.submit(query, self._decision_timeout_ms)
             return state
         finally:
             if state is None or isinstance(state, Unknown):
-                # We leave without starting the tool, but one of our events may hold the right or get it later. Nobody
-                # could then run the tool, so let the next caller in this process claim the right of these events.
+                # We leave without starting the tool, but one of our events may hold the right or get it later.
                 ABANDONED_START_RIGHTS.add(own_event_ids)
 
     def _acquire_start_right(
@@ -293,16 +282,14 @@ class CallDriver:
         holder_id = find_winning_event_id(decisions)
         if holder_id is None:
             return _StartRight.UNCLAIMED
-        if holder_id in own_event_ids:
+        if holder_id in own_event_ids or ABANDONED_START_RIGHTS.claim(holder_id):  # or an earlier caller left it unused
             return _StartRight.ACQUIRED
-        # The holder may be an earlier caller in this process that left without starting the tool.
-        return _StartRight.ACQUIRED if ABANDONED_START_RIGHTS.claim(holder_id) else _StartRight.DENIED
+        return _StartRight.DENIED
 
     async def _start_unless_fenced(self, permit: Permit) -> PermitOrOutcome:
-        """Start the tool, unless an already received decision has invalidated the permit."""
-        while (committed := poll_decision(self._history)) is not None:
+        while (committed := poll_decision(self._subscription)) is not None:
             if _invalidates_permit(committed.decision, permit):
-                return await self._history.resolve_state(committed)
+                return await self._subscription.resolve_state(committed)
         self._start(permit, attempt=1)
         return permit
 
@@ -343,7 +330,7 @@ class CallDriver:
                 ending = await self._wait_or_fence(permit, deadline_s, get_deadline_s)
                 if ending is None:
                     return Unknown(permit.call_id, f"no decision within {decision_timeout_s:.0f} s after the deadline")
-                state = await self._history.resolve_state(ending)
+                state = await self._subscription.resolve_state(ending)
                 if not isinstance(state, Permit):
                     return state
                 # The call's policy is REPLAY, so the processor has dispatched it again in a new epoch.
@@ -366,12 +353,11 @@ class CallDriver:
         return ending
 
     async def _wait_for_epoch_end(self, permit: Permit, deadline_s: float) -> CommittedDecision | None:
-        """Return the decision that invalidates the permit, or None at the deadline."""
-        while (committed := await wait_for_decision(self._history, deadline_s)) is not None:
+        while (committed := await wait_for_decision(self._subscription, deadline_s)) is not None:
             if _invalidates_permit(committed.decision, permit):
                 return committed
             if self._is_own_result_oversized(committed.decision, permit):
-                await _await_append(self._decision_timeout_ms / 1000, self._tools.report_oversized(permit))
+                await self._await_append(self._tools.report_oversized(permit))
         return None
 
     def _is_own_result_oversized(self, decision: Decision, permit: Permit) -> bool:
@@ -380,10 +366,18 @@ class CallDriver:
         return is_own_result and decision.reason is Reason.OVERSIZED
 
     async def _request_fence(self, permit: Permit) -> None:
-        """Send the Timeout of the permit's epoch. Raises ClusterError if the log does not acknowledge it in time."""
+        """Raises ClusterError if the log does not acknowledge the Timeout in time."""
         event = build_timeout_event(permit, self._source, self._connection.now_ms())
         self._own_timeout_ids.add(event.event_id)
-        await _await_append(self._decision_timeout_ms / 1000, self._connection.append(event))
+        await self._await_append(self._connection.append(event))
+
+    async def _await_append(self, append: Coroutine[Any, Any, object]) -> None:
+        timeout_s = self._decision_timeout_ms / 1000
+        try:
+            async with timeout(timeout_s):
+                await append
+        except TimeoutError:
+            raise ClusterError(f"an event was not acknowledged within {timeout_s:.0f} s") from None
 
     def _replay_if_initiator(self, decision: Decision, permit: Permit) -> None:
         """Several planners may be waiting. Only the one whose event caused the new epoch reruns the tool."""
@@ -399,11 +393,3 @@ def _invalidates_permit(decision: Decision, permit: Permit) -> bool:
         return False
     has_same_token = (decision.incarnation, decision.live_epoch) == permit.token
     return decision.status is not Status.INFLIGHT or not has_same_token
-
-
-async def _await_append(timeout_s: float, append: Coroutine[Any, Any, object]) -> None:
-    try:
-        async with timeout(timeout_s):
-            await append
-    except TimeoutError:
-        raise ClusterError(f"an event was not acknowledged within {timeout_s:.0f} s") from None

@@ -15,8 +15,6 @@ from epochfence.clients.connections.log_reader import Batch
 
 
 class ReadBarrier:
-    """The barrier for one reader, which reports its progress through `advance`."""
-
     def __init__(self, fetch_end_offsets: Callable[[], Awaitable[Mapping[int, int]]]) -> None:
         self._fetch_end_offsets = fetch_end_offsets
         self._request_done: asyncio.Event | None = None
@@ -30,7 +28,6 @@ class ReadBarrier:
         self._progressed = asyncio.Event()
 
     def advance(self, batch: Batch) -> None:
-        """Record that the reader has applied this batch."""
         for partition, offset in batch.read_to.items():
             self._read_offsets[partition] = max(offset, self._read_offsets.get(partition, 0))
         self._has_caught_up |= batch.caught_up

@@ -99,7 +99,7 @@ async def submit_event(
 
 
 def is_decision_for(decision: Decision, event: Event) -> bool:
-    """Match by event_id, which is unique among the events of a call."""
+    """An event_id is unique among the events of a call."""
     return decision.input.event_id == event.event_id
 
 

@@ -41,8 +41,7 @@ _BACKPRESSURE_POLL_S = 0.1
 _FLUSH_STEP_S = 0.2
 _WAITING_MAX = 10_000
 _WAITING_MAX_BYTES = 32 << 20
-_BATCH_BYTES = 1_000_000
-"""librdkafka's own default for the largest batch."""
+_BATCH_BYTES = 1_000_000  # librdkafka's own default for the largest batch
 
 
 class _PendingRecord(NamedTuple):
@@ -93,8 +92,7 @@ class Sender:
         self._on_ack = on_ack
         self._on_failure = on_failure
         self._outboxes: dict[bytes, _CallOutbox] = {}
-        self._ready: dict[bytes, None] = {}
-        """Keys of calls that may send their next events, in order."""
+        self._ready: dict[bytes, None] = {}  # the keys of calls that may send their next events, in order
         self._waiting_count = 0
         self._waiting_bytes = 0
 
@@ -139,7 +137,6 @@ class Sender:
             self.poll(_BACKPRESSURE_POLL_S)
 
     def _send_ready_calls(self) -> None:
-        """Send the waiting events of each call whose earlier events are acknowledged, up to a change of topic."""
         while self._ready:
             key = next(iter(self._ready))
             outbox = self._outboxes[key]
@@ -233,7 +230,6 @@ class JsonLinesSender:
         return FileSender(settings, resolve_log_path(address), self._record_ack, self._record_failure)
 
     def is_busy(self) -> bool:
-        """Whether any events are still unacknowledged."""
         return self._sender.in_flight > 0
 
     def run(self, lines: Iterable[bytes | None]) -> None:
@@ -284,7 +280,6 @@ class JsonLinesSender:
         self._lines_read += 1
 
     def _reject_line(self, error: EpochfenceError) -> None:
-        """Flush the preceding lines, then raise the error for the current one."""
         self.finish()
         count = self.acknowledged.total()
         progress = f"This line and the lines after it were not sent. Acknowledged: {pluralize(count, 'event')}"
@@ -293,8 +288,7 @@ class JsonLinesSender:
     def _raise_if_failed(self) -> None:
         if self._failure is None:
             return
-        # Wait for the other events, so that the message has the right count.
-        self._sender.flush()
+        self._sender.flush()  # so that the message has the right count
         number, error = self._failure
         progress = f"{self.acknowledged.total()} acknowledged, of {pluralize(self._lines_read, 'line')} read"
         raise _build_line_error(number, error, progress)

@@ -24,24 +24,17 @@ log = Logger()
 
 Value = TypeVar("Value")
 
-RETRY_TIMEOUT_S = 30.0
-"""How long to retry an unavailable database. A restart or failover takes seconds."""
+RETRY_TIMEOUT_S = 30.0  # for an unavailable database. A restart or failover takes seconds
 _MAX_CONFLICT_ATTEMPTS = 10
 _RETRY_DELAY_S = 0.01
 _MAX_RETRY_DELAY_S = 1.0
 
-_CONFLICT_STATES = frozenset({"40001", "40P01", "55P03"})
-"""Serialization failure, deadlock, lock timeout."""
-_UNAVAILABLE_STATE_PREFIXES = ("08", "53", "57P")
-"""Connection failure, insufficient resources, server shutting down or starting."""
-_READ_ONLY = "25006"
-"""The server is not the primary, or not yet."""
-_NO_SUCH_STATEMENT = frozenset({"26000", "42P05"})
-"""The statement was prepared on another connection: a pooler has changed the connection."""
-_ABORTED = "25P02"
-"""An earlier statement failed, so PostgreSQL rejects all others until the transaction ends."""
-_TRANSACTION_FATAL_STATES = frozenset({"40001", "40P01"})
-"""After these errors a savepoint does not help. The whole transaction must run again."""
+_CONFLICT_STATES = frozenset({"40001", "40P01", "55P03"})  # serialization failure, deadlock, lock timeout
+_UNAVAILABLE_STATE_PREFIXES = ("08", "53", "57P")  # connection failure, insufficient resources, shutdown or startup
+_READ_ONLY = "25006"  # the server is not the primary, or not yet
+_NO_SUCH_STATEMENT = frozenset({"26000", "42P05"})  # a pooler has swapped the connection that prepared a statement
+_ABORTED = "25P02"  # an earlier statement failed, so PostgreSQL rejects all others until the transaction ends
+_TRANSACTION_FATAL_STATES = frozenset({"40001", "40P01"})  # a savepoint does not help: rerun the whole transaction
 _SQLSTATE_BY_MYSQL_CODE = {1205: "55P03", 1213: "40P01"}
 _SQLITE_BUSY = 5
 
@@ -207,7 +200,6 @@ class _Savepoints:
         self._error: DBAPIError | None = None
 
     def execute(self, statement: str) -> None:
-        """Execute a savepoint command, without creating a savepoint for it."""
         self._is_executing = True
         try:
             # The handler may have set server-side cursors, which accept only a SELECT.
@@ -216,7 +208,6 @@ class _Savepoints:
             self._is_executing = False
 
     def before_statement(self, _connection: Any, _cursor: Any, _text: Any, _values: Any, context: Any, _: Any) -> None:
-        """Roll back the previous statement if it failed, and set a savepoint for the next."""
         # The batches of a multi-row INSERT share one context, and are rolled back together.
         if self._is_executing or context is self._latest_context:
             return

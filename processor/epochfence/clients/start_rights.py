@@ -5,7 +5,7 @@ of their events, which repeats the event's id. From those decisions, all clients
 (`protocol.conventions.start_election`), and its sender has the right to start:
 
 1. The ToolCall that opened the call wins if it was decided while its sender was sure to be waiting.
-2. Otherwise that sender may be gone, and the first *claim* wins.
+2. Otherwise that sender may be gone, and the first *claim* wins: a state query with a special id.
 """
 
 import os

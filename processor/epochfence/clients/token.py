@@ -20,7 +20,8 @@ MCP requires a reverse-DNS prefix whose second label is neither `mcp` nor `model
 """
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
+from contextlib import suppress
 from typing import NamedTuple
 from urllib.parse import unquote_to_bytes
 
@@ -126,7 +127,7 @@ def from_headers(headers: Mapping[str, str]) -> Carried:
     Raises TokenMissingError if one is absent, and TokenMalformedError if one is invalid or repeated.
     """
     explain_missing_attribute(headers, "items", "headers must be a mapping: write from_headers(request.headers)")
-    fence_headers = _extract_fence_headers(headers.items())
+    fence_headers = _extract_fence_headers(headers)
     call_id = _decode_structured_string(CALL_HEADER, _require_header(fence_headers, CALL_HEADER))
     token = FenceToken.parse(_require_header(fence_headers, TOKEN_HEADER).strip(" \t"))
     key = _decode_structured_string(KEY_HEADER, _require_header(fence_headers, KEY_HEADER))
@@ -157,11 +158,10 @@ def from_mcp_meta(meta: Mapping[str, object] | None) -> Carried:
     return _validate_fields(values[MCP_CALL_ID], FenceToken.parse(values[MCP_TOKEN]), values[MCP_KEY])
 
 
-def _extract_fence_headers(items: Iterable[tuple[str, str]]) -> dict[str, str]:
-    # The input is pairs, not a mapping, because web frameworks expose a repeated header only through `items()`.
+def _extract_fence_headers(headers: Mapping[str, str]) -> dict[str, str]:
     canonical_names = {name.lower(): name for name in (CALL_HEADER, TOKEN_HEADER, KEY_HEADER)}
     values: dict[str, str] = {}
-    for name, value in items:
+    for name, value in headers.items():  # web frameworks expose a repeated header only through `items()`
         canonical_name = canonical_names.get(name.lower())
         if canonical_name is None:
             continue
@@ -218,15 +218,12 @@ def _decode_structured_string(name: str, value: str) -> str:
         if string := _STRING.fullmatch(value):
             return re.sub(r"\\(.)", r"\1", string[1])
         if display := _DISPLAY_STRING.fullmatch(value):
-            try:
+            with suppress(UnicodeDecodeError):
                 return unquote_to_bytes(display[1]).decode()
-            except UnicodeDecodeError:
-                pass
     raise TokenMalformedError(
         f'the header {name} is not a quoted string (RFC 8941), such as "order-42": {_excerpt(value)}'
     )
 
 
 def _excerpt(text: str) -> str:
-    """Truncate and escape untrusted text for an error message."""
-    return ascii(ellipsize(text, 40))
+    return ascii(ellipsize(text, 40))  # the text is untrusted

@@ -61,7 +61,6 @@ def annotate_span(*, is_error: bool = False, **attributes: str) -> None:
 
 
 def get_span_labels() -> dict[str, str]:
-    """Return the current span's ids as call labels, or {} if there is no span."""
     trace = _get_trace_module()
     if trace is None or not (context := trace.get_current_span().get_span_context()).is_valid:
         return {}

@@ -1,7 +1,6 @@
 """Send the outcome of an undo (a `Compensation` event) to the log, without its payload if that is too large.
 
-The outcome matters more than the payload. Either the log rejects a large event at once, or the processor rejects it
-later, in the decision with which it responds to each event. In both cases the event is sent again without the payload.
+The outcome matters more than the payload. The log rejects a large event at once, or the processor does so later.
 """
 
 from collections.abc import Callable, Coroutine

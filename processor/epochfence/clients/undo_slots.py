@@ -12,8 +12,6 @@ from epochfence.clients.function_runner import reserved_thread
 
 
 class UndoSlots:
-    """The slots of one tool."""
-
     def __init__(self, concurrency: int) -> None:
         self._slots = asyncio.Semaphore(concurrency)
 
