@@ -32,7 +32,6 @@ def is_abandoned() -> bool:
 
 
 def inherit_abandonment(task: "asyncio.Task[Any]") -> None:
-    """Abandon a newly spawned task if the current task is abandoned."""
     if is_abandoned():
         abandon([task])
 

@@ -57,8 +57,7 @@ class TimeLimit:
     def _cancel_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        # Break the reference cycle with the timer, to spare the garbage collector.
-        self._timer = None
+        self._timer = None  # breaks a reference cycle, to spare the garbage collector
 
     def _expire(self) -> None:
         self._is_expired = True

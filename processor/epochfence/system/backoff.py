@@ -15,5 +15,4 @@ def backoff_delay(retry_count: int, initial: Delay, cap: Delay) -> Delay:
 
 
 def backoff_delays(initial: Delay, cap: Delay) -> Iterator[Delay]:
-    """Yield successive delays forever."""
     return (backoff_delay(retry_count, initial, cap) for retry_count in count())

@@ -32,8 +32,7 @@ class ThreadSlot:
     def __init__(self, compartment: _Compartment) -> None:
         self._compartment = compartment
         self.granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.is_overdue: Callable[[], bool] | None = None
-        """Set by a holder whose function has a deadline."""
+        self.is_overdue: Callable[[], bool] | None = None  # set by a holder whose function has a deadline
 
     @property
     def is_held(self) -> bool:

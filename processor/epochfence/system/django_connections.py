@@ -12,8 +12,7 @@ def close_old_connections() -> None:
     """Recycle this thread's connections if Django is loaded. Errors are ignored, so they cannot fail a tool."""
     django_db = sys.modules.get("django.db")
     if django_db is not None:
-        # Django may be imported but not configured.
-        with suppress(Exception):
+        with suppress(Exception):  # Django may be imported but not configured
             django_db.close_old_connections()
 
 

@@ -13,7 +13,6 @@ from typing import IO, Any
 
 
 def try_lock(file: int | IO[Any]) -> bool:
-    """Try to lock the file without blocking, and return whether that succeeded."""
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:

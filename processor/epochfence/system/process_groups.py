@@ -18,8 +18,7 @@ from typing import BinaryIO
 
 from epochfence.system.locks import try_lock, wait_for_lock
 
-_EXIT_TIMEOUT_S = 2.0
-"""How long to wait for an exit before escalating to the next signal."""
+_EXIT_TIMEOUT_S = 2.0  # before escalating to the next signal
 _POLL_INTERVAL_S = 0.02
 _CHUNK_BYTES = 1 << 16
 
@@ -83,7 +82,6 @@ async def stop_group(pid: int, has_exited: Callable[[], bool]) -> bool:
 
 
 async def stop_orphaned_group(pid_file: Path) -> None:
-    """Stop the group recorded in a pid file, and delete the file once it has exited."""
     with pid_file.open() as file:
         if await stop_group(int(file.read() or 0), partial(try_lock, file)):
             pid_file.unlink()

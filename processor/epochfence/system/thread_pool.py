@@ -109,7 +109,6 @@ def start_spare_threads() -> None:
 
 @contextmanager
 def close_at_exit(close: Callable[[], None]) -> Iterator[None]:
-    """Call `close` if the program exits while this block is still active."""
     atexit.register(close)
     _process_state.exit_callbacks.append(close)
     _process_state.start_exit_watcher()

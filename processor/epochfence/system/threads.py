@@ -66,12 +66,9 @@ def _run_user_code(function: Callable[[], Value]) -> Value:
         close_old_connections()
 
 
-_client_threads = ThreadRunner("epochfence-client")
-"""For internal blocking I/O: journals, local databases and cluster requests."""
-digest_threads = ThreadRunner("epochfence-digest", max_threads=4)
-"""For slow hashing of secrets. Kept small, because each hash uses a core and 4 MiB."""
-callback_threads = UserCodeRunner("epochfence-callback")
-"""For undos, lookups, alert callbacks, and the unfenced functions that a `ToolLoop` calls."""
+_client_threads = ThreadRunner("epochfence-client")  # internal I/O: journals, local databases and cluster requests
+digest_threads = ThreadRunner("epochfence-digest", max_threads=4)  # each slow hash of a secret uses a core and 4 MiB
+callback_threads = UserCodeRunner("epochfence-callback")  # undos, lookups, alerts and a `ToolLoop`'s unfenced functions
 
 
 async def run_in_thread(function: Callable[Params, Value], *args: Params.args, **kwargs: Params.kwargs) -> Value:

@@ -21,21 +21,15 @@ async def map_chunks(function: Callable[[list[Item]], Result], items: list[Item]
     slice_deadline_s = time.perf_counter() + _MIN_SLICE_S
     for start in range(0, len(items), _CHUNK_SIZE):
         if start and time.perf_counter() >= slice_deadline_s:
-            yielded_s = await _yield_to_loop()
-            slice_deadline_s = time.perf_counter() + max(_MIN_SLICE_S, yielded_s)
+            yielded_at_s = time.perf_counter()
+            await asyncio.sleep(0)
+            now_s = time.perf_counter()
+            slice_deadline_s = now_s + max(_MIN_SLICE_S, now_s - yielded_at_s)
         results.append(function(items[start : start + _CHUNK_SIZE]))
     return results
 
 
 async def map_items(function: Callable[[Item], Result], items: list[Item]) -> list[Result]:
-    """Like `map_chunks`, but call `function` once per item."""
     results: list[Result] = []
     await map_chunks(lambda chunk: results.extend(map(function, chunk)), items)
     return results
-
-
-async def _yield_to_loop() -> float:
-    """Let other tasks run, and return the elapsed seconds."""
-    start_s = time.perf_counter()
-    await asyncio.sleep(0)
-    return time.perf_counter() - start_s

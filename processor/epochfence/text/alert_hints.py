@@ -43,9 +43,10 @@ def suspect_variable(command: str, *, runs_here: bool = True) -> str | None:
     known = {*provided, *_SHELL_VARIABLES, *os.environ, *own_words}
     for bare, braced in re.findall(r"(?<![\w$])\$(?:([A-Za-z]\w*)|\{([A-Za-z]\w*)\})", expanded):
         name = bare or braced
-        resembles_field = name.upper().startswith("CALL_") or name.upper() in _ALERT_FIELDS
-        if name not in known and resembles_field:
+        if name in known:
+            continue
+        if name.upper().startswith("CALL_") or name.upper() in _ALERT_FIELDS:
             return f"uses ${name}, which is not set. {fix}, or export it"
-        if name not in known and runs_here:  # the name may be the end of a password that contains a $
+        if runs_here:  # not quoted: the name may be the end of a password that contains a $
             return f"uses a variable that is not set. {fix}, export it, or put a literal $ in single quotes"
     return None

@@ -19,12 +19,10 @@ CONFIG_VARIABLE = "EPOCHFENCE_CONFIG"
 LINE_MAX_BYTES = 16 << 20
 """Enough for any event that fits its topic, even if every byte is JSON-escaped."""
 FILE_MAX_BYTES = 16 << 20
-BLANK_LINES_MAX = 100_000
-"""The limit on consecutive blank lines."""
+BLANK_LINES_MAX = 100_000  # consecutive ones
 NUL_ERROR_MESSAGE = "it has NUL characters, as UTF-16 without a byte order mark has: save it as UTF-8"
 _CHUNK_BYTES = 1 << 16
-_DOS_EOF = b"\x1a"
-"""Ctrl-Z, which `copy a+b c` appends on Windows."""
+_DOS_EOF = b"\x1a"  # Ctrl-Z, which `copy a+b c` appends on Windows
 _SQLITE_HEADER = b"SQLite format 3\0"
 _UTF_16_BOMS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 
@@ -122,7 +120,6 @@ def _split_on_carriage_returns(line: bytes) -> list[bytes]:
 
 
 def _transcode_to_utf_8(chunks: Iterable[bytes | None]) -> Iterator[bytes | None]:
-    """Convert the stream to UTF-8 if it starts with a UTF-16 BOM. Otherwise pass it through."""
     chunks = iter(chunks)
     # Read just enough to detect a two-byte BOM, which may be split across chunks.
     prefix = b""

@@ -14,7 +14,6 @@ def split_words(name: str) -> list[str]:
 
 
 def _singularize(word: str) -> str:
-    """Strip a regular English plural ending."""
     if word.endswith("ies") and len(word) > 4:
         return word[:-3] + "y"
     if word.endswith("s") and not word.endswith(("ss", "us", "is")) and len(word) > 2:

@@ -6,8 +6,7 @@ bidirectional marks, or set the window title.
 
 import re
 
-# Characters that JSON leaves unescaped but a terminal may interpret: DEL, C1 controls, and bidirectional or zero-width
-# marks.
+# What JSON leaves unescaped but a terminal may interpret: DEL, C1 controls, and bidirectional or zero-width marks.
 _UNSAFE_JSON_CHARS = re.compile("[\x7f-\x9f\u061c\u200b-\u200f\u2028-\u202e\u2060-\u206f\ufeff]")
 
 

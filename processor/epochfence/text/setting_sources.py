@@ -46,10 +46,11 @@ def format_source(setting: str, overrides: dict[str, Any]) -> str:
 
 def describe_origin(setting: str) -> str:
     """Say where a setting that was not passed as an option came from."""
-    path, source = get_settings_path(), format_source(setting, {})
+    path = get_settings_path()
+    source = format_source(setting, overrides={})
     is_in_file = setting in read_settings_file()
-    if source in os.environ:
-        return f"from {source}" + (f", which overrides {path}: unset it to use the file" if is_in_file else "")
-    if is_in_file:
+    if is_in_file and source in os.environ:
+        return f"from {source}, which overrides {path}: unset it to use the file"
+    if is_in_file or source in os.environ:
         return f"from {source}"
     return "the default" if path.exists() else f"the default; the working directory has no {path}"

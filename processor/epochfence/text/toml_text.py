@@ -64,7 +64,6 @@ def _find_key(line: str, earlier_lines: list[str]) -> str | None:
 
 
 def format_toml_lines(table: Mapping[str, Any]) -> list[str]:
-    """Return one `key = value` line per entry."""
     return [f"{key} = {_format_value(value)}" for key, value in table.items()]
 
 
@@ -81,5 +80,4 @@ def _format_value(value: Any) -> str:
 
 
 def format_toml_key(name: str) -> str:
-    """Quote the key unless it is a valid bare key."""
     return name if re.fullmatch(r"[A-Za-z0-9_-]+", name) else _format_value(name)
