@@ -19,7 +19,7 @@ import queue
 import selectors
 import threading
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Coroutine, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import wraps
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Literal, ParamSpec, Required, Self, TypedDict, TypeVar, Unpack
@@ -309,7 +309,9 @@ class Decisions:
                 except StopAsyncIteration:
                     return
         finally:
-            self._connection.wait_for(_close(decisions))
+            if self._connection.home.is_current_process:
+                with suppress(ConnectionClosedError):  # the iterator may outlive its connection
+                    self._connection.wait_for(_close(decisions))
 
     @explain_arguments('apply(create_engine(url), handler, view="NAME")')
     def apply(

@@ -101,3 +101,15 @@ def test_threads_may_share_it(connection: blocking.BlockingConnection) -> None:
             thread.join()
     assert len(outcomes) == 20
     assert all(isinstance(outcome, Committed) for outcome in outcomes)
+
+
+def test_an_unfinished_reading_can_be_closed_after_its_connection() -> None:
+    with blocking.event_loop() as loop:
+        opened = MemoryCluster().connect()
+        inside = blocking.BlockingConnection(loop, None)  # type: ignore[arg-type]
+        connection = blocking.BlockingConnection(loop, inside.wait_for(opened.__aenter__()))
+        blocking.Planner(connection).open("reserve")
+        decisions = blocking.Decisions(connection).read()
+        assert next(decisions).decision.verdict is Verdict.OPEN
+        inside.wait_for(opened.__aexit__(None, None, None))
+    decisions.close()  # type: ignore[attr-defined]
