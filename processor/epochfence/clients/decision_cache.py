@@ -9,7 +9,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from itertools import count, takewhile
 
-from epochfence.clients.connections.interface import Connection, LooksBack
+from epochfence.clients.connections.interface import Connection
+from epochfence.clients.connections.log_reader import as_log_reader
 from epochfence.errors import EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Logger
@@ -80,10 +81,8 @@ class DecisionCache:
         cached = self._get_cached_prefix()
         if self.newest is None or len(cached) >= self.newest.decision.call_seq or any(map(stop_at, cached)):
             return cached
-        if not isinstance(self._connection, LooksBack):  # a user-defined connection may have no `decisions_before`
-            return cached
         async with timeout(timeout_s):
-            before = await self._connection.decisions_before(self.newest, stop_at)
+            before = await as_log_reader(self._connection).decisions_before(self.newest, stop_at)
         for record in before:
             self._store(record)
         return self._get_cached_prefix()

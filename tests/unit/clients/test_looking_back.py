@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from epochfence.clients import Compensated, Kept, Planner, Unknown
+from epochfence.clients.connections.log_reader import LogReader
 from epochfence.clients.operator import Operator
 from epochfence.errors import ClusterError
 from epochfence.testing import MemoryCluster, run
@@ -75,9 +76,27 @@ def test_a_late_effect_reads_right_on_a_connection_whose_search(search, way, mon
             await planner.complete(permit, b"charged")
             [_ async for _ in getattr(Operator(connection, "ada"), way)("7")]
             if search == "is missing":
-                monkeypatch.setattr("epochfence.clients.decision_cache.LooksBack", type("Nothing", (), {}))
+                monkeypatch.setattr("epochfence.clients.decision_cache.as_log_reader", lambda _: LogReader())
             else:
                 monkeypatch.setattr(MemoryConnection, "decisions_before", nothing)
             return await Planner(connection).resume("7")
 
     assert type(run(play())) is (Kept if way == "keep" else Compensated)
+
+
+def test_a_connection_that_wraps_another_finds_why_a_call_was_given_up():
+    class Wrapper:
+        def __init__(self, connection):
+            self._connection = connection
+
+        def __getattr__(self, name):
+            return getattr(self._connection, name)
+
+    async def play():
+        async with MemoryCluster().connect() as connection:
+            planner = Planner(connection)
+            aborted = await planner.timeout(await planner.open("charge", call_id="7"))
+            resumed = await Planner(Wrapper(connection)).resume("7")
+        assert resumed.reason == aborted.reason != "unknown"
+
+    run(play())
