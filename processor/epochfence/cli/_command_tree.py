@@ -64,16 +64,14 @@ def format_parameter_help(parameter: Any) -> str:
 
 
 def suggest_sibling(parameter: Any, words: list[str], context: Any) -> str:
-    """Name another option of the command that takes the value which `parameter` rejected."""
+    """Name another option that takes the value which `parameter` rejected, such as --since for `--limit 2h`."""
     parts = (part for word in words for part in word.split("=", 1))
     value = next((value for name, value in pairwise(parts) if name in parameter.opts), "")
     lacks_only_unit = parameter.metavar in ("SECONDS", "MS") or parameter.name.endswith(("_s", "_ms"))
     is_time = not lacks_only_unit and re.fullmatch(r"\d+[smhd]", value)
     is_address = re.fullmatch(r"[a-z][\w.-]*:\d+", value)
+    fits_metavar = {"TIME": is_time, "HOST:PORT": is_address, "file:PATH": value.startswith("file:")}
     for sibling in context.command.params:
-        accepts = {"TIME": is_time, "HOST:PORT": is_address, "file:PATH": value.startswith("file:")}.get(
-            sibling.metavar
-        )
-        if accepts and sibling is not parameter and sibling.param_type_name == "option":
+        if fits_metavar.get(sibling.metavar) and sibling is not parameter and sibling.param_type_name == "option":
             return f" {sibling.opts[0]} accepts such a value."
     return ""

@@ -1,10 +1,10 @@
-"""Recognizes a file that was passed in the wrong place."""
+"""Recognizes a file that was passed in the wrong place, and writes the files that options such as --html name."""
 
 import os
 from pathlib import Path
 
 from epochfence.cli._streams import notify
-from epochfence.errors import UsageError
+from epochfence.errors import UsageError, build_write_error
 from epochfence.text.input import PACKED_SUFFIXES, is_database
 
 SEND_ADVICE = "use `epochfence send < FILE`"
@@ -39,3 +39,10 @@ def check_output_file(option: str, path: Path | None) -> None:
         )
     if str(path).startswith("--"):
         notify(f"{option} takes {str(path)!r} as its file name. If that is an option, write {option} FILE before it")
+
+
+def write_output_file(path: Path, content: bytes) -> None:
+    try:
+        path.write_bytes(content)
+    except OSError as error:
+        raise build_write_error(path, error) from None

@@ -63,9 +63,8 @@ class LinePrinter:
         row_width = max(line.cell_len, sum(cell.width + 1 for cell in cells) - 1)
         if terminal_width is None or row_width <= terminal_width:
             self.print_text(line)
-            return
-        for line in format_stacked_row(cells, terminal_width):
-            self.print_text(line)
+        else:
+            self.print_lines(format_stacked_row(cells, terminal_width))
 
     def print_text(self, text: Text | str) -> None:
         """Print a line, word-wrapping it on a terminal unless it was created with `no_wrap`."""
@@ -73,15 +72,15 @@ class LinePrinter:
             sys.stdout.write(f"{text}\n")
             return
         line = Text(text) if isinstance(text, str) else text
-        if line.no_wrap:
-            self._console.print(line)
-            return
-        for part in wrap_line(line, self._console.width):
+        for part in [line] if line.no_wrap else wrap_line(line, self._console.width):
             self._console.print(part)
 
-    def print_lines(self, lines: Iterable[Text]) -> None:
-        for line in lines:
-            self.print_text(line)
+    def print_lines(self, parts: Iterable[Text | str | Table]) -> None:
+        for part in parts:
+            if isinstance(part, Table):
+                self.print_table(part)
+            else:
+                self.print_text(part)
 
     def print_table(self, table: Table) -> None:
         """Print a rich table, or stacked "HEADER value" rows if the terminal is too narrow for it."""
@@ -98,12 +97,6 @@ class LinePrinter:
         with plain_console.capture() as captured:
             plain_console.print(table)
         sys.stdout.writelines(f"{line.rstrip()}\n" for line in captured.get().splitlines())
-
-    def print_part(self, part: Table | Text | str) -> None:
-        if isinstance(part, Table):
-            self.print_table(part)
-        else:
-            self.print_text(part)
 
     def flush(self) -> None:
         sys.stdout.flush()
@@ -130,7 +123,7 @@ def format_stacked_row(cells: Iterable[Cell], terminal_width: int) -> Iterator[T
     """Spread a row over several lines: break after the id, then fit as many cells per line as possible."""
     cells = list(cells)
     lines = [Text()]
-    # Cells after the id can contain spaces, so they need a wider separator.
+    # One space up to the id, and two elsewhere, because the other cells can contain spaces.
     separator = " " if any(cell.is_id for cell in cells) else "  "
     for cell in cells:
         if not cell.text.strip():

@@ -37,16 +37,16 @@ def explain_location(missing: Missing | None, arguments: dict[str, Any]) -> str:
     from epochfence.text.setting_hints import explain_unexpanded, explain_unread_files
     from epochfence.text.setting_sources import describe_origin
 
-    options = {name: arguments.get(option[2:].replace("-", "_")) for name, option in _OPTION_BY_SETTING.items()}
+    typed = {name: arguments.get(option[2:].replace("-", "_")) for name, option in _OPTION_BY_SETTING.items()}
     try:
-        settings = load_settings(**options)
+        settings = load_settings(**typed)
     except UsageError:
         return ""
     text = ""
     for name in _SETTINGS_BY_MISSING[missing]:
         if (value := getattr(settings, name)) is None:
             continue
-        origin = describe_origin(name) if options[name] is None else f"from {_OPTION_BY_SETTING[name]}"
+        origin = describe_origin(name) if typed[name] is None else f"from {_OPTION_BY_SETTING[name]}"
         redacted = re.sub(r"^(?!file:).*@", "***@", value)
         text += f". The {name} setting is {redacted!r} ({origin})"
         if unexpanded := explain_unexpanded(name, value):

@@ -48,7 +48,7 @@ Until = Annotated[str | None, typer.Option(metavar="TIME", help="End of the rang
 
 
 def parse_time_range(since: str | None, until: str | None) -> TimeRange:
-    """Parse --since and --until. Raises UsageError if the range is invalid."""
+    """Raises UsageError for an invalid time or range."""
     return TimeRange(_parse_time_option("--since", since), _parse_time_option("--until", until)).checked()
 
 
@@ -64,16 +64,18 @@ def format_current_options(bootstrap_servers: str | None, prefix: str | None) ->
 
     --config and --log are read from the environment, where `cli.main` puts them.
     """
-    log_file = None
-    if bootstrap_servers is None:
-        log_file = os.environ.get("EPOCHFENCE_LOG") or None
     options = {
         "--config": os.environ.get(CONFIG_VARIABLE) or None,
-        "--log": log_file,
+        "--log": (os.environ.get("EPOCHFENCE_LOG") or None) if bootstrap_servers is None else None,
         "--bootstrap-servers": bootstrap_servers,
         "--prefix": prefix,
     }
     return " ".join(f"{name} {shell_quote(value)}" for name, value in options.items() if value is not None)
+
+
+def format_source_options(bootstrap_servers: str | None, prefix: str | None, from_dir: Path | None) -> str:
+    """Like `format_current_options`, for a suggested `audit` command, which can also read the export."""
+    return f"--from {shell_quote(str(from_dir))}" if from_dir else format_current_options(bootstrap_servers, prefix)
 
 
 def format_portable_options(bootstrap_servers: str | None, prefix: str | None) -> str:
@@ -107,14 +109,14 @@ def require_existing_log(settings: Settings) -> None:
 
 
 def open_log(bootstrap_servers: str | None, prefix: str | None, from_dir: Path | None) -> LogSource:
-    if from_dir is not None:
-        if bootstrap_servers is not None or prefix is not None:
-            raise UsageError("--from reads files: leave out --bootstrap-servers and --prefix")
-        is_time = re.fullmatch(r"\d+[smhdw]|\d\d?:\d\d|\d{4}-\d\d-\d\d(T.*)?", str(from_dir))
-        if is_time and not os.path.lexists(from_dir):
-            raise UsageError(f"--from takes an export's directory, and {from_dir} is not one. For a time, use --since")
-        return open_export(from_dir)
-    return open_live_log(bootstrap_servers, prefix)
+    if from_dir is None:
+        return open_live_log(bootstrap_servers, prefix)
+    if bootstrap_servers is not None or prefix is not None:
+        raise UsageError("--from reads files: leave out --bootstrap-servers and --prefix")
+    is_time = re.fullmatch(r"\d+[smhdw]|\d\d?:\d\d|\d{4}-\d\d-\d\d(T.*)?", str(from_dir))
+    if is_time and not os.path.lexists(from_dir):
+        raise UsageError(f"--from takes an export's directory, and {from_dir} is not one. For a time, use --since")
+    return open_export(from_dir)
 
 
 def open_live_log(bootstrap_servers: str | None, prefix: str | None) -> LogSource:
@@ -124,8 +126,7 @@ def open_live_log(bootstrap_servers: str | None, prefix: str | None) -> LogSourc
     if is_file_address(address):
         configure_logs_lazily(logging.INFO, stream=None)
     else:
-        # librdkafka emits its own log messages, so setup cannot be deferred.
-        configure_logs()
+        configure_logs()  # not lazily, because librdkafka emits its own messages
     return attach_archive(open_source_log(settings, address))
 
 

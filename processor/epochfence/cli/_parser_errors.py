@@ -14,7 +14,7 @@ from epochfence.cli._file_arguments import explain_non_log
 from epochfence.cli._option_forms import describe_form
 from epochfence.cli._shared_options import SHARED_OPTIONS
 from epochfence.cli._streams import notify
-from epochfence.cli._typed_words import read_options
+from epochfence.cli._typed_words import end_sentence, read_options
 
 _ClickUsageError: Any = typer.BadParameter.__base__
 """Typer does not export this class, and its newer releases vendor their own copy of Click."""
@@ -47,7 +47,6 @@ _EQUIVALENTS = {
     "doctor": ("check", "health", "validate"),
 }
 """Our option or subcommand -> its names in Kafka's scripts, kcat, rpk and Docker."""
-# Patterns match "COMMAND WORD". COMMAND is empty for the root command, so those patterns start with a space.
 _ADVICE_BY_PATTERN = {
     r" (init|setup|config|configure|settings)": (
         'Write settings in epochfence.toml, such as log = "file:agent.epochfence", and check them with '
@@ -85,7 +84,7 @@ _ADVICE_BY_PATTERN = {
         "Give the server as a URL for HTTP, or as a command after `--` for stdio."
     ),
 }
-"""Pattern of "SUBCOMMAND UNKNOWN_WORD" -> what to do, where no single word of ours replaces it."""
+"""Pattern of "SUBCOMMAND UNKNOWN_WORD" -> what to do. A leading space means that there is no subcommand yet."""
 _VARIABLE_BY_OPTION = {
     "--log": "EPOCHFENCE_LOG",
     "--bootstrap-servers": "EPOCHFENCE_BOOTSTRAP_SERVERS",
@@ -111,7 +110,7 @@ def report_parser_errors(root_context: Any) -> Iterator[None]:
         if type(error).__name__ == "NoArgsIsHelpError":  # the help page of a group
             raise
         context = error.ctx or _command_tree.find_invoked_context(root_context, words)
-        parameter = None
+        parameter = None  # the option or argument at fault, if known
         if type(error).__name__ == "NoSuchOption":
             message = _explain_unknown_option(error.option_name, context)
         elif error.message.startswith("No such command '"):
@@ -129,11 +128,10 @@ def report_parser_errors(root_context: Any) -> Iterator[None]:
                 message = message.rstrip(".") + ". Write milliseconds without a unit, such as 60000 for one minute."
             option_name = getattr(error, "option_name", "")
             parameter = getattr(error, "param", None) or _command_tree.find_option(option_name, context)
-            message += ("" if message.endswith((".", "?")) else ".") + _explain_parameter(parameter, words, context)
-        command = context.command_path
+            message = end_sentence(message) + _explain_parameter(parameter, words, context)
         is_option = parameter is not None and parameter.param_type_name == "option"
         example = f" {describe_form(parameter)}" if is_option else _format_example(context.command)
-        notify(f"{message}{'' if message.endswith(('.', '?')) else '.'}{example} See `{command} --help`.")
+        notify(f"{end_sentence(message)}{example} See `{context.command_path} --help`.")
         raise typer.Exit(error.exit_code) from None
 
 

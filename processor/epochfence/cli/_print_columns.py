@@ -63,6 +63,7 @@ def _iter_batches(rows: Iterable[CallRow], size: int) -> Iterator[list[CallRow]]
 
 
 def _fit_widths(seen_widths: Sequence[set[int]], required_count: int, terminal_width: int) -> list[int]:
+    """Return the widths of the columns that fit. Only the id (0) and the tool (1) can shrink."""
     widths = [max(column_widths) for column_widths in seen_widths]
     id_and_tool_width = terminal_width - _GAP - sum(width + _GAP for width in widths[2:required_count])
     widths[1] = min(widths[1], max(_MIN_NAME_WIDTH, id_and_tool_width - min(widths[0], _MIN_NAME_WIDTH)))

@@ -1,7 +1,4 @@
-"""Terminal rendering for `epochfence audit report`.
-
-The content comes from `audit/render/report_sections.py`, which also feeds the HTML report.
-"""
+"""Terminal rendering for `epochfence audit report`. The content comes from `audit/render/report_sections.py`."""
 
 import sys
 from collections import Counter
@@ -71,8 +68,7 @@ def render_report(
         return
     for call_list in sections.lists:
         yield from _render_call_list(call_list)
-    listed_calls = list(report.named(_MAX_CALLS))
-    if listed_calls:
+    if listed_calls := list(report.named(_MAX_CALLS)):
         yield from ("", "timelines of the calls named here:")
     for call in listed_calls:
         yield no_wrap(f"  {format_command('audit timeline', call.call_id, source_options)}")
@@ -157,10 +153,9 @@ def _render_call_list(call_list: CallList) -> Iterator[ReportPart]:
     if not call_list.rows:
         return
     yield ""
-    if call_list.total > len(call_list.rows):
-        yield f"{call_list.title}, {len(call_list.rows)} of {call_list.total:,} (--json has all):"
-    else:
-        yield f"{call_list.title}:"
+    is_partial = call_list.total > len(call_list.rows)
+    extent = f", {len(call_list.rows)} of {call_list.total:,} (--json has all)" if is_partial else ""
+    yield f"{call_list.title}{extent}:"
     columns = [column for column in call_list.columns if not column.is_wide]
     rows = [
         (call, [cell for cell, column in zip(cells, call_list.columns, strict=True) if not column.is_wide])

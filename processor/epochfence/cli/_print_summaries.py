@@ -32,11 +32,9 @@ def print_summaries(
             print_json({"type": "story", **summary.to_json(bodies=True)})
             continue
         heading = Text(f"{format_utc_time(summary.began_ms)}  ").append(summary.headline, STATE_STYLES[summary.state])
-        for line in (heading, Text(f"  {summary.sentence}"), _render_field("call", summary.call_id)):
-            printer.print_text(line)
+        printer.print_lines([heading, f"  {summary.sentence}", _render_field("call", summary.call_id)])
         fields = render_fields(summary, show_conversation=show_conversation)
-        for line in (*fields, *render_suggested_commands(summary), Text("")):
-            printer.print_text(line)
+        printer.print_lines([*fields, *render_suggested_commands(summary), ""])
 
 
 def render_fields(summary: CallSummary, *, show_conversation: bool = True, detailed: bool = False) -> Iterator[Text]:

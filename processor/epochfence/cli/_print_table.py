@@ -1,10 +1,8 @@
 """Terminal and JSON rendering of the epoch table, for `epochfence table` and `resolve`.
 
-The epoch table holds the current `CallRecord` of each call. A successful call is rolled back by a separate undo call,
-so its outcome also depends on `undos`, the states of those undo calls by id. An *unsettled* call may have a late side
-effect that still needs undoing.
-
 A call's *status* is the processor's, such as COMMITTED. Its *outcome* is the `State` shown to users, such as "undone".
+A successful call is rolled back by a separate undo call, so its outcome also depends on `undos`, the states of those
+undo calls by id. An *unsettled* call may have a late side effect that still needs undoing.
 """
 
 import json
@@ -44,8 +42,7 @@ _NOTE_BY_ALERT = {
     "REPORTED": "^ a possible late effect was reported, but not undone",
     "FLAGGED": "^ a possible late effect must be undone by hand",
 }
-_ID_SAMPLE_SIZE = 100
-"""How many call ids to measure when sizing the id column."""
+_ID_SAMPLE_SIZE = 100  # call ids that are measured to size the id column
 
 
 def encode_call_json(call: LocatedCall, undos: UndoStates | None = None) -> bytes:
@@ -76,8 +73,7 @@ def print_piped_table(
         _warn_if_rebuilding(partition)
         positions.append(_describe_position(partition))
     if not as_json:
-        for line in format_totals(status_counts, positions):
-            printer.print_text(line)
+        printer.print_lines(format_totals(status_counts, positions))
 
 
 def print_terminal_table(printer: LinePrinter, partitions: Iterable[TablePartition], undos: UndoStates) -> None:
@@ -141,9 +137,8 @@ def _describe_position(partition: TablePartition) -> str:
 def format_totals(status_counts: Counter[StatusKey], positions: list[str]) -> list[str]:
     by_status = {status: sum(n for key, n in status_counts.items() if key.status is status) for status in STATUSES}
     unsettled = sum(n for key, n in status_counts.items() if key.unsettled)
-    total = status_counts.total()
     breakdown = ", ".join(f"{count:,} {status}" for status, count in by_status.items() if count)
-    total_text = pluralize(total, "call")
+    total_text = pluralize(status_counts.total(), "call")
     if breakdown:
         total_text += f": {breakdown}"
     return [f"{total_text}; {unsettled:,} unsettled", f"seq by partition: {', '.join(positions)}"]
@@ -184,13 +179,12 @@ def _format_commit(record: CallRecord) -> str:
 
 
 def _format_alert(record: CallRecord) -> str:
-    """Return the reason why an unwanted side effect may remain, or an empty string."""
+    """Return why an unwanted side effect may remain, or "". `_NOTE_BY_ALERT` explains the words."""
     if record.unsettled:
         return "UNSETTLED"
     if record.status is Status.ESCALATED:
         return "ESCALATED"
     if record.may_stand:
-        # A late effect was reported, but not undone.
         return "REPORTED"
     # A flagged effect cannot be undone, because rules version 1 dropped the call's arguments.
     return "FLAGGED" if record.has_flagged_effect else ""
@@ -201,7 +195,7 @@ def print_call(printer: LinePrinter, call: LocatedCall, undos: UndoStates) -> No
     printer.print_row(_build_field_row("outcome", outcome, STATE_STYLES[outcome]))
     printer.print_row(_build_field_row("partition", str(call.partition)))
     for name, value in to_json(call.record).items():
-        text = _format_field_value(name, value, getattr(call.record, name))
+        text = format_body_size(getattr(call.record, name)) if name in _BODY_FIELDS else _format_value(name, value)
         printer.print_row(_build_field_row(name, text, _get_field_style(name, call.record)))
 
 
@@ -217,9 +211,7 @@ def _get_field_style(name: str, record: CallRecord) -> str:
     return ""
 
 
-def _format_field_value(name: str, value: Any, raw_value: Any) -> str:
-    if name in _BODY_FIELDS:
-        return format_body_size(raw_value)
+def _format_value(name: str, value: Any) -> str:
     if value is None:
         return "-"
     if isinstance(value, bool):
@@ -228,6 +220,4 @@ def _format_field_value(name: str, value: Any, raw_value: Any) -> str:
         return f"{value} ({format_utc_time(value)})"
     if name == "remembered_orphans":
         return ", ".join(f"{orphan['outcome']} {orphan['execution_digest']}" for orphan in value) or "none"
-    if value != "":
-        return printable(str(value))
-    return "(empty)"
+    return "(empty)" if value == "" else printable(str(value))

@@ -54,8 +54,7 @@ def _render_heading(timeline: Timeline) -> Iterator[Text]:
     latest_state = timeline.standing
     status_text = "no record" if latest_state is None else f"{latest_state.status} in epoch {latest_state.live_epoch}"
     unsettled = ", unsettled" if latest_state is not None and latest_state.unsettled else ""
-    # Users copy the id, so never truncate it.
-    call_label = f"call {printable(timeline.call_id)}"
+    call_label = f"call {printable(timeline.call_id)}"  # never truncated, because users copy it
     details = f"partition {timeline.partition}: {len(timeline.moments)} decisions, {status_text}{unsettled}"
     fits_one_line = cell_len(call_label) + len(", ") + cell_len(details) <= get_output_width()
     yield from map(Text, [f"{call_label}, {details}"] if fits_one_line else [call_label, details])
@@ -68,14 +67,12 @@ def _render_event(row: MomentRow) -> Iterator[Text]:
     decision = event.decision
     yield Text("")
     yield Text(f"seq {decision.seq}  {format_utc_time(decision.input.timestamp_ms)}  {row.elapsed_ms:+,} ms", "bold")
-    why_lost = event.lost
-    missing_text = "" if why_lost is None else f"; its record is not shown: {why_lost}"
+    missing_text = "" if event.lost is None else f"; its record is not shown: {event.lost}"
     yield from _render_field("said", f"{event.said} {_describe_sender(row)}{missing_text}")
     if event.remark:
         yield from _render_field("remark", event.remark)
     yield from _render_field("decided", f"{row.verdict}. {row.sentence}", VERDICT_STYLES.get(decision.verdict, ""))
-    if decision.dispatch is not None:
-        dispatch = decision.dispatch
+    if (dispatch := decision.dispatch) is not None:
         truncated = replace(
             dispatch,
             tool=truncate(dispatch.tool, _MAX_KEY_WIDTH),

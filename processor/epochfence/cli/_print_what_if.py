@@ -32,19 +32,19 @@ _ID_WIDTH = 40
 
 
 def print_what_if(result: WhatIf | LastWriterWins, as_json: bool) -> None:
-    printer = LinePrinter()
     if as_json:
         print_json(result.to_json())
         return
-    parts = _render_last_writer(result) if isinstance(result, LastWriterWins) else _render_what_if(result)
-    for part in parts:
-        printer.print_part(part)
+    printer = LinePrinter()
+    printer.print_lines(_render_last_writer(result) if isinstance(result, LastWriterWins) else _render_what_if(result))
+    if (omitted_count := len(result.differing) - _MAX_SHOWN_CALLS) > 0:
+        printer.print_lines(["", f"and {omitted_count:,} more calls; --json has all"])
+    printer.print_lines(["", *_wrap_text(CAVEAT)])
 
 
 def _render_what_if(result: WhatIf) -> Iterator[Table | str]:
-    change_description = result.change.words()
     differing_calls = result.differing
-    yield from _wrap_text(f"{result.prefix}*: what if {change_description}?")
+    yield from _wrap_text(f"{result.prefix}*: what if {result.change.words()}?")
     unreplayable_count = result.not_folded
     skipped_text = f"; {unreplayable_count:,} calls could not be decided again" if unreplayable_count else ""
     other_end_count = sum(call.ends_otherwise for call in differing_calls)
@@ -58,9 +58,6 @@ def _render_what_if(result: WhatIf) -> Iterator[Table | str]:
     for call in differing_calls[:_MAX_SHOWN_CALLS]:
         yield ""
         yield from _format_call_diff(call)
-    yield from _format_omitted_calls(len(differing_calls))
-    yield ""
-    yield from _wrap_text(CAVEAT)
 
 
 def _render_last_writer(result: LastWriterWins) -> Iterator[Table | str]:
@@ -79,9 +76,6 @@ def _render_last_writer(result: LastWriterWins) -> Iterator[Table | str]:
     for call in differing_calls[:_MAX_SHOWN_CALLS]:
         yield ""
         yield from _format_ghost_writes(call)
-    yield from _format_omitted_calls(len(differing_calls))
-    yield ""
-    yield from _wrap_text(CAVEAT)
 
 
 def _build_totals_table(result: WhatIf) -> Table:
@@ -110,8 +104,7 @@ def _format_call_diff(call: CallDifference) -> Iterator[str]:
 
 
 def _format_decision_diff(difference: DecisionDifference) -> Iterator[str]:
-    reported_outcome = difference.said
-    event_text = " ".join(str(word) for word in (difference.event, reported_outcome) if word is not None)
+    event_text = " ".join(str(word) for word in (difference.event, difference.said) if word is not None)
     epoch = "" if difference.epoch is None else f" of epoch {difference.epoch}"
     yield f"  seq {difference.seq}  {event_text}{epoch}  ({truncate(str(difference.position), _ID_WIDTH)})"
     yield from _wrap_with_label("logged", _format_decision(difference.logged))
@@ -156,12 +149,6 @@ def _format_ghost_writes(call: LastWriterCall) -> Iterator[str]:
 def _format_what_log_lacks(missing_data: list[str]) -> Iterator[str]:
     if missing_data:
         yield from _wrap_text(f"in part: {'; '.join(missing_data)}")
-
-
-def _format_omitted_calls(total: int) -> Iterator[str]:
-    if total > _MAX_SHOWN_CALLS:
-        yield ""
-        yield f"and {total - _MAX_SHOWN_CALLS:,} more calls; --json has all"
 
 
 def _wrap_text(text: str) -> list[str]:

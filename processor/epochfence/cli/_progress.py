@@ -3,10 +3,12 @@
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from typing import TypeVar
 
 from rich.console import Console
 
 _REPORT_INTERVAL_S = 10.0
+_T = TypeVar("_T")
 
 
 @contextmanager
@@ -16,13 +18,18 @@ def show_progress() -> Iterator[Callable[[str], None]]:
     if console.is_terminal:
         with console.status("") as status:
             yield status.update
-        return
+    else:
+        yield rate_limited(console.print, _REPORT_INTERVAL_S)
+
+
+def rate_limited(report: Callable[[_T], None], interval_s: float) -> Callable[[_T], None]:
+    """Return a callback that passes on at most one call per interval, and none in the first interval."""
     last_report_s = time.monotonic()
 
-    def report(message: str) -> None:
+    def report_if_due(value: _T) -> None:
         nonlocal last_report_s
-        if time.monotonic() - last_report_s >= _REPORT_INTERVAL_S:
+        if time.monotonic() - last_report_s >= interval_s:
             last_report_s = time.monotonic()
-            console.print(message)
+            report(value)
 
-    yield report
+    return report_if_due

@@ -1,7 +1,6 @@
 """Bulk mode of `epochfence resolve`, which selects escalated calls by filter.
 
-A call is *escalated* when it needs an operator, for example because its undo keeps failing. To *resolve* it is to retry
-the undo, or to record that its effect is removed (`--done`) or stays (`--keep`). The command is run twice:
+An *escalated* call "needs a person", for example because its undo keeps failing. The command is run twice:
 
 1. A dry run lists the matching calls and prints a command with `--reviewed TOKEN --apply`.
 2. That command resolves only the calls that the operator saw. It skips any that were escalated or changed since.
@@ -9,9 +8,8 @@ the undo, or to record that its effect is removed (`--done`) or stays (`--keep`)
 
 import asyncio
 import sys
-import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -22,6 +20,7 @@ from epochfence.audit.render.messages import format_manual_undo_advice, format_o
 from epochfence.cli._line_printer import LinePrinter, no_wrap
 from epochfence.cli._log_options import format_current_options, open_live_log, require_tool
 from epochfence.cli._print_table import build_call_row, build_header, encode_call_json, render_calls
+from epochfence.cli._progress import rate_limited
 from epochfence.cli._streams import notify, print_json_line
 from epochfence.clients.connections.opening import connect
 from epochfence.clients.operator import Operator
@@ -101,17 +100,13 @@ async def resolve_many(
 async def _fetch_selection(
     operator: Operator, request: ResolveRequest, call_filter: CallFilter, review_token: str | None
 ) -> CallSelection:
-    log_args = request.bootstrap_servers, request.prefix
-    window = call_filter.time_range
-    unresolved_calls = await operator.standing(
-        tool=call_filter.tool, since_ms=window.since_ms, until_ms=window.until_ms
-    )
-    if call_filter.tool is not None and not unresolved_calls:
+    """Select among the unresolved calls: those that are escalated, or whose undo is still under way."""
+    tool, window = call_filter.tool, call_filter.time_range
+    unresolved = await operator.standing(tool=tool, since_ms=window.since_ms, until_ms=window.until_ms)
+    if tool is not None and not unresolved:
         # Search the whole log for the tool, and raise if its name is misspelled.
-        require_tool(
-            call_filter.tool, known_tools=(), bootstrap_servers=request.bootstrap_servers, prefix=request.prefix
-        )
-    return select_calls(open_live_log(*log_args), unresolved_calls, call_filter, review_token)
+        require_tool(tool, known_tools=(), bootstrap_servers=request.bootstrap_servers, prefix=request.prefix)
+    return select_calls(open_live_log(request.bootstrap_servers, request.prefix), unresolved, call_filter, review_token)
 
 
 async def _apply_resolution(
@@ -124,6 +119,7 @@ async def _apply_resolution(
     """Resolve the calls and print each outcome. Requests run concurrently, so Ctrl-C leaves some outcomes unknown."""
     printer = LinePrinter()
     target_state = request.resolution.final_state
+    total = pluralize(len(records), "call")
     state_counts = Counter[State | None]()
 
     def print_outcome(committed: CommittedDecision) -> None:
@@ -134,13 +130,16 @@ async def _apply_resolution(
         else:
             printer.print_text(printable(f"{decision.call_id}: {_describe_outcome(decision)}"))
 
+    def print_progress(handled: int) -> None:  # not a spinner, which would collide with the outcomes
+        notify(f"{handled:,} of {total} handled")
+
     resolver = Resolver(operator, request.resolution, request.note, print_outcome)
+    on_progress = rate_limited(print_progress, _PROGRESS_INTERVAL_S)
     try:
-        return await resolver.resolve_all(records, tools_without_undo, _create_progress_printer(len(records)))
+        return await resolver.resolve_all(records, tools_without_undo, on_progress)
     except asyncio.CancelledError:
         notify(
-            f"interrupted: at least {state_counts[target_state]:,} of "
-            f"{pluralize(len(records), 'call')} {target_state}. "
+            f"interrupted: at least {state_counts[target_state]:,} of {total} {target_state}. "
             "Requests that were already sent still take effect, also for calls that are not shown. "
             "This dry run lists the calls that are left:"
         )
@@ -180,19 +179,6 @@ def _find_tools_without_undo(calls: Sequence[EscalatedCall]) -> set[str]:
     return {tool for tool, summary in newest_by_tool.items() if not summary.has_undo}
 
 
-def _create_progress_printer(total: int) -> Callable[[int], None]:
-    """Return a rate-limited progress callback. A spinner would collide with the outcomes on the same terminal."""
-    last_report_s = time.monotonic()
-
-    def print_progress(handled: int) -> None:
-        nonlocal last_report_s
-        if time.monotonic() - last_report_s >= _PROGRESS_INTERVAL_S:
-            last_report_s = time.monotonic()
-            notify(f"{handled:,} of {pluralize(total, 'call')} handled")
-
-    return print_progress
-
-
 def _explain_omissions(selection: CallSelection) -> Iterator[str]:
     if selection.undoing_count:
         yield (
@@ -208,11 +194,6 @@ def _explain_omissions(selection: CallSelection) -> Iterator[str]:
             f"reviewed, but closed or changed since: {selection.missing_count:,}. "
             "`epochfence audit find` shows who has closed a call"
         )
-
-
-def _is_resolvable(call: EscalatedCall) -> bool:
-    """An old processor flagged calls without recording that their effect may stand. Those must be undone by hand."""
-    return call.record.may_stand
 
 
 def _report_totals(
@@ -282,7 +263,7 @@ def _print_dry_run(
     print_message = notify if request.as_json else printer.print_text
     for line in _explain_omissions(selection):
         print_message(line)
-    can_resolve_any = any(_is_resolvable(call) and call.record.tool not in tools_without_undo for call in calls)
+    can_resolve_any = any(call.record.may_stand and call.record.tool not in tools_without_undo for call in calls)
     if not can_resolve_any:
         return
     if request.resolution is ResolveAction.UNDO_AGAIN:
@@ -312,21 +293,18 @@ def _print_calls(
         options = f"{format_tool_option(group.tool)} --cause {group.key}"
         example = describe_escalation(group.oldest)
         printer.print_text(printable(f"{group.call_count:,} with {options}, such as: {example}"))
-    flagged = sum(not _is_resolvable(call) for call in calls)
-    if flagged:
-        printer.print_text(format_manual_undo_advice(flagged))
+    # The first rules version dropped the arguments that an undo needs. Such calls are listed, but lack `may_stand`.
+    if manual_undo_count := sum(not call.record.may_stand for call in calls):
+        printer.print_text(format_manual_undo_advice(manual_undo_count))
     if tools_without_undo:
         printer.print_text(_format_no_undo_advice(tools_without_undo))
     if resolution is ResolveAction.DONE:
-        for line in _describe_effects([call.summary for call in calls]):
-            printer.print_text(line)
+        printer.print_lines(_describe_effects([call.summary for call in calls]))
 
 
 def _describe_effects(summaries: Sequence[CallSummary]) -> Iterator[str]:
     """Warn --done users of possible effects. Unlike a `CallRecord`, a summary tells a late success from an error."""
-    succeeded = sum(summary.tool_outcome is Outcome.SUCCESS for summary in summaries)
-    if succeeded:
+    if succeeded := sum(summary.tool_outcome is Outcome.SUCCESS for summary in summaries):
         yield f"the tool has reported a success for {succeeded:,} of them: `epochfence audit find` shows which"
-    in_doubt = sum(not summary.is_answered for summary in summaries)
-    if in_doubt:
+    if in_doubt := sum(not summary.is_answered for summary in summaries):
         yield f"the tool never said whether it had an effect for {in_doubt:,} of them: check the backend"

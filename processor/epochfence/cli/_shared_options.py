@@ -17,24 +17,21 @@ def move_shared_options(args: list[str], is_group: Callable[[str], bool]) -> lis
     if not any(arg.partition("=")[0] in SHARED_OPTIONS for arg in args[:2]):
         return args
     config: list[str] = []
-    names: list[str] = []
+    names: list[str] = []  # of the subcommand, such as ["audit", "find"]
     options: list[str] = []
     while not names or (len(names) == 1 and is_group(names[0])):
-        if not args or (args[0] in _INFORMATIONAL and (not names or args[0] in HELP_OPTIONS)):
+        if not args or args[0] in (HELP_OPTIONS if names else _INFORMATIONAL):
             return [*config, *names, *args]
         name, equals, _ = args[0].partition("=")
-        length = 1
+        length = 2 if name in SHARED_OPTIONS and name != "--json" and not equals else 1  # with its value
+        if name == "--" or len(args) < length or "--" in args[:length]:
+            break
         if name in SHARED_OPTIONS:
-            length = 1 if equals or name == "--json" else 2
-            if len(args) < length or "--" in args[:length]:
-                break
             (config if name == "--config" else options).extend(args[:length])
         elif name.startswith("-"):
-            if name != "--":
-                # The parser should report this option, not a shared one before it.
-                end = args.index("--") if "--" in args else len(args)
-                return [*config, *names, *args[:end], *options, *args[end:]]
-            break
+            # The parser should report this option, not a shared one before it.
+            end = args.index("--") if "--" in args else len(args)
+            return [*config, *names, *args[:end], *options, *args[end:]]
         else:
             names.append(args[0])
         args = args[length:]

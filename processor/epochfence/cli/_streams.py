@@ -32,14 +32,12 @@ class OutputLostError(UsageError):
 class ReaderLeftError(EpochfenceError):
     """The reader closed the pipe, as `| head` does. The command exits without a message."""
 
-    exit_code: ClassVar[int] = 141
-    """128 + SIGPIPE, as shells report it for other programs."""
+    exit_code: ClassVar[int] = 141  # 128 + SIGPIPE, as shells report it for other programs
 
 
 class WriteErrorPolicy(Enum):
     ABORT = auto()
-    REPORT_AT_EXIT = auto()
-    """Keep working without output, then exit with the error."""
+    REPORT_AT_EXIT = auto()  # keep working without output, then exit with the error
     IGNORE = auto()
 
 
@@ -154,8 +152,7 @@ def read_stdin_lines(is_busy: Callable[[], bool] = lambda: False) -> Iterator[by
     """Yield lines as they arrive, or None instead of blocking while `is_busy()`. See `LineInput` for the errors."""
     try:
         descriptor = 0 if sys.stdin is None else sys.stdin.fileno()
-    except (AttributeError, OSError):
-        # sys.stdin was replaced by an object without a file descriptor.
+    except (AttributeError, OSError):  # sys.stdin was replaced by an object without a file descriptor
         return iter_lines(sys.stdin.buffer)
     return iter(LineInput(descriptor, is_busy))
 

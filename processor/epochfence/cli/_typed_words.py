@@ -14,8 +14,6 @@ from epochfence.errors import EpochfenceError, UsageError, get_missing
 
 _FILTERS = ("--tool", "--status", "--outcome", "--call", "--conversation", "--cause", "--ids", "--partition")
 """A user may expect these to add up. Other options are repeated on purpose, to override an alias."""
-_COMPANIONS = {("undo", "--wait"): "--apply"}
-"""For a command's option, the option without which it is ignored."""
 _COMMA_LIST = r"[\w.:/-]+(, ?[\w.:/-]+)+"
 """Matches neither JSON nor names like `CN=a,O=b`."""
 
@@ -53,15 +51,13 @@ class ExplainingCommand(TyperCommand):
             missing = get_missing(error)
             is_about_input = missing == "call" or (not missing and isinstance(error, UsageError))
             if is_about_input and (hint := next(self._find_misreadings(ctx), None)):
-                sentence = str(error) if str(error).endswith((".", "?")) else f"{error}."
-                error.args = (f"{sentence} {hint}",)
+                error.args = (f"{end_sentence(str(error))} {hint}",)
             raise
 
     def _find_warnings(self, context: Any) -> Iterator[str]:
         typed = {option.opts[0] for option, _, _ in self._raw_options}
-        for (command, name), companion in _COMPANIONS.items():
-            if command == self.name and name in typed and companion not in typed:
-                yield f"{name} does nothing without {companion}: add {companion}, or remove {name}"
+        if self.name == "undo" and "--wait" in typed and "--apply" not in typed:
+            yield "--wait does nothing without --apply: add --apply, or remove --wait"
         for name in _FILTERS:
             values = {value for option, value, _ in self._raw_options if name in option.opts and not option.multiple}
             if len(values) > 1:
@@ -87,6 +83,10 @@ class ExplainingCommand(TyperCommand):
                 for option, _, next_word in self._raw_options:
                     if next_word == word and (option.is_flag or option.opts[0] not in SHARED_OPTIONS):
                         yield f"{word!r:.100} was read as {parameter.metavar}, because {describe_form(option)}"
+
+
+def end_sentence(text: str) -> str:
+    return text if text.endswith((".", "?")) else f"{text}."
 
 
 def _get_name(parameter: Any) -> str:

@@ -1,8 +1,4 @@
-"""`epochfence archive`: moves old records from the log into a directory.
-
-The archivers in `operations` do the work and return an `ArchiveResult`, which is also the plan of a dry run. Its
-`open_call_ids` are unfinished calls that stay in the log. Those in `blocked_by` also keep other records there.
-"""
+"""`epochfence archive`: runs an archiver from `operations.archiving`, and explains its `ArchiveResult`."""
 
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
@@ -26,8 +22,7 @@ from epochfence.settings import load_settings
 from epochfence.system.clock import wall_clock_ms
 from epochfence.text.printable import printable
 
-_HOUR_MS = 3_600_000
-"""Clock jumps and cutoff differences of up to an hour are not reported."""
+_HOUR_MS = 3_600_000  # clock jumps and cutoff differences of up to an hour are not reported
 
 
 def register(app: typer.Typer) -> None:
@@ -85,9 +80,7 @@ def archive(
         if not path.is_file():
             raise UsageError(f"invalid --journal: {path} is not an existing file")
     with ExitStack() as stack:
-        journals = []
-        if apply:
-            journals = [stack.enter_context(FileJournal(path)) for path in journal or ()]
+        journals = [stack.enter_context(FileJournal(path)) for path in journal or ()] if apply else []
         progress = stack.enter_context(show_progress())
         if is_file_address(address):
             path = resolve_log_path(address)

@@ -67,10 +67,11 @@ def stop(directory: Directory = None, as_json: Json = False) -> None:
     stopped = local_broker.stop()
     if as_json:
         typer.echo(json.dumps({"running": False, "stopped": stopped}))
+    elif stopped:
+        typer.echo("stopped")
     else:
-        typer.echo("stopped" if stopped else "it did not run")
-        if not stopped:
-            notify(f"no broker runs in {local_broker.directory}. For one started elsewhere, pass its --directory")
+        typer.echo("it did not run")
+        notify(f"no broker runs in {local_broker.directory}. For one started elsewhere, pass its --directory")
 
 
 @broker.command(epilog="Example: epochfence broker status --json")

@@ -5,7 +5,7 @@ an undo.
 """
 
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from itertools import islice
 from typing import Annotated
 
@@ -107,8 +107,7 @@ def decisions(
         try:
             _require_tool(tool, bootstrap_servers, prefix)
         except UsageError as error:
-            # Only warn, since the tool's first call may arrive while following.
-            notify(str(error))
+            notify(str(error))  # only a warning: the tool's first call may arrive while following
     stream = list_decisions(
         settings,
         address,
@@ -121,17 +120,19 @@ def decisions(
         stop=should_stop,
         notify=notify,
     )
-    selected = islice(_filter_by_tool(stream, tool), limit)
-    printed_any = _print_decisions(selected, as_json=as_json, flush=follow, position=position)
+    selected = (each for each in stream if tool is None or matches_tool_name(_get_tool(each.decision), tool))
+    printed_any = _print_decisions(islice(selected, limit), as_json=as_json, flush=follow, position=position)
     if printed_any or follow:
         return
     if tool is not None:
         _require_tool(tool, bootstrap_servers, prefix)
-    if not as_json and (tool is not None or since is not None or after is not None):
+    if as_json:
+        return
+    if tool is not None or since is not None or after is not None:
         notify("no decision matches these options. Leave out --tool, --since or --after to see more")
-    elif not as_json and call is not None:
+    elif call is not None:
         notify(f"there is no decision about call {call!r}. Search for its id with `epochfence audit find TEXT`")
-    elif not as_json:
+    else:
         notify("nothing is decided yet. If events were sent, `epochfence doctor` checks that a processor is running")
 
 
@@ -152,10 +153,6 @@ def _fetch_start_offsets(since: str | None, bootstrap_servers: str | None, prefi
     log = open_live_log(bootstrap_servers, prefix)
     topic = log.facts.decisions_topic
     return {partition: fetch_offset_for_time(log.partition(partition), topic, since_ms) for partition in log.partitions}
-
-
-def _filter_by_tool(stream: Iterable[CommittedDecision], tool: str | None) -> Iterator[CommittedDecision]:
-    return (committed for committed in stream if tool is None or matches_tool_name(_get_tool(committed.decision), tool))
 
 
 def _get_tool(decision: Decision) -> str:
@@ -180,7 +177,7 @@ def _print_decisions(
             if count == 1:
                 printer.fit_id_column([committed.decision.call_id])
                 printer.print_row(_build_header())
-            _print_decision(printer, committed)
+            _print_piped_row(printer, committed)
         if flush:
             printer.flush()
     return count > 0
@@ -232,23 +229,21 @@ def _build_header() -> list[Cell]:
     ]
 
 
-def _print_decision(printer: LinePrinter, committed: CommittedDecision) -> None:
+def _print_piped_row(printer: LinePrinter, committed: CommittedDecision) -> None:
     printer.print_row(build_decision_row(committed))
-    warnings = format_decision_warnings(committed.decision)
-    if warnings:
+    if warnings := format_decision_warnings(committed.decision):
         printer.print_row([Cell("", _PARTITION_WIDTH + 1 + _SEQ_WIDTH), Cell(f"^ {warnings}", style=UNSETTLED_STYLE)])
 
 
 def build_decision_row(committed: CommittedDecision) -> list[Cell]:
     decision = committed.decision
-    style = VERDICT_STYLES.get(decision.verdict, "")
     state = state_after(decision)
     return [
         Cell(str(committed.partition), _PARTITION_WIDTH, align_right=True),
         Cell(f"{decision.seq}", _SEQ_WIDTH, align_right=True),
         Cell(printable(decision.call_id), _CALL_WIDTH, is_id=True),
         Cell(_format_event(decision), _EVENT_WIDTH),
-        Cell(_format_verdict(decision), _VERDICT_WIDTH, style),
+        Cell(_format_verdict(decision), _VERDICT_WIDTH, VERDICT_STYLES.get(decision.verdict, "")),
         _build_status_cell(decision),
         Cell(_format_dispatch(decision), _DISPATCH_WIDTH),
         Cell(format_utc_time(committed.timestamp_ms).removesuffix(" UTC"), _TIME_WIDTH),
@@ -278,19 +273,15 @@ def _format_verdict(decision: Decision) -> str:
 
 
 def _build_status_cell(decision: Decision) -> Cell:
-    status = decision.status
-    if status is None:
+    if (status := decision.status) is None:
         return Cell("-", _STATUS_WIDTH)
     return Cell(f"{decision.live_epoch:>2} {status}", _STATUS_WIDTH, STATUS_STYLES.get(Status(status), ""))
 
 
 def _format_dispatch(decision: Decision) -> str:
-    dispatch = decision.dispatch
-    if dispatch is not None:
+    if (dispatch := decision.dispatch) is not None:
         return f"{dispatch.action}#{dispatch.attempt} {format_body_size(dispatch.arguments)}"
-    if decision.payload is None:
-        return ""
-    return f"payload {format_body_size(decision.payload)}"
+    return "" if decision.payload is None else f"payload {format_body_size(decision.payload)}"
 
 
 def _parse_position(after: str | None) -> ReaderPosition:

@@ -38,8 +38,7 @@ def doctor(
         typer.echo(printable_json(json.dumps(report.to_json())))
     else:
         printer = LinePrinter()
-        for finding in report.findings:
-            printer.print_text(printable(str(finding)))
+        printer.print_lines(printable(str(finding)) for finding in report.findings)
         if report.is_healthy:
             printer.print_text(f"found no problem at {report.bootstrap}")
     raise typer.Exit(code=0 if report.is_healthy else 1)

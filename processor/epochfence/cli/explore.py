@@ -1,6 +1,5 @@
 """`epochfence explore`: bounded model checking of the production state machine.
 
-There are three modes:
 - By default, explore every interleaving of one call's events. --break drops a `Promise`, an assumption about a
   participant, to show why the protocol needs it. --policy sets whether a timed-out call is undone or run again
   (REPLAY), and --orphans what happens to the side effect of a rejected late result.
@@ -15,9 +14,9 @@ from typing import Annotated, NoReturn
 
 import typer
 
-from epochfence.cli._file_arguments import check_output_file
+from epochfence.cli._file_arguments import check_output_file, write_output_file
 from epochfence.cli._streams import notify
-from epochfence.errors import UsageError, build_write_error
+from epochfence.errors import UsageError
 from epochfence.protocol.vocabulary import Orphans, Policy
 from epochfence.simulation.exploration_report import as_json, format_report, has_passed, render_diagram, to_trace_lines
 from epochfence.simulation.explorer import Explorer
@@ -116,8 +115,10 @@ def explore(
         _run_two_calls(settings, steps, states, json_output)
     result = Explorer(settings).run(steps, states)
     if result.counterexample is not None:
-        _write_if_requested(trace, b"".join(line + b"\n" for line in to_trace_lines(result.counterexample)))
-        _write_if_requested(diagram_file, render_diagram(result.counterexample).encode())
+        if trace is not None:
+            write_output_file(trace, b"".join(line + b"\n" for line in to_trace_lines(result.counterexample)))
+        if diagram_file is not None:
+            write_output_file(diagram_file, render_diagram(result.counterexample).encode())
     typer.echo(json.dumps(as_json(result)) if json_output else "\n".join(format_report(result)))
     raise typer.Exit(0 if has_passed(result) else 1)
 
@@ -168,12 +169,3 @@ def _run_seal(max_states: int, json_output: bool) -> NoReturn:
         failures = [f"PROPERTY FAIL: {reason} ({count} times)" for reason, count in result.broken.items()]
         typer.echo("\n".join(failures) or "PROPERTY OK: readers act on exactly one decision for each input")
     raise typer.Exit(bool(result.broken))
-
-
-def _write_if_requested(path: Path | None, content: bytes) -> None:
-    if path is None:
-        return
-    try:
-        path.write_bytes(content)
-    except OSError as error:
-        raise build_write_error(path, error) from None

@@ -70,22 +70,21 @@ def fold(
         for line in read_stdin_lines(_flush_when_idle):
             if line is None:  # no input is available yet
                 continue
+            line_count += 1
             if not line:
                 line_fold.skip()
-                line_count += 1
                 continue
             decision = line_fold.decide(line)
             print_json_line(encode_decision_line(decision, include_timestamp=False))
             is_event = decision.reason is not Reason.UNDECODABLE
             if line_fold.last_error is not None:
                 problem = f"is rejected as {decision.reason}" if is_event else "is not a valid event"
-                message = f"line {line_count + 1} (offset {line_count}) {problem}: {line_fold.last_error}"
+                message = f"line {line_count} (offset {line_count - 1}) {problem}: {line_fold.last_error}"
                 print(printable(message), file=sys.stderr)
             if not is_event:
                 # An undecodable line always sets `last_error`, so `message` describes this line.
                 undecodable_count += 1
                 first_error = first_error or message
-            line_count += 1
     except TextError as error:
         message = f"line {line_count + 1} is {error}: this line and the lines after it were not decided"
         raise UsageError(message) from None

@@ -77,10 +77,7 @@ COMMAND_GROUPS = {
         "completion": "Print a shell completion script.",
     },
 }
-"""Help heading -> subcommand -> summary line. The summaries are duplicated here so that `--help` imports nothing.
-
-The help and docs/reference/cli.md follow this order, with everyday tasks first.
-"""
+"""Help heading -> subcommand -> summary, everyday tasks first. Duplicated here so that `--help` imports nothing."""
 GROUP_BY_COMMAND = {command: group for group, commands in COMMAND_GROUPS.items() for command in commands}
 """Each key is also the name of the subcommand's module in this package."""
 
@@ -116,8 +113,7 @@ def _add_common_options(function: Callable[..., Any]) -> Callable[..., Any]:
     The wrapper also expands `~` in path arguments, which shells leave alone in `--html=~/a`.
     """
     signature = inspect.signature(function)
-    if "config" in signature.parameters:
-        # Already wrapped: module-level Typer groups are reused across invocations.
+    if "config" in signature.parameters:  # already wrapped: module-level Typer groups are reused across invocations
         return function
     options: dict[str, Any] = {"config": ConfigFile}
     if "bootstrap_servers" in signature.parameters and function.__module__ not in _KAFKA_ONLY_MODULES:
@@ -130,13 +126,14 @@ def _add_common_options(function: Callable[..., Any]) -> Callable[..., Any]:
         if log is not None and kwargs.get("from_dir") is not None:
             raise UsageError("--log and --from cannot be used together: give one of them")
         kwargs = {name: _expand_paths(value) for name, value in kwargs.items()}
+        arguments = {**kwargs, "log": log}
         with _override_environment(config, log):
             try:
                 return function(**kwargs)
             except SettingsError as error:
-                raise _blame_options(error, {**kwargs, "log": log}) from None
+                raise _blame_options(error, arguments) from None
             except EpochfenceError as error:
-                if hint := explain_location(get_missing(error), {**kwargs, "log": log}):
+                if hint := explain_location(get_missing(error), arguments):
                     error.args = (f"{error}{hint}",)
                 raise
 

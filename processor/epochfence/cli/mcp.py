@@ -1,8 +1,6 @@
 """`epochfence mcp`: a proxy that fences tool calls between any MCP client and server.
 
-`serve` runs the proxy, `check` and `probe` help write its config, `status` lists unfinished calls, and `login` and
-`logout` manage OAuth tokens. Most imports are local, because every MCP client launches `serve` and waits for it to
-start.
+Most imports are local, because every MCP client launches `serve` and waits for it to start.
 """
 
 import asyncio
@@ -48,7 +46,7 @@ class _ServeByDefault(TyperGroup):
             raise UsageError(
                 "--config names the settings file. Pass the proxy's config without it: epochfence mcp FILE"
             )
-        if args and args[0] not in self.commands and (not args[0].startswith("-") or "--" in args):
+        if args and args[0] not in self.commands and ("--" in args or not args[0].startswith("-")):
             args = ["serve", *args]
         elif args and args[0].partition("=")[0] in ("--observe", "--listen", "--public-url", "--allow-origin"):
             raise UsageError("put the config or URL before the options: epochfence mcp FILE OPTIONS")
@@ -61,12 +59,9 @@ class _ServeByDefault(TyperGroup):
     def _require_separator(self, ctx: Any, subcommand: str, *args: str) -> None:
         """Explain a server command without `--`, or a misspelled subcommand. Click would blame a later argument."""
         parameters = self.commands[subcommand].get_params(ctx)
-        options = {
-            "--",
-            *ctx.help_option_names,
-            *(name for option in parameters for name in option.opts if "-" in name),
-        }
-        words = list(takewhile(lambda arg: arg.partition("=")[0] not in options, args))
+        own_options = [name for parameter in parameters for name in parameter.opts if "-" in name]
+        terminators = {"--", *ctx.help_option_names, *own_options}
+        words = list(takewhile(lambda arg: arg.partition("=")[0] not in terminators, args))
         if len(words) < 2 or words[0].startswith("-"):
             return
         if subcommand == "serve" and not _is_config_path(words[0]):  # mcp chekc fence.toml
@@ -219,9 +214,9 @@ def serve(
 
 def _resolve_config(file: Path | None, server: list[str], *, observe: bool) -> Path:
     """Return the user's config, or generate one for the server's command line or URL. Raises UsageError."""
-    if file is not None and server:
-        raise UsageError(f"pass either the config {file} or a server command after --, not both")
     if file is not None:
+        if server:
+            raise UsageError(f"pass either the config {file} or a server command after --, not both")
         return file
     if not server:
         raise UsageError(f"name a config, a URL, or the server's command line after --. {_SERVE_FORMS}")
@@ -261,7 +256,7 @@ def check(
     if file.is_dir():
         raise UsageError(f"cannot read {file}: it is a directory. Name the config file, such as {file / 'fence.toml'}")
     if server and server[-1] == "--apply" and not apply:
-        typer.echo("epochfence: --apply after -- goes to the server. To write the config, put it before --", err=True)
+        notify("--apply after -- goes to the server. To write the config, put it before --")
     config_header = format_new_config(file, server) if server else ""
     if file.exists():
         checking.require_same_server(file, config_header)
@@ -276,8 +271,7 @@ def check(
         checking.apply_draft(file, config_header, assessments)
     _print_assessments(assessments, config_header, file, applied=apply, as_json=as_json)
     if not apply and not as_json and any(assessment.is_fenced_by_default for assessment in assessments):
-        note = 'FENCED marks the tools with their own table. other_tools = "finish" fences all others that may write'
-        typer.echo(f"epochfence: {note}", err=True)
+        notify('FENCED marks the tools with their own table. other_tools = "finish" fences all others that may write')
     raise typer.Exit(int(any(assessment.warnings for assessment in assessments)))
 
 
@@ -411,11 +405,12 @@ def probe(
         for call in undo_probe.open_calls:
             notify(f"not undone, so check the backend: {call}")
         raise
+    report = undo_probe.build_report()
     if is_escalated:
-        typer.echo(f"  the effect was LEFT STANDING: a person must look\n\n{undo_probe.build_report()}")
+        typer.echo(f"  the effect was LEFT STANDING: a person must look\n\n{report}")
         raise typer.Exit(1)
     is_undo_guessed = undo_probe.undo_tool is None
-    if (report := undo_probe.build_report()).incomplete:
+    if report.incomplete:
         typer.echo(f"\n{report}")
         raise typer.Exit(int(is_undo_guessed))
     if not undo_probe.is_proven:
@@ -481,8 +476,7 @@ def _print_assessments(
     draft_text = config_header + format_table_additions(assessments) + format_new_tables(assessments)
     if draft_text:
         printer.print_text(f"\n# {'added to' if applied else 'with --apply, this is added to'} {file}")
-        for line in draft_text.splitlines():
-            printer.print_text(no_wrap(printable(line)))
+        printer.print_lines(no_wrap(printable(line)) for line in draft_text.splitlines())
 
 
 def _print_statuses(statuses: "list[ConfigStatus]", *, as_json: bool) -> None:
@@ -491,8 +485,7 @@ def _print_statuses(statuses: "list[ConfigStatus]", *, as_json: bool) -> None:
     printer = LinePrinter()
     for report in statuses:
         if as_json:
-            values = {**report._asdict(), "calls": [call._asdict() for call in report.calls]}
-            print_json(values)
+            print_json({**report._asdict(), "calls": [call._asdict() for call in report.calls]})
             continue
         daemon = "its daemon runs" if report.keeper_runs else "no daemon runs"
         printer.print_text(f"{printable(report.config)}: {daemon}, open calls: {len(report.calls)}")

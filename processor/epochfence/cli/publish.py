@@ -96,12 +96,9 @@ def publish(
         with_bodies=bodies,
     )
     counts_by_topic = publisher.publish_topics(settings, find_cluster(settings), options, StopFlag())
-    typer.echo(_format_summary(counts_by_topic))
-
-
-def _format_summary(counts_by_topic: dict[str, int]) -> str:
-    parts = []
-    for topic, count in counts_by_topic.items():
-        records = pluralize(count, "record")
-        parts.append(f"{records} to {topic}" if len(counts_by_topic) > 1 else records)
-    return f"published {' and '.join(parts)}"
+    has_several_topics = len(counts_by_topic) > 1
+    parts = [
+        pluralize(count, "record") + (f" to {topic}" if has_several_topics else "")
+        for topic, count in counts_by_topic.items()
+    ]
+    typer.echo(f"published {' and '.join(parts)}")

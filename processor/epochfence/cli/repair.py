@@ -57,9 +57,9 @@ def repair(
 
 def _print_plans(plans: list[RepairPlan], as_json: bool, *, applied: bool) -> None:
     for plan in plans:
+        is_done = applied and plan.is_needed
         if as_json:
-            typer.echo(json.dumps({**plan.to_json(), "done": applied and plan.is_needed}))
+            typer.echo(json.dumps({**plan.to_json(), "done": is_done}))
             continue
         for line in plan.describe():
-            prefix = "done: " if applied and plan.is_needed else ""
-            typer.echo(printable(f"partition {plan.partition}: {prefix}{line}"))
+            typer.echo(printable(f"partition {plan.partition}: {'done: ' if is_done else ''}{line}"))

@@ -1,8 +1,4 @@
-"""`epochfence resolve`: lets an operator close escalated calls, whose side effect may still exist.
-
-The operator can retry the undo (the default), record that the effect is gone (--done), or accept it (--keep). This
-module handles a single call id, and `_resolve_many` handles filters.
-"""
+"""`epochfence resolve`: closes an escalated call, whose effect may still exist. `_resolve_many` handles filters."""
 
 import asyncio
 import json
@@ -117,7 +113,9 @@ def resolve(
         raise UsageError("--done says that the effect is gone, and --keep that it stays: give one of them")
     if note is not None and not done and not keep:
         raise UsageError("--note needs --keep or --done")
-    resolution = _choose_resolution(done=done, keep=keep)
+    resolution = ResolveAction.UNDO_AGAIN
+    if done or keep:
+        resolution = ResolveAction.DONE if done else ResolveAction.KEEP
     configure_logs()
     require_existing_log(settings)
     request = ResolveRequest(resolution, note or "", as_json, bootstrap_servers, prefix, ids_file)
@@ -141,21 +139,12 @@ def _unquote(line: str) -> str:
     if line.startswith('"'):
         with suppress(ValueError):
             text: str = json.loads(line)
-            # Raises a ValueError subclass on a lone surrogate.
-            text.encode()
+            text.encode()  # raises a ValueError subclass on a lone surrogate
             return text
     for quote in "\"'":
         if re.fullmatch(f"{quote}(?:[^{quote}]|{quote}{quote})*{quote}", line):
             return line[1:-1].replace(2 * quote, quote)
     return line
-
-
-def _choose_resolution(*, done: bool, keep: bool) -> ResolveAction:
-    if keep:
-        return ResolveAction.KEEP
-    if done:
-        return ResolveAction.DONE
-    return ResolveAction.UNDO_AGAIN
 
 
 async def _resolve_one(settings: Settings, request: ResolveRequest, id_or_uuid: str) -> None:
@@ -171,7 +160,9 @@ async def _resolve_one(settings: Settings, request: ResolveRequest, id_or_uuid: 
             # The retry took the call off the list of escalated calls, but will probably undo nothing. Put it back.
             decision = (await operator.leave_to_a_person(decision)).decision
     if not request.as_json:
-        _print_state(decision, request.resolution)
+        state = state_after(decision) or request.resolution.value
+        message = "the call still needs a person" if state is State.NEEDS_A_PERSON else f"the call is {state}"
+        LinePrinter().print_text(message)
     if is_retry:
         log_options = format_current_options(request.bootstrap_servers, request.prefix)
         _warn_of_pending_undo(call_id, tools_without_undo, log_options)
@@ -184,8 +175,13 @@ async def _submit_resolution(
     printed_seqs: list[int] = []
 
     def on_decision(committed: CommittedDecision) -> None:
-        printed_seqs.append(committed.decision.seq)
-        _print_decision(request.as_json, committed)
+        decision = committed.decision
+        printed_seqs.append(decision.seq)
+        if request.as_json:
+            print_json_line(encode_decision_line(decision))
+        elif not sys.stdout.isatty():  # a terminal shows only the resulting state
+            line = f"partition {committed.partition} seq {decision.seq}: {explain_decision(decision)}"
+            LinePrinter().print_text(printable(line))
 
     resolver = Resolver(operator, request.resolution, request.note, on_decision)
     try:
@@ -201,12 +197,6 @@ async def _submit_resolution(
     return call_id, decision
 
 
-def _print_state(decision: Decision, resolution: ResolveAction) -> None:
-    state = state_after(decision) or resolution.value
-    message = "the call still needs a person" if state is State.NEEDS_A_PERSON else f"the call is {state}"
-    LinePrinter().print_text(message)
-
-
 async def _resolve_by_id_or_uuid(resolver: Resolver, connection: Connection, id_or_uuid: str) -> tuple[str, Decision]:
     """Return the call's id and final decision. Try the argument as an id first, since an id can look like a UUID."""
     try:
@@ -217,15 +207,6 @@ async def _resolve_by_id_or_uuid(resolver: Resolver, connection: Connection, id_
             raise
         notify(f"this is the UUID of call {call_id}")
         return call_id, await resolver.resolve(call_id)
-
-
-def _print_decision(as_json: bool, committed: CommittedDecision) -> None:
-    decision = committed.decision
-    if as_json:
-        print_json_line(encode_decision_line(decision))
-    elif not sys.stdout.isatty():  # a terminal shows only the resulting state
-        line = f"partition {committed.partition} seq {decision.seq}: {explain_decision(decision)}"
-        LinePrinter().print_text(printable(line))
 
 
 def _warn_of_pending_undo(call_id: str, tools_without_undo: set[str], options: str) -> None:

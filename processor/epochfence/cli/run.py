@@ -59,8 +59,7 @@ def run(
 
     With a file log, --workers is ignored, and metrics are served only if an address is set.
     """
-    # The processor must survive a closed output pipe.
-    set_write_error_policy(WriteErrorPolicy.IGNORE)
+    set_write_error_policy(WriteErrorPolicy.IGNORE)  # the processor must survive a closed output pipe
     configure_logs()
     settings = load_settings(
         slot=slot, bootstrap_servers=bootstrap_servers, topic_prefix=prefix, metrics_address=metrics_address

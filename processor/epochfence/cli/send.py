@@ -14,8 +14,7 @@ from epochfence.clients.sender import Acknowledged, JsonLinesSender
 from epochfence.settings import load_settings
 from epochfence.text.formatting import pluralize
 
-EXIT_INTERRUPTED = 130
-"""The exit code after Ctrl-C. Shells use 128 + SIGINT."""
+EXIT_INTERRUPTED = 130  # 128 + SIGINT, as shells report Ctrl-C
 
 _EXAMPLE = '{"type":"tool_call","call_id":"7","tool":"reserve","timeout_ms":1000}'
 
@@ -81,8 +80,7 @@ def _print_ack(ack: Acknowledged, as_json: bool, is_interactive: bool) -> None:
 def _print_summary(sender: JsonLinesSender, prefix: str) -> None:
     topic_counts = sorted(sender.acknowledged.items())
     breakdown = ", ".join(f"{count:,} {topic.removeprefix(prefix)}" for topic, count in topic_counts)
-    total = sender.acknowledged.total()
-    summary = pluralize(total, "event")
+    summary = pluralize(sender.acknowledged.total(), "event")
     if breakdown:
         summary += f": {breakdown}"
     print(f"acknowledged {summary}")

@@ -21,8 +21,7 @@ from epochfence.text.printable import printable
 
 _DEFAULT_SEED = 1
 _DEFAULT_CALLS = 5_000
-MAX_EXIT_CODE = 100
-"""Exit codes wrap at 256, and shells use the codes above 125 themselves."""
+MAX_EXIT_CODE = 100  # exit codes wrap at 256, and shells use those above 125 themselves
 
 _CONTROLS_HELP = "; ".join(f"{control}: {description}" for control, description in CONTROL_DESCRIPTIONS.items())
 
@@ -104,8 +103,7 @@ def _print_runs(runs: list[TraceResult], json_output: bool) -> int:
     """Print the runs and return how many failed."""
     failed = sum(bool(run.failures) for run in runs)
     if json_output:
-        data = {"runs": [as_json(run) for run in runs], "failed": failed, "traces": len(runs)}
-        print_json(data)
+        print_json({"runs": [as_json(run) for run in runs], "failed": failed, "traces": len(runs)})
         return failed
     for run in runs:
         typer.echo("\n".join(format_report(run)))
@@ -118,8 +116,7 @@ def _print_policies(seed: int, calls: int, json_output: bool) -> None:
         typer.echo(f"seed={seed} calls={calls}")  # printed first, so that an interrupted run can be repeated
     results = compare_policies(seed, calls)
     if json_output:
-        data = {"seed": seed, "calls": calls, "policies": [run._asdict() for run in results]}
-        typer.echo(json.dumps(data))
+        typer.echo(json.dumps({"seed": seed, "calls": calls, "policies": [run._asdict() for run in results]}))
         return
     lines = [*format_table(results), *LEGEND]
     if sys.stdout.isatty() and (width := get_terminal_size().columns) < max(map(len, lines)):
@@ -141,20 +138,14 @@ def _select_traces(
         return (get_trace(trace_name),)
     if trace_file is not None:
         return (_read_trace(trace_file, allow_undecodable),)
-    if run_all:
-        return ALL_TRACES
-    return DEFAULT_TRACES
+    return ALL_TRACES if run_all else DEFAULT_TRACES
 
 
 def _report_undecodable_lines(run: TraceResult) -> None:
     """Warn about each line that is not an event. Raises UsageError if the trace has no events at all."""
     if len(run.not_events) == len(run.decisions):
-        if run.not_events:
-            line_index, cause = run.not_events[0]
-            reason = f": line {line_index + 1}: {cause}"
-        else:
-            reason = ": it is empty"
-        raise UsageError(f"no line of {run.trace.name} is an event{reason}")
+        first_problem = next((f"line {index + 1}: {reason}" for index, reason in run.not_events), "it is empty")
+        raise UsageError(f"no line of {run.trace.name} is an event: {first_problem}")
     for line_index, reason in run.not_events:
         message = f"{run.trace.name}: line {line_index + 1} is not a valid event ({reason}): decided UNDECODABLE"
         typer.echo(printable(message), err=True)

@@ -1,6 +1,6 @@
 """`epochfence table`: prints the epoch table, which holds the current state of each call.
 
-A *standing* call was aborted, but its side effect may still exist. The listing starts with an alert about such calls.
+A *standing* call was aborted, but its side effect may still exist.
 """
 
 import sys

@@ -118,10 +118,7 @@ async def _run_rollback(
     already_requested = False
     async with connect(settings) as connection:
         rollback = OperatorRollback(CallLog(connection, f"operator {get_user_name()}", _RESPONSE_TIMEOUT_MS))
-        if selection.conversation is None:
-            await rollback.select_call(selection.call_id or "")
-        else:
-            await _select_conversation(rollback, selection.conversation, selection.after, selection.agent)
+        await _select_calls(rollback, selection)
         statuses = await rollback.preview()
         if selection.call_id and [status.reason for status in statuses] == [NotUndoneReason.EXPIRED.value]:
             notify(
@@ -145,9 +142,11 @@ async def _run_rollback(
     return all(state == UNDONE for state in states) if apply else CANNOT_UNDO not in states
 
 
-async def _select_conversation(
-    rollback: OperatorRollback, conversation: str, after: str | None, agent: str | None
-) -> None:
+async def _select_calls(rollback: OperatorRollback, selection: UndoSelection) -> None:
+    call_id, conversation, after, agent = selection
+    if conversation is None:
+        await rollback.select_call(call_id or "")
+        return
     try:
         await rollback.select_conversation(conversation, after, agent)
     except UnknownConversationError:

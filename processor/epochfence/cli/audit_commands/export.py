@@ -70,8 +70,7 @@ def export(
     printer = LinePrinter()
     if not any(file.records for file in manifest.files if file.topic == DECISIONS):
         printer.print_text(f"nothing was decided in this range{format_range_suffix(time_window)}")
-    for line in _format_summary(directory, manifest):
-        printer.print_text(line)
+    printer.print_lines(_format_summary(directory, manifest))
     printer.flush()
     if directory.suffix.lower() in (".json", ".jsonl", ".csv", ".html", ".txt", ".zip", ".gz"):
         notify(

@@ -81,7 +81,8 @@ def find(
     time_window = parse_time_range(since, until)
     if text is not None and not text.strip():
         raise UsageError("TEXT is empty: give a word to search for, such as an order number")
-    if text is None and call_filter == OutcomeFilter() and time_window == ALL_TIME:
+    has_filter = call_filter != OutcomeFilter() or time_window != ALL_TIME
+    if text is None and not has_filter:
         raise UsageError(
             "give a text, or choose calls by --tool, --outcome, --unresolved, --unanswered, --finished, "
             "--since or --until"
@@ -98,7 +99,6 @@ def find(
         notify(f"these are the newest {len(result.summaries):,} of {result.total:,} calls: --limit prints more")
     warn_of_rejected_successes(log, log_options, {summary.call_id for summary in result.summaries})
     if_empty = "no call matches" if text is None else f"no call matches {text!r:.300}"
-    has_filter = call_filter != OutcomeFilter() or time_window != ALL_TIME
     hint = ". Try fewer filters" if has_filter else ". Try a shorter text, or replace it with --since 1h"
     if text and "*" in text:
         hint = ". TEXT is matched literally: leave out wildcards"
@@ -143,10 +143,9 @@ def _explain_misplaced(text: str) -> str:
 
 
 def _report_totals(
-    log: LogSource, time_window: TimeRange, summaries: list[CallSummary], if_empty: str, hint: str = ""
+    log: LogSource, time_window: TimeRange, summaries: list[CallSummary], if_empty: str, hint: str
 ) -> None:
-    missing_data = describe_missing_data(log, log.partitions, time_window)
-    if missing_data:
+    if missing_data := describe_missing_data(log, log.partitions, time_window):
         notify(f"only a part of the log was searched: {'; '.join(missing_data)}")
     if not summaries:
         scope = "" if time_window == ALL_TIME else " in this range"

@@ -21,8 +21,7 @@ from epochfence.cli._streams import notify, print_json
 from epochfence.errors import LogError, UsageError
 from epochfence.wire.jsonl import to_json
 
-_WARNING_SCAN_OFFSETS = 5_000
-"""How many of each partition's newest offsets to scan for a warning."""
+_WARNING_SCAN_OFFSETS = 5_000  # a warning covers this many of each partition's newest offsets
 
 
 def register(audit: typer.Typer) -> None:
@@ -70,8 +69,7 @@ def rejected(
             lines.append("The effects of rejected successes:")
         for success in rejections.successes:
             lines.append(f"  {success.state:<12}  {format_call_ids([success.result.call_id])}")
-        for line in [*lines, *warnings] or ["no input was rejected"]:
-            printer.print_text(no_wrap(line))
+        printer.print_lines(map(no_wrap, [*lines, *warnings] or ["no input was rejected"]))
     printer.flush()
     raise typer.Exit(code=1 if warnings else 0)
 

@@ -20,7 +20,6 @@ from epochfence.cli._options import BootstrapServers, NoBodies, PartitionOption,
 from epochfence.cli._print_report import render_report
 from epochfence.cli._streams import notify, print_json
 from epochfence.errors import EpochfenceError, UsageError
-from epochfence.stories.commands import shell_quote
 from epochfence.stories.rejections import SENDER_FAULTS
 from epochfence.system.clock import wall_clock_ms
 from epochfence.text.formatting import pluralize
@@ -77,23 +76,21 @@ def report(
     except EpochfenceError as error:
         notify(f"calls that were escalated before this range are not counted: {error}")
     printer = LinePrinter()
-    cluster_options = format_current_options(bootstrap_servers, prefix)
+    live_options = format_current_options(bootstrap_servers, prefix)
     rejections = _read_sender_faults(log, incident, time_window)
-    warnings = [warning for _, warning in rejections.format_warnings(cluster_options)]
+    warnings = [warning for _, warning in rejections.format_warnings(live_options)]
     warnings += map(str, rejections.groups.values())
     if html_file is not None:
         bodies = not no_bodies
-        count = write_pages(log, incident, html_file, timelines, cluster_options, bodies=bodies, warnings=warnings)
+        count = write_pages(log, incident, html_file, timelines, live_options, bodies=bodies, warnings=warnings)
         notify(f"wrote {html_file}, and the timelines of {pluralize(count, 'call')}")
     elif as_json:
         extra_fields = {"rejected_inputs": rejections.to_json()} if rejections.groups else {}
         print_json(incident.to_json() | extra_fields)
     else:
-        source_options = cluster_options if from_dir is None else f"--from {shell_quote(str(from_dir))}"
-        for warning in warnings:
-            printer.print_text(no_wrap(warning))
-        for part in render_report(incident, source_options, cluster_options, list_calls=calls):
-            printer.print_part(part)
+        source_options = _log_options.format_source_options(bootstrap_servers, prefix, from_dir)
+        printer.print_lines(map(no_wrap, warnings))
+        printer.print_lines(render_report(incident, source_options, live_options, list_calls=calls))
         if incident.first_ms is None and time_window != TimeRange():
             printer.flush()
             notify("widen the range to see more. --since 2h means the last two hours, and --until 2h all before them")

@@ -10,7 +10,7 @@ from epochfence.audit.render.timeline import page
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.audit.timeline import covers_full_history, read_timeline
 from epochfence.cli import _log_options
-from epochfence.cli._file_arguments import check_output_file
+from epochfence.cli._file_arguments import check_output_file, write_output_file
 from epochfence.cli._line_printer import LinePrinter
 from epochfence.cli._log_options import FromDir, Since, Until, format_current_options, parse_time_range
 from epochfence.cli._options import BootstrapServers, NoBodies, Prefix
@@ -18,8 +18,7 @@ from epochfence.cli._print_timeline import render_timeline
 from epochfence.cli._streams import notify, print_json
 from epochfence.cli._unknown_call import suggest_search
 from epochfence.cli.audit_commands.rejected import warn_of_rejected_successes
-from epochfence.errors import EpochfenceError, UsageError, build_write_error, tag_not_found
-from epochfence.stories.commands import shell_quote
+from epochfence.errors import EpochfenceError, UsageError, tag_not_found
 from epochfence.wire.routing import key_of
 
 
@@ -61,16 +60,14 @@ def timeline(
     history = read_timeline(log, call_id, time_window)
     if history is None:
         scope_text = "" if covers_full_history(log, call_id, time_window) else _describe_partial_search(time_window)
-        options = (
-            f"--from {shell_quote(str(from_dir))}" if from_dir else format_current_options(bootstrap_servers, prefix)
-        )
+        options = _log_options.format_source_options(bootstrap_servers, prefix, from_dir)
         message = f"there is no decision about call {call_id!r}{scope_text}. {suggest_search(call_id, options)}"
         raise tag_not_found("call", EpochfenceError(message))
-    options_for_suggested_commands = format_current_options(bootstrap_servers, prefix)
-    history = history.shown(options_for_suggested_commands, bodies=not no_bodies)
+    live_options = format_current_options(bootstrap_servers, prefix)
+    history = history.shown(live_options, bodies=not no_bodies)
     printer = LinePrinter()
     if html_file is not None:
-        _write_file(html_file, page(history))
+        write_output_file(html_file, page(history).encode())
         notify(f"wrote {html_file}")
     elif as_json:
         print_json(history.to_json())
@@ -80,7 +77,7 @@ def timeline(
         printer.print_lines(render_timeline(history))
     printer.flush()
     if time_window.until_ms is None:  # the warning is about the newest records, which --until may exclude
-        warn_of_rejected_successes(log, format_current_options(bootstrap_servers, prefix), {call_id})
+        warn_of_rejected_successes(log, live_options, {call_id})
     if history.broken is not None:
         raise EpochfenceError(
             f"the log lacks decisions about call {call_id!r}: {history.broken}. `epochfence audit verify` shows more"
@@ -91,10 +88,3 @@ def _describe_partial_search(time_window: TimeRange) -> str:
     if time_window == ALL_TIME:
         return " in the available part of the log"
     return " in this range. Try without --since and --until, where a duration such as 2d means two days ago"
-
-
-def _write_file(path: Path, text: str) -> None:
-    try:
-        path.write_text(text, "utf-8")
-    except OSError as error:
-        raise build_write_error(path, error) from None

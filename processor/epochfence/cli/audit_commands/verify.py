@@ -84,8 +84,7 @@ def report_proof(proof: Proof, as_json: bool) -> None:
     if as_json:
         print_json(proof.to_json())
     else:
-        for line in format_proof(proof):
-            printer.print_text(printable(line))
+        printer.print_lines(map(printable, format_proof(proof)))
     printer.flush()
     if proof.contradiction is not None:
         raise LogError(_describe_contradiction(proof.contradiction))
@@ -132,23 +131,24 @@ def format_proof(proof: Proof) -> Iterator[str]:
         yield f"chain of partition {hash_chain_head.partition} at seq {hash_chain_head.seq}"
         yield f"  decisions {hash_chain_head.decisions}"
         yield f"  inputs    {hash_chain_head.inputs}"
-    if proof.holds and proof.complete and not proof.counts["decisions"]:
-        yield "nothing is decided yet"
-    elif proof.holds:
-        if not proof.counts["decisions"]:
-            yield _NO_DECISIONS_MESSAGE
+    if not proof.holds:
+        return
+    if proof.counts["decisions"]:
         yield "VERIFIED" if proof.complete else "VERIFIED IN PART"
+    elif proof.complete:
+        yield "nothing is decided yet"
+    else:
+        yield from (_NO_DECISIONS_MESSAGE, "VERIFIED IN PART")
 
 
 def _format_statistics(proof: Proof) -> Iterator[str]:
     counts = proof.counts
-    replayed_count = proof.refolded
     reordered_count, max_reordering_ms = proof.departures, proof.largest_departure_ms
     yield fix_plurals(
         f"{proof.prefix}*: {counts['decisions']:,} decisions in {counts['transactions']:,} transactions, "
         f"{counts['inputs']:,} inputs, {counts['calls']:,} calls"
     )
-    yield f"decided again {replayed_count:,} events; compared {proof.table_calls:,} records of the epoch table"
+    yield f"decided again {proof.refolded:,} events; compared {proof.table_calls:,} records of the epoch table"
     yield (
         f"not in the order of the broker's clock {reordered_count:,} decisions, by up to "
         f"{max_reordering_ms:,} ms; not decided yet {proof.undecided:,} inputs"
