@@ -33,8 +33,7 @@ class CallFilter(NamedTuple):
     tool: str | None
     time_range: TimeRange
     cause: str | None
-    ids: tuple[str, ...] | None = None
-    """Call ids and UUIDs, sorted."""
+    ids: tuple[str, ...] | None = None  # call ids and UUIDs, sorted
 
 
 class EscalatedCall(NamedTuple):
@@ -59,14 +58,10 @@ class EscalatedCall(NamedTuple):
 class CallSelection(NamedTuple):
     calls: list[EscalatedCall]
     token: str
-    undoing_count: int
-    """Unresolved calls that match the filter's tool, time and ids, but are not escalated."""
-    unmatched_ids: Sequence[str] = ()
-    """Ids in the filter that match neither a selected call nor one that is being undone."""
-    unreviewed_count: int = 0
-    """Calls that were escalated or have changed after the review."""
-    missing_count: int = 0
-    """Reviewed calls that are closed or have changed."""
+    undoing_count: int  # unresolved calls that match the filter's tool, time and ids, but are not escalated
+    unmatched_ids: Sequence[str] = ()  # the filter's ids that match neither a selected call nor one being undone
+    unreviewed_count: int = 0  # calls that were escalated or have changed after the review
+    missing_count: int = 0  # reviewed calls that are closed or have changed
 
 
 class _ReviewToken(NamedTuple):
@@ -94,20 +89,16 @@ def select_calls(
         matched_ids = [matcher.find_names(call.record, call.summary.uuid) for call in calls]
         matched_ids += [matcher.find_names(record) for record in being_undone]
         unmatched_ids = sorted(set(call_filter.ids).difference(*matched_ids))
-    new_token = _format_token(_ReviewToken(len(calls), _find_newest_seqs(log, escalated)), log, call_filter)
+    newest_seqs = [0] * log.facts.partition_count
+    for call in escalated:
+        newest_seqs[call.partition] = max(newest_seqs[call.partition], call.seq)
+    new_token = _format_token(_ReviewToken(len(calls), newest_seqs), log, call_filter)
     selection = CallSelection(calls, new_token, len(being_undone), unmatched_ids)
     if review is None:
         return selection
     reviewed = _filter_reviewed(log, calls, dict(enumerate(review.seqs)), call_filter.cause)
     missing = max(review.call_count - len(reviewed), 0)
     return selection._replace(calls=reviewed, unreviewed_count=len(calls) - len(reviewed), missing_count=missing)
-
-
-def _find_newest_seqs(log: LogSource, calls: list[EscalatedCall]) -> list[int]:
-    seqs = [0] * log.facts.partition_count
-    for call in calls:
-        seqs[call.partition] = max(seqs[call.partition], call.seq)
-    return seqs
 
 
 def _index_by_record_id(summaries: Iterable[CallSummary]) -> dict[str, CallSummary]:

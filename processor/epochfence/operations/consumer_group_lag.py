@@ -70,18 +70,15 @@ def fetch_input_offsets(
     """Fetch each partition's offsets. `config` comes from `group_offsets_config`. Raises ClusterError."""
     positions = fetch_committed_offsets(config, topic_partitions)
     committed = {(tp.topic, tp.partition): tp.offset for tp in positions if tp.offset >= 0}
-    earliest = _fetch_offsets(admin, topic_partitions, _EARLIEST, IsolationLevel.READ_UNCOMMITTED)
-    stable = _fetch_offsets(admin, topic_partitions, _LATEST, IsolationLevel.READ_COMMITTED)
-    ends = _fetch_offsets(admin, topic_partitions, _LATEST, IsolationLevel.READ_UNCOMMITTED)
+
+    def fetch(spec: OffsetSpec, level: IsolationLevel) -> dict[InputPartition, int]:
+        offsets = list_offsets("ask for the ends of the inputs", admin, dict.fromkeys(topic_partitions, spec), level)
+        return {(tp.topic, tp.partition): offset for tp, offset in offsets.items()}
+
+    earliest = fetch(_EARLIEST, IsolationLevel.READ_UNCOMMITTED)
+    stable = fetch(_LATEST, IsolationLevel.READ_COMMITTED)
+    ends = fetch(_LATEST, IsolationLevel.READ_UNCOMMITTED)
     return {tp: InputOffsets(earliest[tp], committed.get(tp), min(stable[tp], ends[tp]), ends[tp]) for tp in earliest}
-
-
-def _fetch_offsets(
-    admin: AdminClient, topic_partitions: list[TopicPartition], spec: OffsetSpec, isolation_level: IsolationLevel
-) -> dict[InputPartition, int]:
-    specs = dict.fromkeys(topic_partitions, spec)
-    offsets = list_offsets("ask for the ends of the inputs", admin, specs, isolation_level)
-    return {(tp.topic, tp.partition): offset for tp, offset in offsets.items()}
 
 
 def get_member_name(member: MemberDescription) -> str:
@@ -110,10 +107,9 @@ def check_members(
     owned: set[InputPartition] = set()
     for member in members:
         for tp in member.assignment.topic_partitions:
-            if tp.topic not in topics:
-                continue
-            owners.setdefault(tp.partition, set()).add(get_member_name(member))
-            owned.add((tp.topic, tp.partition))
+            if tp.topic in topics:
+                owners.setdefault(tp.partition, set()).add(get_member_name(member))
+                owned.add((tp.topic, tp.partition))
     if (state := description.state.name) != "STABLE":
         message = f"the group is rebalancing ({state}): run this command again in a moment"
         yield Diagnosis(Severity.WARNING, DiagnosisKind.ASSIGNMENT, group, message)

@@ -251,11 +251,11 @@ class ClusterRepairer:
         """Plan the repair of one partition, or all of them, without writing anything."""
         partitions = select_partitions(self._topics, partition)
         committed = self._fetch_committed_offsets(partitions)
-        return [self._build_plan(partition_id, committed) for partition_id in partitions]
-
-    def _build_plan(self, partition: int, committed: list[TopicPartition]) -> RepairPlan:
-        group_offsets, group_seq = parse_group_position(self._topics, partition, committed)
-        return self._planner.plan(partition, self._open_history(partition), group_offsets, group_seq)
+        plans = []
+        for number in partitions:
+            group_offsets, group_seq = parse_group_position(self._topics, number, committed)
+            plans.append(self._planner.plan(number, self._open_history(number), group_offsets, group_seq))
+        return plans
 
     def _open_history(self, partition: int) -> KafkaHistory:
         return KafkaHistory(partition, self._admin, reader_config(self._settings, self._bootstrap))
@@ -280,8 +280,8 @@ class ClusterRepairer:
             group_metadata = self._join_group(consumer)
             plans = self.build_plans(partition)
             require_repairable(plans)
-            if any(plan.is_needed for plan in plans):
-                self._apply_plans(group_metadata, plans)
+            if needed := [plan for plan in plans if plan.is_needed]:
+                self._apply_plans(group_metadata, needed)
             return plans
         finally:
             close_member(consumer)
@@ -334,8 +334,6 @@ class ClusterRepairer:
         sink = ProducerSink(transactions, self._topics)
         try:
             for plan in plans:
-                if not plan.is_needed:
-                    continue
                 metadata = "" if plan.recovered is None else str(plan.recovered.state.head)  # the last checkpoint
                 history = self._open_history(plan.partition)
                 for next_offsets in self._planner.write_transactions(plan, history, wall_clock_ms(), sink):

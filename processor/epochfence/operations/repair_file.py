@@ -53,11 +53,8 @@ class FileRepairer:
         lock = ProcessorLock.try_acquire(self._path)
         if lock is None:
             pid = fetch_processor_pid(self._path)
-            if pid is None:
-                raise UsageError("this log is locked by another command: stop the programs that use it, then retry")
-            raise UsageError(
-                f"this log is locked by a processor (process {pid}): stop the programs that use it, then retry"
-            )
+            holder = "another command" if pid is None else f"a processor (process {pid})"
+            raise UsageError(f"this log is locked by {holder}: stop the programs that use it, then retry")
         try:
             with LogFile(self._path, writable=True, prefix=self._prefix) as log:
                 plans = self._build_plans(log, partition)

@@ -59,10 +59,8 @@ class BulkResolveResult(NamedTuple):
 
     selected: int
     closed: int
-    unresolvable: int
-    """Calls from the protocol's first version, which discarded the arguments that an undo needs."""
-    pending: int
-    """Calls whose undo was dispatched but has not succeeded."""
+    unresolvable: int  # from the first rules version, which dropped the arguments that an undo needs
+    pending: int  # their undo was dispatched, but has not succeeded
     errors: list[str]
 
 
@@ -77,8 +75,7 @@ def get_user_name() -> str:
 def describe_conflict(decision: Decision) -> str:
     """Explain which concurrent change defeated the request, given the decision from `Resolver.resolve`."""
     is_resolution_accepted = decision.outcome is Outcome.OK and decision.verdict is not Verdict.REJECT
-    needs_another_undo = decision.unsettled
-    if is_resolution_accepted and not needs_another_undo:
+    if is_resolution_accepted and not decision.unsettled:  # an unsettled call needs another undo
         return f"call {decision.call_id!r} was closed meanwhile: it was {describe_resolution(decision)}"
     if decision.orphaned_effect:  # a late result from the tool
         effect = "a late effect" if decision.outcome is Outcome.SUCCESS else "an error with a possible effect"
@@ -92,11 +89,6 @@ def require_one_tool(name: str, calls: Iterable[CallRecord]) -> None:
     if len(tools) > 1:
         tool_names = ", ".join(tools[:_MAX_TOOLS_SHOWN])
         raise UsageError(f"--tool {name!r} matches {tool_names}. Nothing was changed: name one of them")
-
-
-def _is_resolvable(record: CallRecord) -> bool:
-    """Whether an unwanted effect may still exist, and the processor can dispatch another undo for it."""
-    return record.may_stand
 
 
 class Resolver:
@@ -130,7 +122,7 @@ class Resolver:
         UNDO_AGAIN takes a call off the operator's list. For `tools_without_undo`, possibly nobody will run that undo,
         so their calls are escalated again if they are still waiting at the end.
         """
-        resolvable = list(filter(_is_resolvable, calls))
+        resolvable = [record for record in calls if record.may_stand]  # see `BulkResolveResult.unresolvable`
         handled = 0
         closed = 0
         errors = []

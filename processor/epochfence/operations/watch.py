@@ -1,7 +1,6 @@
 """`epochfence watch`: deliver an alert for each escalated call, at least once, to every receiver.
 
-A call is escalated when it needs an operator. A receiver prints the alert, runs a command
-or calls a webhook.
+A call is escalated when it needs an operator. A receiver prints the alert, runs a command or calls a webhook.
 
 On startup, all currently escalated calls are alerted, so nothing is lost while no watcher runs. The optional state file
 suppresses duplicates of the alerts that all receivers have accepted.
@@ -64,10 +63,8 @@ class _AlertId(NamedTuple):
 class _AlertState(NamedTuple):
     """The content of the state file."""
 
-    delivered: set[_AlertId]
-    """Active alerts that all receivers have accepted."""
-    uncleared: set[_AlertId]
-    """Alerts for which at least one receiver is still owed an all-clear."""
+    delivered: set[_AlertId]  # active alerts that all receivers have accepted
+    uncleared: set[_AlertId]  # alerts for which at least one receiver is still owed an all-clear
 
 
 class _ReceiverQueue:
@@ -211,11 +208,13 @@ class AlertDispatcher:
                 delivered_count += 1
                 queue.failed_rounds = 0
                 queue.mark_delivered(alert, pending[alert])
-        delay_s = backoff_delay(queue.failed_rounds, _INITIAL_BACKOFF_S, _MAX_BACKOFF_S) if last_error else 0.0
-        queue.failed_rounds = queue.failed_rounds + 1 if last_error else 0
+        if not last_error:
+            queue.failed_rounds = 0
+            return
+        delay_s = backoff_delay(queue.failed_rounds, _INITIAL_BACKOFF_S, _MAX_BACKOFF_S)
+        queue.failed_rounds += 1
         queue.next_attempt_at_s = time.monotonic() + delay_s
-        if last_error:
-            self._notify(f"{last_error}. Undelivered alerts: {len(pending) - delivered_count:,}")
+        self._notify(f"{last_error}. Undelivered alerts: {len(pending) - delivered_count:,}")
 
     def _save_state(self, state: _AlertState) -> None:
         if self._state_file is not None:
@@ -228,8 +227,8 @@ class AlertDispatcher:
 
 def _state_to_json(state: _AlertState) -> dict[str, list[str]]:
     content = {"told": sorted(map(str, state.delivered))}
-    if state.uncleared - state.delivered:
-        content["uncleared"] = sorted(map(str, state.uncleared - state.delivered))
+    if only_uncleared := state.uncleared - state.delivered:
+        content["uncleared"] = sorted(map(str, only_uncleared))
     return content
 
 

@@ -1,7 +1,6 @@
 """Alert receivers for `epochfence watch`: a shell command and a webhook.
 
-An alert is about either a call that needs an operator or rejected input events. An all-clear
-follows when an alerted call is closed.
+An alert is about an escalated call or rejected input events. An all-clear follows when an alerted call is closed.
 """
 
 import json
@@ -110,7 +109,8 @@ class WebhookReceiver:
             is_valid = parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0
         except ValueError:
             is_valid = False
-        if not is_valid or not url.isascii() or not url.isprintable() or " " in url or "@" in parts.netloc:
+        is_plain = url.isascii() and url.isprintable() and " " not in url
+        if not is_valid or not is_plain or "@" in parts.netloc:
             raise UsageError(
                 "the webhook must be an http:// or https:// URL in ASCII, without spaces, a user or a password: check "
                 "--webhook or EPOCHFENCE_WEBHOOK"

@@ -1,22 +1,20 @@
 """`epochfence archive` for Kafka: move old records into an archive directory.
 
-The processor reads events about tool calls, writes a decision for each, and keeps the state of every unexpired call in
-a compacted topic, the *table*. It must always be able to rebuild the table from the events and decisions, so age alone
-does not make a record safe to delete. Suppose that records older than 90 days are to go, but a booking from 100 days
-ago still awaits its undo. Kafka can only delete a prefix, so its partition must stay from that booking on.
+The processor keeps each unexpired call in a compacted topic, the *table*, and must be able to rebuild it from the log.
+So age alone does not make a record safe to delete. Say records older than 90 days are to go, but a booking from 100
+days ago still awaits its undo. Kafka can only delete a prefix, so the booking's partition stays from that booking on.
 
-The point before which a partition is deleted is its *cut*. It is always at a *checkpoint*, which ends a processor
-transaction and gives the matching offsets of all input topics. `ClusterArchiver.run` works as follows:
+`ClusterArchiver.run` works as follows:
 
-1. `_send_and_wait` sends a no-op event to each partition, because an idle partition does not expire its old calls.
-2. `read_retention_needs` finds open calls that need older records, as an undo needs the call that it reverses. Those
-   can be in any partition, so the oldest need moves the cutoff time back for all of them.
-3. `_prepare_cuts` finds each partition's last checkpoint before that time which keeps what its table needs. Calls that
-   open meanwhile come after the cut anyway.
-4. `_send_events` records each cut in another no-op event, which tells a rebuild of the table where to start.
-5. `SegmentWriter.write_next` copies records from before the cuts into a segment of the archive, and verifies it.
-6. `_delete_archived_records` compares the segment with Kafka and deletes the originals. Decisions go first, because a
-   decision cannot be verified without its event.
+1. Send a no-op event to each partition, because an idle partition does not expire its old calls.
+2. For the whole log, choose the *cutoff* time. It moves back if an open call depends on an older one, which can be in
+   any partition: a running undo depends on the call that it reverses.
+3. For each partition, choose the *cut*: the last checkpoint before the cutoff that keeps the records of all rows in
+   that partition's table (cuts.py). Calls that open meanwhile come after the cut anyway.
+4. Record each cut in another no-op event, which tells a rebuild of the table where to start.
+5. Copy the records from before the cuts into a segment of the archive, and verify it.
+6. Compare the segment with Kafka and delete the originals. Decisions go first, because a decision cannot be verified
+   without its event.
 
 A crash at any step leaves a valid log. The next run repeats step 6 for the last segment.
 """
@@ -31,7 +29,6 @@ from confluent_kafka import KafkaError, Message, Producer, TopicPartition
 from epochfence.audit.archive import Extent
 from epochfence.audit.export_source import ExportSource
 from epochfence.audit.live_sources import ClusterSource
-from epochfence.log import retention_needs
 from epochfence.log.archive_marks import build_noop_timeout
 from epochfence.log.kafka.acls_by_role import TOPIC, find_missing_acls, raise_for_missing_acls
 from epochfence.log.kafka.admin_requests import (
@@ -44,6 +41,7 @@ from epochfence.log.kafka.admin_requests import (
 from epochfence.log.kafka.archive_location import archive_location_key
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import open_client, sender_config
+from epochfence.log.retention_needs import RetentionNeed
 from epochfence.log.topics import SCHEMAS
 from epochfence.logger import Logger
 from epochfence.operations.archiving.cuts import Cut, CutFinder
@@ -66,8 +64,7 @@ from epochfence.wire.schemas import TOPIC_BY_EVENT_CLASS
 
 log = Logger()
 
-_TABLE_TIMEOUT_S = 30.0
-"""How long to wait for the processor to decide the archiver's events and write the table."""
+_TABLE_TIMEOUT_S = 30.0  # for the processor to decide the archiver's events and write the table
 _POLL_INTERVAL_S = 0.25
 
 
@@ -85,7 +82,7 @@ class ClusterArchiver:
         self._settings, self._bootstrap, self._older_than_ms = settings, bootstrap, older_than_ms
         self._admin = open_admin(settings, bootstrap)
         self._log = ClusterSource(settings, bootstrap)
-        self._topics = self._log.facts
+        self._topic_layout = self._log.facts
         decoder = OutputDecoder(self._log.lookup)
         self._table = TableReader(self._log, decoder)
         self._cuts = CutFinder(self._log, decoder, self._table)
@@ -97,12 +94,9 @@ class ClusterArchiver:
         """Estimate what `run` would archive, without writing anything."""
         needs = self._table.read_retention_needs(now_ms - self._older_than_ms)
         cutoff_ms = min((need.since_ms for need in needs), default=now_ms - self._older_than_ms)
-        unexpired_call_ids = self._table.read_retained_call_ids(cutoff_ms, now_ms)
-        partitions = self._log.partitions
-        cuts = [
-            self._cuts.find_cut(partition, cutoff_ms, now_ms, unexpired_call_ids, dry_run=True)
-            for partition in partitions
-        ]
+        retained_ids = self._table.read_retained_call_ids(cutoff_ms, now_ms)
+        find_cut = partial(self._cuts.find_cut, cutoff_ms=cutoff_ms, now_ms=now_ms, retained_ids=retained_ids)
+        cuts = [find_cut(partition, dry_run=True) for partition in self._log.partitions]
         return ArchiveResult(cutoff_ms, sum(cut.decision_count for cut in cuts), blocked_by=_list_blockers(needs, cuts))
 
     def run(
@@ -112,25 +106,27 @@ class ClusterArchiver:
         raise_for_missing_acls("archiver", find_missing_acls(self._admin, "archiver", self._log.prefix, [TOPIC]))
         self._producer = open_client(Producer, sender_config(self._settings, self._bootstrap))
         with self._segments.locked():
-            # Check again under the lock: another run may have finished in the meantime.
+            # Check again under the lock: another run may have added segments to this directory.
             self._segments.validate_directory(self._recorded_directory)
             progress("reading the table")
-            count = self._topics.partition_count
+            count = self._topic_layout.partition_count
             noop_events = [build_noop_timeout(partition, count, now_ms) for partition in range(count)]
             broker_ms = self._send_and_wait(noop_events)
-            # Use the earlier clock, so that one clock running ahead cannot archive recent records.
-            result = ArchiveResult(min(now_ms, broker_ms) - self._older_than_ms)
+            safe_now_ms = min(now_ms, broker_ms)  # so that one clock running ahead cannot archive recent records
+            result = ArchiveResult(safe_now_ms - self._older_than_ms)
             if needs := self._table.read_retention_needs(result.cutoff_ms):
                 result.cutoff_ms = min(need.since_ms for need in needs)
             if (last_segment := self._segments.last_segment) is not None:
                 # The previous run may have crashed between writing this segment and deleting its records.
                 self._delete_archived_records(last_segment, progress)
-            cuts = self._prepare_cuts(result.cutoff_ms, min(now_ms, broker_ms))
+            cuts = self._prepare_cuts(result.cutoff_ms, safe_now_ms)
             result.decision_count = sum(cut.decision_count for cut in cuts.values())
             result.blocked_by = _list_blockers(needs, cuts.values())
-            checkpoints = {partition: cut.checkpoint for partition, cut in cuts.items() if cut.checkpoint is not None}
-            cut_events = [build_noop_timeout(partition, count, now_ms, cut) for partition, cut in checkpoints.items()]
-            self._send_events(cut_events)
+            self._send_events(
+                build_noop_timeout(partition, count, now_ms, cut.checkpoint)
+                for partition, cut in cuts.items()
+                if cut.checkpoint is not None
+            )
             end_offsets = {partition: cut.end_offset for partition, cut in cuts.items()}
             while (path := self._segments.write_next(end_offsets, self._read_log_extents(), progress)) is not None:
                 result.segments.append(path)
@@ -142,11 +138,11 @@ class ClusterArchiver:
     def _prepare_cuts(self, cutoff_ms: int, now_ms: int) -> dict[int, Cut]:
         """Find each partition's cut, in two passes.
 
-        A long-lived row, such as a conversation's list of calls, can block a cut. The first pass proposes *carryovers*:
-        writes after which the row no longer needs its old records. The second searches those partitions again.
+        A ledger that blocks a cut may get a *carryover*: a copy of its newest entry, or a mark that its earlier entries
+        are archived (ledgers.py). After these are written, the second pass searches their partitions again.
         """
-        unexpired_call_ids = self._table.read_retained_call_ids(cutoff_ms, now_ms)
-        find_cut = partial(self._cuts.find_cut, cutoff_ms=cutoff_ms, now_ms=now_ms, retained_ids=unexpired_call_ids)
+        retained_ids = self._table.read_retained_call_ids(cutoff_ms, now_ms)
+        find_cut = partial(self._cuts.find_cut, cutoff_ms=cutoff_ms, now_ms=now_ms, retained_ids=retained_ids)
         cuts = {partition: find_cut(partition) for partition in self._log.partitions}
         requests = [carryover.build_request(now_ms) for cut in cuts.values() for carryover in cut.carryovers]
         if requests:
@@ -176,7 +172,7 @@ class ClusterArchiver:
         """Produce (unprefixed topic, key, value) records and return their delivery reports."""
         reports: list[tuple[KafkaError | None, Message]] = []
         for topic, key, value in records:
-            partition = 0 if topic == SCHEMAS else partition_for_key(key, self._topics.partition_count)
+            partition = 0 if topic == SCHEMAS else partition_for_key(key, self._topic_layout.partition_count)
             produce = partial(self._producer.produce, self._log.prefix + topic, value, key, partition)
             call_kafka(f"write to {topic}", partial(produce, on_delivery=lambda *report: reports.append(report)))
             self._producer.poll(0)
@@ -189,13 +185,14 @@ class ClusterArchiver:
         return [message for _, message in reports]
 
     def _read_log_extents(self) -> Mapping[int, Extent]:
-        """Return where each partition of the live log starts: after the last segment's final checkpoint."""
+        """Return, for each partition, the checkpoint after which the live log starts: the last archived one."""
         if (path := self._segments.last_segment) is None:
             return self._log.partitions
         segment = ExportSource(path)
         extents = {}
         for partition, extent in segment.partitions.items():
-            begin, end = segment.partition(partition).bounds(self._topics.decisions_topic)
+            begin, end = segment.partition(partition).bounds(self._topic_layout.decisions_topic)
+            # A segment ends with a whole transaction, so its last decision has the checkpoint.
             final = [checkpoint for _, checkpoint in read_checkpoints(segment, partition, max(begin, end - 1), end)]
             extents[partition] = Extent(final[-1] if final else extent.begins_after)
         return extents
@@ -204,7 +201,7 @@ class ClusterArchiver:
         """Record the archive's location in the log, then delete the records that the segment at `path` holds."""
         if self._recorded_directory != self._segments.directory:
             # This topic is never archived, so readers can always find the location there.
-            self._send([(SCHEMAS, archive_location_key(self._topics).encode(), bytes(self._segments.directory))])
+            self._send([(SCHEMAS, archive_location_key(self._topic_layout).encode(), bytes(self._segments.directory))])
             self._recorded_directory = self._segments.directory
         segment = ExportSource(path)
         for partition in self._log.partitions:
@@ -217,7 +214,7 @@ class ClusterArchiver:
                     wait_for_response(f"delete old records of {topic}[{partition}]", future, required_acl)
 
 
-def _list_blockers(needs: Iterable[retention_needs.RetentionNeed], cuts: Iterable[Cut]) -> list[str]:
+def _list_blockers(needs: Iterable[RetentionNeed], cuts: Iterable[Cut]) -> list[str]:
     """Name what holds the archive back: calls by id, and ledgers (lists stored in the same table) by name."""
     ledger_key_prefix = ledgers.to_table_key("")
     table_keys = (key.removeprefix(ledger_key_prefix) for cut in cuts for key in cut.blocked_by)

@@ -5,8 +5,7 @@ state table from the log, so each row limits the cut. Suppose the checkpoints af
 enough, but a call opened at 250 is still in the table. The cut is then at 200.
 
 A row can also be a *ledger*: an append-only list, such as the calls of one conversation, which may block the cut for
-years. `BlockingLedgers` proposes a *carryover* for it: a new entry that makes the older ones unnecessary, for example a
-mark that says "earlier entries are archived".
+years. `BlockingLedgers` proposes a *carryover* for it: a new entry that makes the older ones unnecessary.
 """
 
 from collections import deque
@@ -30,10 +29,8 @@ from epochfence.wire.codec import OutputDecoder
 class _CutLimit(NamedTuple):
     """The oldest record that a cut must keep, given in whichever of three ways is known."""
 
-    offset: int = NO_LIMIT
-    """An offset in the input topic `tool-calls`."""
-    seq: int = NO_LIMIT
-    """A decision's sequence number within its partition."""
+    offset: int = NO_LIMIT  # in the input topic `tool-calls`
+    seq: int = NO_LIMIT  # a decision's sequence number within its partition
     time_ms: int = NO_LIMIT
 
     def allows(self, cut: Checkpoint) -> bool:
@@ -51,21 +48,17 @@ class _CutLimit(NamedTuple):
 
 
 class Cut(NamedTuple):
-    end_offset: int
-    """The first offset of `decisions` that stays in the log."""
-    checkpoint: Checkpoint | None
-    """The last archived checkpoint, or None if nothing can be archived."""
+    end_offset: int  # the first offset of `decisions` that stays in the log
+    checkpoint: Checkpoint | None  # the last archived one, or None if nothing can be archived
     decision_count: int
-    blocked_by: list[str]
-    """The keys of the table rows that prevent a later cut."""
-    carryovers: list[LedgerCarryover]
-    """Writes that would allow a later cut. The caller sends them, and searches again."""
+    blocked_by: list[str]  # the keys of the table rows that prevent a later cut
+    carryovers: list[LedgerCarryover]  # writes that would allow a later cut
 
 
 class CutFinder:
     def __init__(self, log: ClusterSource, decoder: OutputDecoder, table: TableReader) -> None:
         self._log = log
-        self._topics = log.facts
+        self._decisions_topic = log.facts.decisions_topic
         self._decoder = decoder
         self._table = table
 
@@ -77,7 +70,7 @@ class CutFinder:
         A real run first sends a no-op event, which expires old rows, and later the carryovers. A dry run sends nothing,
         so it simulates both. `retained_ids` are the old but unexpired calls, which conversations must go on listing.
         """
-        history, topic = self._log.partition(partition), self._topics.decisions_topic
+        history, topic = self._log.partition(partition), self._decisions_topic
         bounds = history.bounds(topic)
         begin, end = bounds.earliest, fetch_offset_for_time(history, topic, cutoff_ms)
         table_checkpoint, rows = self._table.read_old_rows(partition, end)
@@ -113,7 +106,7 @@ class CutFinder:
         return Cut(cut_offset, cut, decision_count, blocked_by, blocking_ledgers.carryovers)
 
     def _read_first_seq(self, partition: int, begin: int, end: int) -> int:
-        first = next(self._log.partition(partition).read(self._topics.decisions_topic, begin, end))
+        first = next(self._log.partition(partition).read(self._decisions_topic, begin, end))
         return self._decoder.peek(first.value).seq
 
 

@@ -4,8 +4,7 @@ The file holds the records (events and the decisions on them), and a table with 
 may read the records of any call in that table. So before last year's booking can leave the file, it must *expire*, that
 is, be removed from the table.
 
-Only the log's processor may write to the file, so the archiver sends it a command for each change. The CLI calls
-`FileArchiver.plan` for a dry run, and otherwise `FileArchiver.run`:
+Only the log's processor may write to the file, so `FileArchiver.run` sends it a command for each change:
 
 1. The EXPIRE command expires the old finished calls, and `plan` picks the time to archive up to.
 2. `_sweep` deletes what step 4 of earlier runs had to leave behind, if it is no longer needed.
@@ -50,12 +49,10 @@ from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder
 CommandSender = Callable[[bytes, bytes], ArchiveCommandResult]
 """Runs a command in the processor, given its name and its JSON arguments."""
 
-_DELETE_BATCH_SIZE = 1_000
-"""Decisions deleted per command. The processor cannot decide events while it deletes."""
+_DELETE_BATCH_SIZE = 1_000  # decisions per command: the processor cannot decide events while it deletes
 _RECEIVE_BYTES = 256 << 10
 _RESPONSE_TIMEOUT_S = 120.0
-_READER_TIMEOUT_S = 60.0
-"""How long to wait for readers that prevent truncation of the write-ahead log."""
+_READER_TIMEOUT_S = 60.0  # for readers that prevent truncation of the write-ahead log
 
 
 class FileArchiver:

@@ -54,19 +54,10 @@ class LedgerCarryover(NamedTuple):
 
 class _LoggedEntry(NamedTuple):
     row: CallRecord
-    ledger_name: str
+    name: str  # of the ledger
     body: bytes
-    seq: int
-    """The sequence number of the processor's decision that accepted the entry."""
+    seq: int  # of the decision that accepted the entry
     timestamp_ms: int
-
-    @property
-    def is_newest(self) -> bool:
-        return self.seq == self.row.commit_seq
-
-    @property
-    def is_for_deduplication(self) -> bool:
-        return (ledgers.LEDGER_PREFIX + self.ledger_name).startswith(archive_marks.KEY_LEDGER_PREFIX)
 
 
 class BlockingLedgers:
@@ -89,19 +80,19 @@ class BlockingLedgers:
         with_unexpired_calls = set()
         for entry in self._iter_entries(decisions, decoder):
             table_key = entry.row.call_id
-            if archive_marks.is_archive_mark(entry.ledger_name, entry.body):
+            if archive_marks.is_archive_mark(entry.name, entry.body):
                 self.archive_mark_seqs[table_key] = entry.seq
             if _parse_call_id(entry.body) in retained_ids:
                 with_unexpired_calls.add(table_key)
-            if entry.is_newest:  # so the whole ledger has been read
-                is_in_use = entry.timestamp_ms >= idle_since_ms or table_key in with_unexpired_calls
-                self._propose_carryover(entry, is_in_use=is_in_use)
-
-    def _propose_carryover(self, newest: _LoggedEntry, *, is_in_use: bool) -> None:
-        if newest.is_for_deduplication:
-            self.carryovers.append(LedgerCarryover(newest.row, newest.ledger_name, newest.body))
-        elif not is_in_use:
-            self.carryovers.append(LedgerCarryover(newest.row, newest.ledger_name, archive_marks.ARCHIVE_MARK))
+            if entry.seq != entry.row.commit_seq:
+                continue
+            # This is the newest entry, so the whole ledger has been read.
+            is_for_deduplication = (ledgers.LEDGER_PREFIX + entry.name).startswith(archive_marks.KEY_LEDGER_PREFIX)
+            is_in_use = entry.timestamp_ms >= idle_since_ms or table_key in with_unexpired_calls
+            if is_for_deduplication:
+                self.carryovers.append(LedgerCarryover(entry.row, entry.name, entry.body))
+            elif not is_in_use:
+                self.carryovers.append(LedgerCarryover(entry.row, entry.name, archive_marks.ARCHIVE_MARK))
 
     def _iter_entries(self, decisions: Iterable[LogRecord], decoder: OutputDecoder) -> Iterator[_LoggedEntry]:
         """Yield the ledgers' entries, oldest first. Stop once every ledger is fully read."""
@@ -117,8 +108,7 @@ class BlockingLedgers:
             # `incarnation` tells this ledger from an expired one of the same name.
             if response is not None and response.body is not None and response.state.incarnation == row.incarnation:
                 yield _LoggedEntry(row, response.name, response.body, response.state.newest_seq, record.timestamp_ms)
-            is_newest_entry = decision.seq == row.commit_seq
-            if is_newest_entry:
+            if decision.seq == row.commit_seq:  # the newest entry
                 del unread_by_kafka_key[record.key or b""]
                 if not unread_by_kafka_key:
                     return

@@ -1,10 +1,8 @@
 """Write the segments of an archive directory, for both Kafka and SQLite logs.
 
-A segment is a numbered export of the log's oldest records, which `audit.segmented_archive` can read.
-
-A segment is written under a temporary name, verified, and then renamed. Erasing its bodies (call arguments and results)
-writes a replacement with the same number, which readers prefer, before deleting the original. A crash therefore never
-leaves a gap in the archive.
+A segment is a numbered export of the log's oldest records. It is written under a temporary name, verified, and then
+renamed. Erasing its bodies (call arguments and results) writes a replacement with the same number, which readers
+prefer, before deleting the original. A crash therefore never leaves a gap in the archive.
 """
 
 import os
@@ -49,20 +47,15 @@ _TEMP_NAME = ".unfinished"
 class ArchiveResult:
     """What an archive run did, or would do."""
 
-    cutoff_ms: int
-    """The records before this time are archived."""
+    cutoff_ms: int  # the records before this time are archived
     decision_count: int = 0
     segments: list[Path] = field(default_factory=list)
-    blocked_by: list[str] = field(default_factory=list)
-    """The calls and ledgers that keep old records in the log, oldest first."""
-    open_call_ids: list[str] = field(default_factory=list)
-    """SQLite only: old calls that stay because they are still open, but block no other records."""
-    unexpired_count: int = 0
-    """SQLite only: the number of old, closed calls that have not expired yet."""
-    clock_jump_ms: int = 0
-    """SQLite only: how far the system clock has jumped ahead of the processor's time."""
-    size_bytes: tuple[int, int] | None = None
-    """SQLite only: the file size before and after."""
+    blocked_by: list[str] = field(default_factory=list)  # the calls and ledgers that keep other old records in the log
+    # Only for SQLite:
+    open_call_ids: list[str] = field(default_factory=list)  # old calls that are still open, but block no others
+    unexpired_count: int = 0  # old, closed calls that have not expired yet
+    clock_jump_ms: int = 0  # how far the system clock has jumped ahead of the processor's time
+    size_bytes: tuple[int, int] | None = None  # of the file, before and after
 
 
 def validate_age(older_than_ms: int) -> None:
@@ -74,10 +67,7 @@ def validate_age(older_than_ms: int) -> None:
 
 
 def read_checkpoints(log: LogSource, partition: int, start: int, end: int) -> Iterator[tuple[int, Checkpoint]]:
-    """Yield (next offset, checkpoint) for each valid checkpoint in a range of `decisions`.
-
-    A checkpoint ends each of the processor's transactions, and thereby *seals* its records as complete.
-    """
+    """Yield (next offset, checkpoint) for the end of each processor transaction in a range of `decisions`."""
     decoder = OutputDecoder(log.lookup)
     for record in read_checkpointed_records(log, partition, Bounds(start, end)):
         try:
@@ -172,11 +162,13 @@ class SegmentWriter:
 
         For each partition, `extents` says where the log starts, and `max_offsets` bounds the archived `decisions`.
         """
-        ends, has_transactions = {}, False
+        ends: dict[int, int] = {}
+        has_transactions = False
         for partition, limit in max_offsets.items():
             ends[partition] = begin = self.read_start_offset(partition)
             for end, _ in read_checkpoints(self._log, partition, begin, limit):
-                ends[partition], has_transactions = end, True
+                ends[partition] = end
+                has_transactions = True
                 if end - begin >= SEGMENT_DECISIONS:
                     break
         if not has_transactions:

@@ -12,9 +12,7 @@ from epochfence.audit.time_ranges import fetch_offset_for_time
 from epochfence.errors import LogError
 from epochfence.log import retention_needs
 from epochfence.log.interface import LogRecord, iter_search_starts
-from epochfence.operations.archiving.segments import (
-    read_checkpoints,
-)
+from epochfence.operations.archiving.segments import read_checkpoints
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.records import CallRecord
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder
@@ -26,7 +24,7 @@ NO_LIMIT = 1 << 62
 class TableReader:
     def __init__(self, log: ClusterSource, decoder: OutputDecoder) -> None:
         self._log = log
-        self._topics = log.facts
+        self._topic_layout = log.facts
         self._decoder = decoder
 
     def read_retention_needs(self, cutoff_ms: int) -> list[retention_needs.RetentionNeed]:
@@ -57,7 +55,7 @@ class TableReader:
         return calls
 
     def _read_all_table_records(self) -> Iterator[tuple[int, LogRecord]]:
-        topic = self._topics.table_topic
+        topic = self._topic_layout.table_topic
         for partition in self._log.partitions:
             history = self._log.partition(partition)
             for record in history.read(topic, *history.bounds(topic)):
@@ -68,7 +66,7 @@ class TableReader:
         retained_ids = set[str]()
         for partition in self._log.partitions:
             history = self._log.partition(partition)
-            end = fetch_offset_for_time(history, self._topics.decisions_topic, cutoff_ms + MAX_CLOCK_SKEW_MS)
+            end = fetch_offset_for_time(history, self._topic_layout.decisions_topic, cutoff_ms + MAX_CLOCK_SKEW_MS)
             table_checkpoint, records = self.read_old_rows(partition, end)
             retained_since_ms = 0 if table_checkpoint is None else now_ms - table_checkpoint.retention_ms
             retained_ids.update(call.call_id for call in records if (call.closed_at_ms or now_ms) >= retained_since_ms)
@@ -76,7 +74,7 @@ class TableReader:
 
     def covers_input(self, topic: str | None, partition: int, offset: int) -> bool:
         """Return whether the table's latest checkpoint covers the input record at `offset`."""
-        history, table = self._log.partition(partition), self._topics.table_topic
+        history, table = self._log.partition(partition), self._topic_layout.table_topic
         bounds = history.bounds(table)
         for start in iter_search_starts(bounds):
             records = history.read(table, start, bounds.high_watermark)
@@ -88,8 +86,8 @@ class TableReader:
 
     def read_old_rows(self, partition: int, end: int) -> tuple[Checkpoint | None, list[CallRecord]]:
         """Return the table's checkpoint, and the calls and ledgers that may have a decision before offset `end`."""
-        history, topic = self._log.partition(partition), self._topics.table_topic
-        log_end = history.bounds(self._topics.decisions_topic).high_watermark
+        history, topic = self._log.partition(partition), self._topic_layout.table_topic
+        log_end = history.bounds(self._topic_layout.decisions_topic).high_watermark
         # A row's `incarnation` is the `tool-calls` offset of the event that created it. If the processor had not
         # reached that event by the first checkpoint from `end` on, the row has no decision before `end`.
         later_checkpoints = read_checkpoints(self._log, partition, end, log_end)
@@ -120,7 +118,7 @@ class TableReader:
             raise self._unreadable_record_error(partition, record) from None
 
     def _unreadable_record_error(self, partition: int, record: LogRecord) -> LogError:
-        where = f"{self._topics.table_topic}[{partition}]@{record.offset}"
+        where = f"{self._topic_layout.table_topic}[{partition}]@{record.offset}"
         return LogError(f"{where} cannot be read, so nothing is archived: run `epochfence repair` to rebuild the table")
 
 

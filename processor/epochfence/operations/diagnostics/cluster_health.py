@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 
 from confluent_kafka import TopicPartition
-from confluent_kafka.admin import AdminClient, ClusterMetadata, OffsetSpec, PartitionMetadata, TopicMetadata
+from confluent_kafka.admin import AdminClient, ClusterMetadata, OffsetSpec, TopicMetadata
 
 from epochfence.log.kafka.acls_by_role import GROUP, TOPIC, find_missing_acls, get_required_acls, raise_for_missing_acls
 from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, call_kafka, fetch_offset_info, wait_for_response
@@ -22,7 +22,7 @@ _MAX_TIMESTAMP: OffsetSpec = OffsetSpec.max_timestamp()  # type: ignore[no-untyp
 
 
 def require_acls(admin: AdminClient, role: Role, prefix: str, resource_types: Sequence[str] = (TOPIC, GROUP)) -> None:
-    """Raise AccessError if an ACL is missing, except the operator's WRITE ACLs, which only `resolve` needs."""
+    """Raise AccessError if an ACL is missing, except those that let an operator send events, as `resolve` does."""
     resolve_only = {acl for acl in get_required_acls("operator", prefix) if acl.operation == "WRITE"}
     missing = find_missing_acls(admin, role, prefix, resource_types)
     raise_for_missing_acls(role, [acl for acl in missing if acl not in resolve_only])
@@ -60,10 +60,12 @@ def _check_replicas(topic: TopicMetadata, prefix: str) -> Iterator[Diagnosis]:
         subject = f"{name}[{partition_id}]"
         out_of_sync = sorted(set(partition.replicas) - set(partition.isrs))
         brokers = ", ".join(map(str, out_of_sync)) or "that had it"
+        # The minimum that the topic is defined with. A topic that has another one is reported as a difference.
+        min_isr = spec.min_insync_replicas.cluster if spec is not None and len(partition.replicas) > 1 else 1
         if partition.leader < 0:
             message = f"it has no leader, so it cannot be read or written: start broker {brokers}"
             yield Diagnosis(Severity.CRITICAL, DiagnosisKind.PARTITION_OFFLINE, subject, message)
-        elif spec is not None and len(partition.isrs) < _get_min_isr(spec.min_insync_replicas.cluster, partition):
+        elif spec is not None and len(partition.isrs) < min_isr:
             message = (
                 f"{len(partition.isrs)} of {len(partition.replicas)} replicas are in sync, so no record can be written "
                 f"with acks=all: start broker {brokers}"
@@ -74,10 +76,6 @@ def _check_replicas(topic: TopicMetadata, prefix: str) -> Iterator[Diagnosis]:
                 f"the replicas on broker {brokers} are not in sync: check that the broker is running and not overloaded"
             )
             yield Diagnosis(Severity.WARNING, DiagnosisKind.UNDER_REPLICATED, subject, message)
-
-
-def _get_min_isr(replicated_min_isr: int, partition: PartitionMetadata) -> int:
-    return replicated_min_isr if len(partition.replicas) > 1 else 1
 
 
 def _check_internal_topics(metadata: ClusterMetadata) -> Iterator[Diagnosis]:

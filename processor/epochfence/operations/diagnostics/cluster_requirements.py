@@ -65,8 +65,7 @@ def check_requirements(admin: AdminClient, settings: Settings, bootstrap: str, r
 def _check_topic_creation(admin: AdminClient, settings: Settings, bootstrap: str) -> Iterator[Diagnosis]:
     try:
         validate_topic_creation(admin, settings.topic_prefix, bootstrap, TopicRequirements.from_settings(settings))
-    except AccessError:
-        # The topics are presumably created by another principal.
+    except AccessError:  # another principal presumably creates the topics
         return
     except UsageError as error:
         message = f"`epochfence topics apply` would fail: {error}"

@@ -50,12 +50,10 @@ from epochfence.settings import Settings
 from epochfence.system.clock import wall_clock_ms
 from epochfence.text.time_units import suspect_round_seconds
 
-SAMPLE_INTERVAL_S = 3.0
-"""Longer than a commit takes. `commit_interval_ms` is added to it."""
+SAMPLE_INTERVAL_S = 3.0  # longer than a commit takes
 _HTTP_TIMEOUT_S = 5.0
 _MAX_RESPONSE_BYTES = 64 << 10
-_INTEGRITY_CHECK_MAX_BYTES = 100 << 20
-"""An integrity check reads every page, which takes under a second up to this size."""
+_INTEGRITY_CHECK_MAX_BYTES = 100 << 20  # the check reads every page, which takes under a second up to this size
 _LOW_DISK_SPACE_BYTES = 256 << 20
 
 
@@ -66,14 +64,13 @@ def run_checks(settings: Settings, bootstrap: str, *, whole_file: bool = False) 
     file cannot be opened. A missing ACL raises AccessError, because partial checks could overlook a problem.
     """
     report = DoctorReport(bootstrap, {"hot_path": get_hot_path_mode()})  # whether the engine is compiled
-    report.add(_check_retention(settings.retention_ms))
+    if message := suspect_round_seconds("retention_ms", settings.retention_ms):  # only a note: it may be intended
+        report.add([Diagnosis(Severity.NOTE, DiagnosisKind.SETTING, "settings", message)])
     if is_file_address(bootstrap):
         _check_file(settings, resolve_log_path(bootstrap), report, whole_file)
         return report
     admin = open_admin(settings, bootstrap)
-    # Called for validation only: an invalid setting should raise rather than become a finding.
-    TopicRequirements.from_settings(settings)
-    # This adds its findings to `report`.
+    TopicRequirements.from_settings(settings)  # so that an invalid setting raises, instead of becoming a finding
     can_check_group = check_requirements(admin, settings, bootstrap, report)
     meets_requirements = report.is_healthy
     resource_types = (TOPIC, GROUP) if can_check_group else (TOPIC,)
@@ -99,12 +96,6 @@ def run_checks(settings: Settings, bootstrap: str, *, whole_file: bool = False) 
     return report
 
 
-def _check_retention(retention_ms: int) -> Iterator[Diagnosis]:
-    """Flag a retention that looks like seconds. It may be intended, so it does not fail `doctor`."""
-    if message := suspect_round_seconds("retention_ms", retention_ms):
-        yield Diagnosis(Severity.NOTE, DiagnosisKind.SETTING, "settings", message)
-
-
 def _check_processing(
     admin: AdminClient, settings: Settings, bootstrap: str, topic_metadata: TopicLayout, report: DoctorReport
 ) -> None:
@@ -118,16 +109,16 @@ def _check_processing(
     group = f"{prefix}processor"
     # The processor reads the input topics. The call topics also include the two that it writes.
     inputs = cluster_health.list_input_partitions(topic_metadata.partition_count, prefix)
-    topic_partitions = cluster_health.list_call_partitions(topic_metadata.partition_count, prefix)
+    call_partitions = cluster_health.list_call_partitions(topic_metadata.partition_count, prefix)
     interval_s = SAMPLE_INTERVAL_S + settings.commit_interval_ms / 1000
     offsets_config = group_offsets_config(settings, bootstrap, stable=False)  # do not wait for open transactions
     before = fetch_input_offsets(admin, offsets_config, inputs)
-    open_before, listing_error = open_transactions.fetch_open_transactions(settings, bootstrap, topic_partitions)
+    open_before, listing_error = open_transactions.fetch_open_transactions(settings, bootstrap, call_partitions)
     time.sleep(interval_s)
     after = fetch_input_offsets(admin, offsets_config, inputs)
     open_after: list[OpenTransaction] = []
     if listing_error is None:
-        open_after, listing_error = open_transactions.fetch_open_transactions(settings, bootstrap, topic_partitions)
+        open_after, listing_error = open_transactions.fetch_open_transactions(settings, bootstrap, call_partitions)
     description = fetch_group_description(admin, group)
 
     partitions_by_member = {
@@ -198,8 +189,7 @@ def _check_readiness(settings: Settings, slots: set[str]) -> Iterator[Diagnosis]
     worker_ids = {slot.rpartition("-")[2] for slot in slots if slot.rpartition("-")[0] == settings.slot}
     for worker in sorted(int(worker_id) for worker_id in worker_ids if worker_id.isdigit()) or [0]:
         host, port = parse_worker_address(settings.metrics_address, worker)
-        if port == 0:
-            # The workers listen on ephemeral ports, which cannot be discovered from here.
+        if port == 0:  # the workers listen on ephemeral ports, which cannot be discovered from here
             return
         subject = f"slot {settings.slot}-{worker} at {host}:{port}"
         if ":" in host:
@@ -266,6 +256,5 @@ def _check_file_system(path: Path, free_bytes: int) -> Iterator[Diagnosis]:
     except UsageError as error:
         yield Diagnosis(Severity.CRITICAL, DiagnosisKind.FILE, str(path), str(error))
     if free_bytes < _LOW_DISK_SPACE_BYTES:
-        free_mib = free_bytes >> 20
-        message = f"its disk has {free_mib:,} MiB left: free some space, or run `epochfence archive`"
+        message = f"its disk has {free_bytes >> 20:,} MiB left: free some space, or run `epochfence archive`"
         yield Diagnosis(Severity.WARNING, DiagnosisKind.FILE, str(path), message)

@@ -9,51 +9,40 @@ from typing import Any, NamedTuple
 class Severity(IntEnum):
     """Lower values are more severe and sort first."""
 
-    CRITICAL = 0
-    """Something is broken, data may be lost, or a tool's unwanted side effect may exist."""
-    WARNING = 1
-    """The system works, but will fail soon or after one more fault."""
-    NOTE = 2
-    """Informational, such as a skipped check or a repair in progress."""
+    CRITICAL = 0  # something is broken, data may be lost, or a tool's unwanted side effect may exist
+    WARNING = 1  # the system works, but will fail soon or after one more fault
+    NOTE = 2  # informational, such as a skipped check or an undo in progress
 
 
 class DiagnosisKind(StrEnum):
     """The category of a finding, as shown in the JSON output."""
 
-    MAY_STAND = "MAY_STAND"
-    """Side effects of aborted calls may still exist. Listed first, because they may cost money."""
-    NOT_FINAL = "NOT_FINAL"
-    """An effect landed after its undo had reported success."""
+    MAY_STAND = "MAY_STAND"  # side effects of aborted calls may still exist. Listed first: they may cost money
+    NOT_FINAL = "NOT_FINAL"  # an effect landed after its undo had reported success
     REJECTED_SUCCESSES = "REJECTED_SUCCESSES"
     REJECTED_INPUTS = "REJECTED_INPUTS"
-    COPY = "COPY"
-    """The topics are a mirrored copy of another log."""
+    COPY = "COPY"  # the topics are a mirrored copy of another log
     CONTROLLER = "CONTROLLER"
     PARTITION_OFFLINE = "PARTITION_OFFLINE"
     TOO_FEW_IN_SYNC = "TOO_FEW_IN_SYNC"
     UNDER_REPLICATED = "UNDER_REPLICATED"
     INTERNAL_TOPIC = "INTERNAL_TOPIC"
     TOPIC = "TOPIC"
-    BROKER = "BROKER"
-    """A wrong broker setting, or an unsupported Kafka feature."""
+    BROKER = "BROKER"  # a wrong broker setting, or an unsupported Kafka feature
     QUOTA = "QUOTA"
     CLOCK = "CLOCK"
     NO_PROCESSOR = "NO_PROCESSOR"
-    STRANGER = "STRANGER"
-    """A member of the processors' consumer group is not a processor."""
+    STRANGER = "STRANGER"  # a member of the processors' consumer group is not a processor
     ASSIGNMENT = "ASSIGNMENT"
-    STANDSTILL = "STANDSTILL"
-    """A partition has a backlog, but makes no progress."""
+    STANDSTILL = "STANDSTILL"  # a partition has a backlog, but makes no progress
     INPUT_DELETED = "INPUT_DELETED"
     OPEN_TRANSACTION = "OPEN_TRANSACTION"
     HANGING_TRANSACTION = "HANGING_TRANSACTION"
     REGISTRY = "REGISTRY"
     NOT_READY = "NOT_READY"
     WAITING_CALLS = "WAITING_CALLS"
-    FILE = "FILE"
-    """A problem with a SQLite log or its file system."""
-    SETTING = "SETTING"
-    """A valid setting that is probably a mistake."""
+    FILE = "FILE"  # a problem with a SQLite log or its file system
+    SETTING = "SETTING"  # a valid setting that is probably a mistake
     NOT_EXAMINED = "NOT_EXAMINED"
 
 

@@ -18,10 +18,8 @@ from epochfence.settings import Settings
 from epochfence.system.clock import wall_clock_ms
 
 _LONG_OPEN_S = 10.0
-_TIMEOUT_GRACE_S = 20.0
-"""Coordinators only check for expired transactions every 10 s."""
-_MAX_TRANSACTION_TIMEOUT_S = 900.0
-"""Kafka's default for transaction.max.timeout.ms."""
+_TIMEOUT_GRACE_S = 20.0  # coordinators only check for expired transactions every 10 s
+_MAX_TRANSACTION_TIMEOUT_S = 900.0  # Kafka's default for transaction.max.timeout.ms
 _ABORTED_STATES = frozenset({"PrepareAbort", "CompleteAbort"})
 
 
@@ -52,13 +50,14 @@ def check_transactions(
             description += f", as does {blocked_timeouts[0]}[{blocked_timeouts[1]}]"
         # Blocked timeouts are urgent, so then it suffices that the transaction was open in both samples.
         is_slow = age_s > _LONG_OPEN_S or (blocked_timeouts is not None and previous is not None)
-        if transaction.hanging and previous is not None and previous.hanging:
-            message = f"{description}; {_suggest_fix(transaction, age_s)}"
-            yield Diagnosis(Severity.CRITICAL, DiagnosisKind.HANGING_TRANSACTION, subject, message)
-        elif transaction.timeout_ms is None and not transaction.hanging and is_slow:
+        if transaction.hanging:
+            if previous is not None and previous.hanging:
+                message = f"{description}; {_suggest_fix(transaction, age_s)}"
+                yield Diagnosis(Severity.CRITICAL, DiagnosisKind.HANGING_TRANSACTION, subject, message)
+        elif is_slow and transaction.timeout_ms is None:
             message = f"{description}; to see its owner, use a user with DESCRIBE on all transactional ids"
             yield Diagnosis(Severity.WARNING, DiagnosisKind.OPEN_TRANSACTION, subject, message)
-        elif not transaction.hanging and is_slow:
+        elif is_slow:
             timeout_s = (transaction.timeout_ms or 0) / 1000
             if age_s > timeout_s + _TIMEOUT_GRACE_S:
                 severity = Severity.CRITICAL

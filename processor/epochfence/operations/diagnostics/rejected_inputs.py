@@ -16,14 +16,13 @@ from epochfence.log.topics import DECISIONS, topic_name
 from epochfence.operations.diagnostics.findings import Diagnosis, DiagnosisKind, Severity
 from epochfence.settings import Settings
 
-RECENT_MS = 3_600_000
-"""A sender with no rejection for this long is assumed to be fixed."""
+RECENT_MS = 3_600_000  # a sender with no rejection for this long is assumed to be fixed
 _MAX_OFFSETS_SCANNED = 25_000
 _SCAN_TIMEOUT_S = 20.0
 
 
 def check_rejected_inputs(settings: Settings, address: str, now_ms: int) -> Iterator[Diagnosis]:
-    """Scan each partition's newest decisions, and any partitions added after setup. Raises ClusterError."""
+    """Scan the newest records of each range that `fetch_offset_ranges` lists. Raises ClusterError."""
     topic = topic_name(settings.topic_prefix, DECISIONS)
     deadline_s = time.monotonic() + _SCAN_TIMEOUT_S
     message = "the search for rejected inputs was incomplete: run `epochfence audit rejected` for a full search"

@@ -27,10 +27,8 @@ from epochfence.settings import Settings
 from epochfence.stories.dispatches import waits_for_compensator
 from epochfence.text.printable import printable
 
-UNDO_OVERDUE_S = 60.0
-"""A running compensator responds well within this time."""
-_SCAN_TIMEOUT_S = 10.0
-"""Applies separately to each scan of the table or the decisions."""
+UNDO_OVERDUE_S = 60.0  # a running compensator responds well within this time
+_SCAN_TIMEOUT_S = 10.0  # for each scan of the table or the decisions
 
 
 class _EffectKind(Enum):
@@ -67,8 +65,7 @@ def check_waiting_calls(settings: Settings, address: str, now_ms: int) -> Iterat
         message = f"a record in it cannot be read ({error.__cause__ or error}), so not all calls were checked"
         yield Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, topic, message)
     yield from _diagnose_outstanding_effects(settings, address, [call for call in calls if call.effect], topic)
-    overdue = [call for call in calls if call.is_undo_overdue]
-    if overdue:
+    if overdue := [call for call in calls if call.is_undo_overdue]:
         yield _diagnose_overdue_undos(overdue, topic, now_ms)
 
 
@@ -131,14 +128,10 @@ def _diagnose_outstanding_effects(
     message = format_alert(count_by_tool, legacy_by_tool, tools_without_undo, format_log_options(settings, address))
     yield Diagnosis(Severity.CRITICAL, DiagnosisKind.MAY_STAND, topic, message)
     if report is not None:
-        yield from _diagnose_non_final_undos(report)
-
-
-def _diagnose_non_final_undos(report: Report) -> Iterator[Diagnosis]:
-    """Warn about tools that succeeded after their undo, although their settings promise that this cannot happen."""
-    for tool, call_count, sources in report.not_final:
-        message = format_non_final_undo_warning(tool, call_count, sources)
-        yield Diagnosis(Severity.WARNING, DiagnosisKind.NOT_FINAL, f"tool {tool}", message)
+        # These tools succeeded after their undo, although their settings promise that this cannot happen.
+        for tool, call_count, sources in report.not_final:
+            message = format_non_final_undo_warning(tool, call_count, sources)
+            yield Diagnosis(Severity.WARNING, DiagnosisKind.NOT_FINAL, f"tool {tool}", message)
 
 
 def _read_tools_without_undo(settings: Settings, address: str, calls: Iterable[_ProblemCall]) -> set[str]:

@@ -59,8 +59,7 @@ class ImportSource:
         self._require_complete(directory, [part for part in proof.unverified if NOT_RECOMPUTED not in part])
         self.kafka_import_blocker = find_kafka_import_blocker(self._export, self.manifest)
         self.call_count = proof.counts["calls"]
-        self.retention_ms = 0
-        """The highest `retention_ms` among the partitions' final checkpoints."""
+        self.retention_ms = 0  # the highest among the partitions' final checkpoints
         self._timeouts = {partition: self._build_timeout_records(partition) for partition in self._export.partitions}
         self.running_call_count = sum(map(len, self._timeouts.values()))
 
@@ -82,8 +81,10 @@ class ImportSource:
                 running[decision.call_id] = decision
             elif decision.status is not None:
                 running.pop(decision.call_id, None)
-        self.retention_ms = max(self.retention_ms, 0 if last_checkpoint is None else last_checkpoint.retention_ms)
-        if last_checkpoint is None or not running:
+        if last_checkpoint is None:
+            return []
+        self.retention_ms = max(self.retention_ms, last_checkpoint.retention_ms)
+        if not running:
             return []
         history = self._export.partition(partition)
         latest_ms = last_checkpoint.stream_time_ms

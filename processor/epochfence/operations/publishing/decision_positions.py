@@ -36,8 +36,7 @@ class PublishPosition(NamedTuple):
 
     seq: int
     offset: int
-    published_seq: int
-    """The seq of the newest published decision. 0 if there is none."""
+    published_seq: int  # of the newest published decision, or 0
 
 
 def build_position_header(ids: TopicIds, seq: int, offset: int) -> list[tuple[str, Any]]:
@@ -71,8 +70,7 @@ def choose_position(
     return max(topic_position, file_position)
 
 
-_FILE_FORMAT = TypeAdapter(tuple[TopicIds, dict[int, PublishPosition], str])
-"""(topic ids, positions by partition, topic prefix)."""
+_FILE_FORMAT = TypeAdapter(tuple[TopicIds, dict[int, PublishPosition], str])  # the str is the topic prefix
 
 
 class PositionFile:

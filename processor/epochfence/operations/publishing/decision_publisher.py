@@ -15,7 +15,7 @@ from collections.abc import Callable
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-from epochfence.errors import AccessError, ClusterError, LogError
+from epochfence.errors import LogError
 from epochfence.log.committed_decision import decode_committed
 from epochfence.log.interface import CommittedRecord
 from epochfence.log.kafka.first_connection import open_admin
@@ -34,7 +34,7 @@ from epochfence.operations.publishing.gapless_writer import GaplessWriter
 from epochfence.operations.publishing.options import PublisherOptions
 from epochfence.operations.publishing.state_files import POSITIONS_SUFFIX
 from epochfence.operations.publishing.status import PublisherStatus
-from epochfence.operations.publishing.target import register_schema, require_publisher_acls
+from epochfence.operations.publishing.target import access_error_as_outage, register_schema, require_publisher_acls
 from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.settings import Settings
 from epochfence.wire.codec import OutputDecoder
@@ -70,24 +70,20 @@ class DecisionPublisher:
         self._decoder = OutputDecoder(TopicSchemaLookup(settings, bootstrap, admin))
         self._topics = DecisionTopics(settings, bootstrap, admin, should_stop, is_avro=options.is_avro)
         source_id = fetch_topic_metadata(admin, reader_config(settings, bootstrap), prefix).decisions_topic_id
-        path = Path(f"{options.get_state_path(prefix, source_id)}{POSITIONS_SUFFIX}")
-        self._position_file = stack.enter_context(closing(PositionFile(path, prefix)))
+        self.state_path = Path(f"{options.get_state_path(prefix, source_id)}{POSITIONS_SUFFIX}")
+        self._position_file = stack.enter_context(closing(PositionFile(self.state_path, prefix)))
         self._initial_state: ResumeState | None = self._topics.fetch_resume_state(self._position_file)
         self._schema_id = None
         if options.is_avro:
             schema = read_published_decision_schema()
             self._schema_id = register_schema(settings, self._topics.target, schema, should_stop)
-        self.state_path = path
 
     def run(self) -> None:
         """Publish until stopped or, without `follow`, until the initial backlog is written."""
         state = self._initial_state
         self._initial_state = None
-        try:
+        with access_error_as_outage():
             self._copy(state or self._topics.fetch_resume_state(self._position_file))
-        except AccessError as error:
-            # The ACLs were present at startup, so treat their loss as a retryable outage.
-            raise ClusterError(str(error)) from None
 
     def _copy(self, state: ResumeState) -> None:
         source = self._topics.source

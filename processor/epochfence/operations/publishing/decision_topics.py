@@ -1,8 +1,4 @@
-"""Prepare a run of the decision publisher: validate `published-decisions` and find where to resume.
-
-The resume position comes from the header of each partition's last published record, and from the state file.
-decision_positions.py has the rules.
-"""
+"""Validate `published-decisions`, and find where the decision publisher resumes (see decision_positions.py)."""
 
 from collections.abc import Callable
 from contextlib import closing
@@ -39,14 +35,12 @@ _POLL_TIMEOUT_S = 0.1
 class ResumeState(NamedTuple):
     """The state of both topics when a run starts. The publisher advances `positions` in place."""
 
-    described_ids: list[str]
-    """The topics' actual ids. In `ids`, they are placeholders if the log was created without topic ids."""
-    ids: TopicIds
+    described_ids: list[str]  # the topics' actual ids
+    ids: TopicIds  # the same, but placeholders if the log was created without topic ids
     max_bytes: int
     source_bounds: dict[int, Bounds]
     positions: dict[int, PublishPosition]
-    saved_partitions: frozenset[int]
-    """The partitions that have a position in the state file."""
+    saved_partitions: frozenset[int]  # those that have a position in the state file
 
 
 class DecisionTopics:
@@ -74,8 +68,7 @@ class DecisionTopics:
         if len(target.partitions) < metadata.partition_count:
             raise UsageError(
                 f"the log has {pluralize(metadata.partition_count, 'partition')}, "
-                f"but {self.target} has {len(target.partitions)}: "
-                "add the missing partitions"
+                f"but {self.target} has {len(target.partitions)}: add the missing partitions"
             )
         config = self._fetch_target_config()
         if "compact" in config.get("cleanup.policy", ""):

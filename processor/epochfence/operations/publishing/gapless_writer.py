@@ -17,8 +17,7 @@ from epochfence.log.kafka.reader import Stopped
 from epochfence.operations.publishing.target import translate_write_error
 from epochfence.settings import Settings
 
-_RECORD_OVERHEAD_BYTES = 160
-"""Allowance for the position header and Kafka's record framing."""
+_RECORD_OVERHEAD_BYTES = 160  # for the position header and Kafka's record framing
 _ACK_TIMEOUT_S = 30.0
 _FLUSH_POLL_S = 0.5
 

@@ -6,21 +6,15 @@ from typing import NamedTuple
 
 
 class PublisherOptions(NamedTuple):
-    """What to publish, in which format, and where to keep the state."""
-
     is_avro: bool = False
-    with_answers: bool = False
-    """Include tool results in `outcomes`."""
-    state: Path | None = None
-    """The state file. Defaults to a file in `state_directory` that is named after the log."""
+    with_answers: bool = False  # include tool results in `outcomes`
+    state: Path | None = None  # the state file. None: one in `state_directory` that is named after the log
     state_directory: Path = Path()
     follow: bool = True
-    metrics_address: str | None = ""
-    """An empty string disables metrics. None uses the default address if it is free."""
+    metrics_address: str | None = ""  # "": no metrics. None: the default address, if it is free
     outcomes: bool = True
     decisions: bool = False
-    with_bodies: bool = False
-    """Include tool arguments and results in `published-decisions`."""
+    with_bodies: bool = False  # include tool arguments and results in `published-decisions`
 
     def get_state_path(self, prefix: str, decisions_topic_id: str) -> Path:
         name = f"{prefix}{hashlib.sha256(decisions_topic_id.encode()).hexdigest()[:12]}.db"

@@ -23,7 +23,7 @@ from confluent_kafka.admin import AdminClient
 
 from epochfence.audit.archive import default_extents
 from epochfence.audit.summaries import fetch_input_events
-from epochfence.errors import AccessError, ClusterError, LogError, UsageError
+from epochfence.errors import ClusterError, LogError, UsageError
 from epochfence.log.committed_decision import decode_committed
 from epochfence.log.interface import Bounds, CommittedRecord, LogRecord, PartitionHistory, get_lookback_offset
 from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, format_describe_acl, wait_for_response
@@ -142,26 +142,21 @@ def _run_with_retries(
 
 
 class _EventHistory:
-    """A KafkaHistory that turns AccessError into a retryable ClusterError.
+    """Makes the publisher wait if it may not read the input events, without which outcomes would lack their labels.
 
-    Without access to the input events, outcome records would lack their labels, so the publisher must wait. This is a
-    wrapper because KafkaHistory is compiled in the wheel and cannot be subclassed.
+    It wraps KafkaHistory, which is compiled in the wheel and cannot be subclassed.
     """
 
     def __init__(self, history: KafkaHistory) -> None:
         self._history = history
 
     def bounds(self, topic: str) -> Bounds:
-        try:
+        with target.access_error_as_outage():
             return self._history.bounds(topic)
-        except AccessError as error:
-            raise ClusterError(str(error)) from None
 
     def read(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
-        try:
+        with target.access_error_as_outage():
             yield from self._history.read(topic, start, end)
-        except AccessError as error:
-            raise ClusterError(str(error)) from None
 
 
 class _SourceLog:
@@ -215,13 +210,12 @@ class _OutcomePublisher:
         max_bytes = target.get_max_record_bytes(fetch_min_message_limit(admin, [self._topic]))
         self._encoder = OutcomeRecordEncoder(max_bytes, schema_id)
         source_id = self._source_log.facts.decisions_topic_id
-        path = options.get_state_path(prefix, source_id)
+        self.state_path = path = options.get_state_path(prefix, source_id)
         target_id = NO_TOPIC_ID if source_id == NO_TOPIC_ID else str(description.topic_id)  # a cluster without ids
         topic_ids = f"{source_id} {target_id}"
         store = OutcomeStore(path, topic_ids, stores_results=options.with_answers, schema_id=schema_id, prefix=prefix)
         self._store = stack.enter_context(store)
         self._partition_count = store.pin_partition_count(target_id, len(description.partitions))
-        self.state_path = path
 
     def run(self) -> None:
         """Resume from the saved positions, and publish until stopped or, without `follow`, caught up."""
@@ -235,17 +229,14 @@ class _OutcomePublisher:
         self._status.record_start(topic, positions)
         read_to: dict[int, int] = {}
         seal_filter = SealFilter(topic, decoder, positions)  # passes only decisions that a checkpoint has confirmed
+        # Start early, so that the filter sees the preceding checkpoint.
+        start_offsets = {number: get_lookback_offset(positions[number], first) for number, (first, _) in bounds.items()}
         reader = CommittedReader(reader_config(self._settings, self._bootstrap), topic)
         with (
             closing(reader.consumer),
             closing(EventProducer(sender_config(self._settings, self._bootstrap))) as producer,
         ):
-            reader.assign(  # start early, so that the filter sees the preceding checkpoint
-                {
-                    partition: get_lookback_offset(positions[partition], first)
-                    for partition, (first, _) in bounds.items()
-                }
-            )
+            reader.assign(start_offsets)
             while not self._should_stop():
                 batch = seal_filter.add_batch(reader.fetch())
                 if batch.resume_offsets:

@@ -32,8 +32,7 @@ from epochfence.settings import Settings
 
 log = Logger()
 
-DEFAULT_ADDRESS = "127.0.0.1:9463"
-"""Just below the processor's port, because its workers use the ports above."""
+DEFAULT_ADDRESS = "127.0.0.1:9463"  # just below the processor's port, because its workers use the ports above
 _STUCK_AFTER_S = 300.0
 
 
@@ -54,8 +53,7 @@ class PublisherStatus(Collector):
         self._target_offsets: Mapping[int, int] = {}
         """The end offsets of an earlier poll. Under steady traffic, the latest ones are never reached."""
         self._target_polled_at_s = now_s()
-        self._published_until_s = now_s()
-        """All decisions from before this moment are published."""
+        self._published_until_s = now_s()  # all decisions from before this moment are published
 
     def with_heartbeat(self, should_stop: Callable[[], bool]) -> Callable[[], bool]:
         """Wrap `should_stop`, which every publisher loop polls, so that each call also records a heartbeat."""

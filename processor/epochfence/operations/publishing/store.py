@@ -210,20 +210,17 @@ class OutcomeStore:
         if call_id is not None:
             self._database.execute("REPLACE INTO due VALUES (?)", (call_id.encode(),))
 
-    def _load_row(self, call_id: str) -> tuple[bytes, bytes | None] | None:
-        cursor = self._database.execute("SELECT story, answer FROM stories WHERE call_id = ?", (call_id.encode(),))
-        row: tuple[bytes, bytes | None] | None = cursor.fetchone()
-        return row
-
     def _load_summary(self, call_id: str) -> CallSummary | None:
-        row = self._load_row(call_id)
+        statement = "SELECT story, answer FROM stories WHERE call_id = ?"
+        row = self._database.execute(statement, (call_id.encode(),)).fetchone()
         return None if row is None else _parse_summary(*row)
 
     def _load_all_summaries(self, call_id: str) -> list[CallSummary]:
         """Return every call that has used this id, oldest first."""
         statement = "SELECT story, answer FROM earlier_stories WHERE call_id = ? ORDER BY seq"
         rows = self._database.execute(statement, (call_id.encode(),)).fetchall()
-        return [_parse_summary(*row) for row in (*rows, self._load_row(call_id)) if row is not None]
+        earlier = [_parse_summary(*row) for row in rows]
+        return earlier if (newest := self._load_summary(call_id)) is None else [*earlier, newest]
 
     def load_due(self, limit: int) -> dict[str, CallSummary | None]:
         """Return the due calls' summaries, merged with their undos, oldest change first.

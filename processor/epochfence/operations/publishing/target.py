@@ -1,12 +1,12 @@
 """ACL checks, schema registration, size limits and write errors for the topics that `epochfence publish` writes."""
 
-from collections.abc import Callable, Iterable
-from contextlib import closing
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager
 
 from confluent_kafka import KafkaError
 from confluent_kafka.admin import AdminClient
 
-from epochfence.errors import ClusterError, UsageError
+from epochfence.errors import AccessError, ClusterError, UsageError
 from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES
 from epochfence.log.kafka.acls_by_role import TOPIC, find_missing_acls, raise_for_missing_acls
 from epochfence.log.kafka.admin_requests import lost_topic_error, translate_kafka_error
@@ -18,12 +18,9 @@ from epochfence.wire.registry import Registry
 
 log = Logger()
 
-_DEFAULT_LIMIT_BYTES = 1_000_000
-"""Assumed if this client may not read the topic's max.message.bytes."""
-_FRAMING_BYTES = 4_096
-"""Allowance for the key and Kafka's batch framing."""
-_REGISTER_TIMEOUT_MS = 60_000
-"""A registry's first write takes much longer than a lookup."""
+_DEFAULT_LIMIT_BYTES = 1_000_000  # assumed if this client may not read the topic's max.message.bytes
+_FRAMING_BYTES = 4_096  # for the key and Kafka's batch framing
+_REGISTER_TIMEOUT_MS = 60_000  # a registry's first write takes much longer than a lookup
 
 
 def require_publisher_acls(admin: AdminClient, prefix: str, *, unused_topics: Iterable[str]) -> None:
@@ -31,6 +28,15 @@ def require_publisher_acls(admin: AdminClient, prefix: str, *, unused_topics: It
     missing = find_missing_acls(admin, "publisher", prefix, (TOPIC,))
     required = [acl for acl in missing if acl.operation not in ("CREATE", "DESCRIBE_CONFIGS")]
     raise_for_missing_acls("publisher", [acl for acl in required if acl.name not in unused])
+
+
+@contextmanager
+def access_error_as_outage() -> Iterator[None]:
+    """Turn AccessError into a retryable ClusterError. The ACLs were present at startup, so they may come back."""
+    try:
+        yield
+    except AccessError as error:
+        raise ClusterError(str(error)) from None
 
 
 def register_schema(settings: Settings, topic: str, schema_text: str, should_stop: Callable[[], bool]) -> int:
