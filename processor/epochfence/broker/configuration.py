@@ -63,14 +63,16 @@ def build_server_properties(port: int, controller_port: int, data_directory: Pat
 
     `data_directory` must not contain a comma, because `log.dirs` is a comma-separated list.
     """
-    properties = {
-        **SINGLE_NODE_PROPERTIES,
-        "listeners": f"PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{controller_port}",
+    listeners = _build_plaintext_listeners("127.0.0.1", port, controller_port)
+    return format_properties({**SINGLE_NODE_PROPERTIES, **listeners, "log.dirs": str(data_directory)})
+
+
+def _build_plaintext_listeners(bind_host: str, port: int, controller_port: int) -> dict[str, str]:
+    return {
+        "listeners": f"PLAINTEXT://{bind_host}:{port},CONTROLLER://127.0.0.1:{controller_port}",
         "advertised.listeners": f"PLAINTEXT://127.0.0.1:{port}",
         "controller.quorum.voters": f"1@127.0.0.1:{controller_port}",
-        "log.dirs": str(data_directory),
     }
-    return format_properties(properties)
 
 
 def build_secure_server_properties(
@@ -108,11 +110,6 @@ def build_container_environment(port: int) -> dict[str, str]:
 
     The broker listens on `port` and advertises 127.0.0.1:`port`, so it must be published on the same host port.
     """
-    properties = {
-        **SINGLE_NODE_PROPERTIES,
-        "listeners": f"PLAINTEXT://0.0.0.0:{port},CONTROLLER://127.0.0.1:{CONTAINER_CONTROLLER_PORT}",
-        "advertised.listeners": f"PLAINTEXT://127.0.0.1:{port}",
-        "controller.quorum.voters": f"1@127.0.0.1:{CONTAINER_CONTROLLER_PORT}",
-    }
+    properties = {**SINGLE_NODE_PROPERTIES, **_build_plaintext_listeners("0.0.0.0", port, CONTAINER_CONTROLLER_PORT)}
     environment = {f"KAFKA_{key.upper().replace('.', '_')}": value for key, value in properties.items()}
     return {**environment, "KAFKA_HEAP_OPTS": " ".join(HEAP_OPTIONS)}

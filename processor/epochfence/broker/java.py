@@ -14,17 +14,16 @@ from pathlib import Path
 from epochfence.broker.process import run_java_tool
 from epochfence.errors import UsageError
 
-MIN_JAVA_VERSION = 17
-"""Apache Kafka 4's broker needs Java 17."""
+MIN_JAVA_VERSION = 17  # for Apache Kafka 4
 INSTALL_JAVA_HINT = (
     "install it (Debian: apt-get install openjdk-17-jre-headless; macOS: brew install openjdk@17 && "
     "export JAVA_HOME=$(brew --prefix openjdk@17)) or set JAVA_HOME"
 )
 """Homebrew does not put its Java on PATH."""
 INSTALL_MAVEN_HINT = "install it (Debian: apt-get install maven; macOS: brew install maven)"
-MAVEN_TIMEOUT_S = 600
-"""The first start downloads about 45 MB."""
+MAVEN_TIMEOUT_S = 600  # the first start downloads about 45 MB
 _VERSION_TIMEOUT_S = 30
+_MARKER_NAME = "resolved"
 
 
 def read_pom() -> bytes:
@@ -63,7 +62,7 @@ def _query_java_version(java: str) -> int:
 
 
 def jars_are_resolved(jar_directory: Path, custom_pom: bytes | None = None) -> bool:
-    marker = _marker_file(jar_directory)
+    marker = jar_directory / _MARKER_NAME
     return marker.is_file() and marker.read_text() == _hash_pom(custom_pom)
 
 
@@ -97,7 +96,7 @@ def resolve_jars(jar_directory: Path, custom_pom: bytes | None = None) -> None:
             "Maven Central or a mirror in ~/.m2/settings.xml is reachable, then try again"
         )
     # This comes last, so that an interrupted download does not look complete.
-    _marker_file(jar_directory).write_text(_hash_pom(custom_pom))
+    (jar_directory / _MARKER_NAME).write_text(_hash_pom(custom_pom))
 
 
 def _first_error(output: str) -> str:
@@ -105,9 +104,5 @@ def _first_error(output: str) -> str:
     return lines[0] if lines else "no reason given"
 
 
-def _marker_file(jar_directory: Path) -> Path:
-    return jar_directory / "resolved"
-
-
-def _hash_pom(custom_pom: bytes | None = None) -> str:
+def _hash_pom(custom_pom: bytes | None) -> str:
     return hashlib.sha256(custom_pom or read_pom()).hexdigest()

@@ -13,7 +13,7 @@ import subprocess
 import time
 import uuid
 from collections.abc import Callable, Collection, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from importlib.resources import files
 from pathlib import Path
@@ -39,10 +39,8 @@ from epochfence.system.files import replace_file
 from epochfence.system.locks import try_lock
 from epochfence.text.formatting import pluralize
 
-START_TIMEOUT_S = 300.0
-"""Startup normally takes seconds, but minutes on a busy machine. A broker crash is detected immediately."""
-STOP_TIMEOUT_S = 15.0
-"""How long the broker may take to stop before it is killed. It usually takes one or two seconds."""
+START_TIMEOUT_S = 300.0  # normally seconds, but minutes on a busy machine. A crash is detected immediately
+STOP_TIMEOUT_S = 15.0  # then the broker is killed. It usually takes one or two seconds
 _FORMAT_TIMEOUT_S = START_TIMEOUT_S
 _LOCK_TIMEOUT_S = java.MAVEN_TIMEOUT_S + 2 * START_TIMEOUT_S
 _MAX_START_ATTEMPTS = 3
@@ -146,18 +144,12 @@ class LocalBroker:
             java.resolve_jars(self._jar_directory)
         progress("starting Apache Kafka")
         deadline = time.monotonic() + timeout_s
-        for attempt in range(1, _MAX_START_ATTEMPTS + 1):
-            try:
-                running = self._start_once(java_binary, deadline, secure)
-                self._repair_hanging_transactions(progress)
-                return running
-            except _PortTakenError:
-                # The next attempt picks a different port.
-                if attempt == _MAX_START_ATTEMPTS:
-                    raise
-        raise AssertionError("unreachable")
+        for _ in range(_MAX_START_ATTEMPTS - 1):
+            with suppress(_PortTakenError):  # the next attempt picks a different port
+                return self._start_once(java_binary, deadline, secure, progress)
+        return self._start_once(java_binary, deadline, secure, progress)
 
-    def _start_once(self, java_binary: str, deadline: float, secure: bool | None) -> RunningBroker:
+    def _start_once(self, java_binary: str, deadline: float, secure: bool | None, progress: Progress) -> RunningBroker:
         state = self._prepare(java_binary, secure)
         token = f"-Depochfence.broker.token={uuid.uuid4().hex}"
         # Rotate the logs, so that a startup failure is not diagnosed from an earlier run's errors.
@@ -174,15 +166,14 @@ class LocalBroker:
             terminate(pid, token, STOP_TIMEOUT_S)
             self._files.write_state(state)
             raise
+        self._repair_hanging_transactions(state, progress)
         return self._files.to_running_broker(state, pid)
 
     def _wait_until_ready(self, timeout_s: float) -> None:
         bootstrap_servers, options = self._files.read_superuser_config()
         wait_until_ready(bootstrap_servers, timeout_s, self._raise_if_exited, options)
 
-    def _repair_hanging_transactions(self, progress: Progress) -> None:
-        state = self._files.read_state()
-        assert state is not None, "it was written before the process was started"
+    def _repair_hanging_transactions(self, state: BrokerState, progress: Progress) -> None:
         kafka_python_config = {} if state.internal_port is None else self._security.read_superuser_config()
         kafka_python_config["bootstrap_servers"] = f"127.0.0.1:{state.port}"
         bootstrap_servers, options = self._files.read_superuser_config()
@@ -280,7 +271,6 @@ class _PortTakenError(ClusterError):
 
 
 def free_port() -> int:
-    """Return a free loopback port."""
     return _find_free_ports([0])[0]
 
 

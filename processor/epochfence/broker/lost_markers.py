@@ -35,24 +35,21 @@ class TransactionLogEntry(NamedTuple):
     producer_id: int
     epoch: int
     status: int
-    partitions: frozenset[PartitionId]
-    """The partitions in the transaction. Empty in the entry that completes it."""
+    partitions: frozenset[PartitionId]  # empty in the entry that completes the transaction
     updated_ms: int
     started_ms: int
 
 
 class _OpenTransaction(NamedTuple):
     partition: PartitionId
-    producer: Any
-    """The producer's state in that partition, from a DescribeProducers response."""
+    producer: Any  # its state in that partition, from a DescribeProducers response
 
 
 class _Marker(NamedTuple):
     partition: PartitionId
     producer_id: int
     epoch: int
-    coordinator_epoch: int
-    """The coordinator epoch of the producer's last marker in this partition. The broker refuses an older one."""
+    coordinator_epoch: int  # that of the producer's last marker in this partition. The broker refuses an older one
     is_commit: bool
 
 
@@ -112,8 +109,7 @@ def _read_transaction_log(
     high_watermarks = _fetch_end_offsets(admin, partitions, IsolationLevel.READ_UNCOMMITTED)
     end_offsets = dict(zip(indexes, high_watermarks, strict=True))
     options = {"group.id": "epochfence-broker", "enable.auto.commit": False, "enable.partition.eof": True}
-    consumer = Consumer({**consumer_config, **options})
-    try:
+    with closing(Consumer({**consumer_config, **options})) as consumer:
         consumer.assign(partitions)
         unread = {index for index, end in end_offsets.items() if end}
         while unread:
@@ -131,8 +127,6 @@ def _read_transaction_log(
                 # The int64 producer id follows the int16 version.
                 if error is None and value is not None and int.from_bytes(value[2:10]) in producer_ids:
                     yield decode_transaction_entry(value)
-    finally:
-        consumer.close()
 
 
 def decode_transaction_entry(value: bytes) -> TransactionLogEntry:

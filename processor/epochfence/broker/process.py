@@ -9,7 +9,8 @@ import signal
 import subprocess
 import time
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 
 from epochfence.log.local_broker import is_broker_process
@@ -76,22 +77,17 @@ def _signal_if_broker(pid: int, token: str, signum: signal.Signals) -> bool:
     The pidfd is opened before the token is checked. If the pid is reused between the check and the signal, the pidfd
     still refers to the old process, so the new one is never signaled.
     """
-    # pidfds exist only on Linux.
-    if not hasattr(os, "pidfd_open"):
+    with ExitStack() as stack:
+        send_signal = partial(os.kill, pid)
+        if hasattr(os, "pidfd_open"):  # only on Linux
+            try:
+                pidfd = os.pidfd_open(pid)
+            except OSError:
+                return False
+            stack.callback(os.close, pidfd)
+            send_signal = partial(signal.pidfd_send_signal, pidfd)
         if not is_broker_process(pid, token):
             return False
         with suppress(ProcessLookupError):
-            os.kill(pid, signum)
+            send_signal(signum)
         return True
-    try:
-        pidfd = os.pidfd_open(pid)
-    except OSError:
-        return False
-    try:
-        if not is_broker_process(pid, token):
-            return False
-        with suppress(ProcessLookupError):
-            signal.pidfd_send_signal(pidfd, signum)
-        return True
-    finally:
-        os.close(pidfd)

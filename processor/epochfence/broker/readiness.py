@@ -3,7 +3,6 @@
 import socket
 import time
 from collections.abc import Callable
-from functools import partial
 from typing import Any
 
 from confluent_kafka import KafkaException, Producer
@@ -28,7 +27,20 @@ def wait_until_ready(
     """
     deadline = time.monotonic() + timeout_s
     host, port = bootstrap_servers.rsplit(":", 1)
-    poll_until = partial(_poll_until, deadline=deadline, check_alive=check_alive, address=bootstrap_servers)
+
+    def poll_until(is_ready: Callable[[], bool]) -> None:
+        while True:
+            check_alive()
+            try:
+                if is_ready():
+                    return
+                reason = "not ready"
+            except (KafkaException, OSError) as error:
+                reason = str(error)
+            if time.monotonic() >= deadline:
+                raise ClusterError(f"the broker at {bootstrap_servers} did not become ready in time: {reason}")
+            time.sleep(POLL_INTERVAL_S)
+
     # Poll with a raw TCP connection first, to avoid the Kafka client's reconnect backoff.
     poll_until(lambda: _can_connect(host, int(port)))
     config: dict[str, Any] = {"bootstrap.servers": bootstrap_servers, "reconnect.backoff.max.ms": 200}
@@ -39,20 +51,6 @@ def wait_until_ready(
     # Each of these makes the broker create an internal topic and load the coordinator.
     poll_until(lambda: _can_init_transactions(producer))
     poll_until(lambda: _can_describe_group(admin))
-
-
-def _poll_until(is_ready: Callable[[], bool], deadline: float, check_alive: Callable[[], None], address: str) -> None:
-    while True:
-        check_alive()
-        try:
-            if is_ready():
-                return
-            reason = "not ready"
-        except (KafkaException, OSError) as error:
-            reason = str(error)
-        if time.monotonic() >= deadline:
-            raise ClusterError(f"the broker at {address} did not become ready in time: {reason}")
-        time.sleep(POLL_INTERVAL_S)
 
 
 def _can_connect(host: str, port: int) -> bool:
