@@ -26,9 +26,7 @@ class StepStyle(Enum):
 
 
 class DemoRecordPosition(NamedTuple):
-    """The position of a Kafka record. `topic` excludes the prefix."""
-
-    topic: str
+    topic: str  # without the prefix
     partition: int
     offset: int
 
@@ -127,8 +125,7 @@ class ScenarioJournal:
 
 
 def _describe_decision(decision: Decision) -> str:
-    if decision.dispatch is not None:
-        dispatch = decision.dispatch
+    if (dispatch := decision.dispatch) is not None:
         return f"{decision.verdict}: epoch {dispatch.epoch} is live, {dispatch.action} released"
     if decision.verdict is Verdict.COMMIT:
         committed_by = "compensation" if decision.committed_by is CommittedBy.COMPENSATION else "result"

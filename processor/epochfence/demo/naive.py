@@ -8,6 +8,7 @@ held, which is the ghost write.
 import threading
 import time
 import uuid
+from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -34,8 +35,7 @@ _POLL_INTERVAL_S = 0.02
 
 @dataclass(frozen=True)
 class ScenarioContext:
-    settings: Settings
-    """Has a `topic_prefix` unique to this scenario."""
+    settings: Settings  # with a `topic_prefix` unique to this scenario
     bootstrap: str
     partition_count: int
     seat_map: SeatMap
@@ -71,13 +71,11 @@ class Participant:
         full_name = topic_name(self._prefix, topic)
         self._producer.produce(full_name, key=event.call_id, value=encode_event(event), on_delivery=on_delivery)
         self._producer.flush(RESPONSE_TIMEOUT_S)
-        report = delivery_reports[0] if delivery_reports else None
-        if isinstance(report, DemoRecordPosition):
+        if not delivery_reports:
+            raise no_response_error(f"write to {full_name}", "it was not acknowledged")
+        if isinstance(report := delivery_reports[0], DemoRecordPosition):
             return report
-        operation = f"write to {full_name}"
-        if report is None:
-            raise no_response_error(operation, "it was not acknowledged")
-        raise translate_kafka_error(operation, report)
+        raise translate_kafka_error(f"write to {full_name}", report)
 
     def start(self) -> None:
         self._thread.start()
@@ -96,8 +94,7 @@ class Participant:
             self.context.journal.fail(error)
 
     def _consume(self) -> None:
-        consumer = open_client(Consumer, reader_config(self.context.settings, self.context.bootstrap))
-        try:
+        with closing(open_client(Consumer, reader_config(self.context.settings, self.context.bootstrap))) as consumer:
             topics_by_name = {topic_name(self._prefix, topic): topic for topic in self.topics}
             partitions = range(self.context.partition_count)
             consumer.assign([TopicPartition(name, partition, 0) for name in topics_by_name for partition in partitions])
@@ -107,8 +104,6 @@ class Participant:
                     name = message.topic()  # None for an error that concerns no topic
                     self._handle_message(message, topics_by_name[name] if name else "")
                 self.tick()
-        finally:
-            consumer.close()
 
     def _handle_message(self, message: Message, topic: str) -> None:
         if message.error() is not None:

@@ -1,8 +1,4 @@
-"""The demo's entry point and terminal output.
-
-`run_demo` runs a seat reservation with a late result twice, without and with fencing. It prints each step as it
-happens, and then the checks against the log.
-"""
+"""The demo's entry point and terminal output: each step of both scenarios as it happens, and then the checks."""
 
 import json
 import sys
@@ -22,8 +18,7 @@ from epochfence.engine.process.temporary_processor import TemporaryProcessor, te
 from epochfence.settings import Settings
 
 WIDTH = 100
-_MIN_TABLE_WIDTH = 77
-"""The width of the table without the column "record written"."""
+_MIN_TABLE_WIDTH = 77  # without the column "record written"
 _COLUMNS = (("time", 6), ("who", 11), ("what", 44), ("record written", 18), ("seat", 4), ("record", 8))
 """Names and widths. "record written" is a position in the log, and "record" is what the application believes."""
 _STYLES = {StepStyle.PLAIN: "", StepStyle.GOOD: "green", StepStyle.BAD: "bold red"}
@@ -149,8 +144,7 @@ def _print_conclusion(evidence: DemoEvidence, printer: DemoPrinter) -> None:
     for finding in evidence.proof.findings:
         printer.print(f"  {finding}", "red")
     for head in evidence.proof.heads:
-        chain_hash = head.decisions
-        printer.print(f"       chain of decisions[{head.partition}] at seq {head.seq}: {chain_hash[:16]}…")
+        printer.print(f"       chain of decisions[{head.partition}] at seq {head.seq}: {head.decisions[:16]}…")
     printer.print()
     if evidence.is_proven:
         printer.print("PROVEN: the ghost write happened without the fence, and did not happen with it.", "bold green")

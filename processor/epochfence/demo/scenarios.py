@@ -1,8 +1,4 @@
-"""Runs the demo's two scenarios on one cluster, and collects their results.
-
-In both, call 7 reserves a seat, and its result arrives after the seat was freed again. The naive scenario accepts that
-late result. The fenced scenario rejects it, and also runs call 6, which finishes on time.
-"""
+"""Runs the demo's two scenarios on one cluster, and collects their results. story.py defines their calls."""
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

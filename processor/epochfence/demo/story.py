@@ -15,10 +15,7 @@ from epochfence.protocol.vocabulary import CommittedBy, EventType, Outcome, Verd
 DEADLINE_MS = 800
 _QUICK_CALL_DEADLINE_MS = 30_000
 SLOW_RESULT_DELAY_MS = 1_600
-"""The minimum delay of the slow tool's result.
-
-The tool also waits until the seat's release is recorded, so the result is late on any machine. Nothing else is staged.
-"""
+"""A minimum. The slow tool also waits until the seat's release is recorded, so its result is late on any machine."""
 SCENARIO_TIMEOUT_S = 45.0
 TOOL = "reserve-seat"
 
