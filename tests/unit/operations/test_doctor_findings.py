@@ -1,6 +1,9 @@
 """What the doctor makes of what it sees, where a cluster in that state is more than a test needs."""
 
+import socket
+import threading
 import time
+from collections.abc import Iterator
 from types import SimpleNamespace
 from unittest import mock
 
@@ -181,6 +184,34 @@ def test_a_worker_on_any_free_port_is_not_reported_as_silent() -> None:
     with mock.patch("urllib.request.urlopen", side_effect=ConnectionRefusedError):
         assert list(_check_readiness(Settings(metrics_address="127.0.0.1:9464"), {"main-0"}))
         assert not list(_check_readiness(Settings(metrics_address="127.0.0.1:0"), {"main-0"}))
+
+
+@pytest.fixture
+def tls_address(monkeypatch) -> Iterator[str]:
+    """A local port that answers one plain HTTP request as a TLS server does: with an alert."""
+    monkeypatch.setenv("no_proxy", "*")
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        server.settimeout(30)
+
+        def answer() -> None:
+            with server.accept()[0] as connection:
+                connection.recv(65_536)
+                connection.sendall(b"\x15\x03\x03\x00\x02\x02\x50")
+
+        thread = threading.Thread(target=answer)
+        thread.start()
+        yield f"127.0.0.1:{server.getsockname()[1]}"
+        thread.join()
+
+
+def test_a_registry_that_does_not_speak_plain_http_is_a_finding(tls_address: str) -> None:
+    findings = _check_schema_registry(Settings(schema_registry_url=f"http://{tls_address}"))
+    assert [finding.kind for finding in findings] == [DiagnosisKind.REGISTRY]
+
+
+def test_a_metrics_address_that_does_not_speak_plain_http_is_a_finding(tls_address: str) -> None:
+    findings = _check_readiness(Settings(metrics_address=tls_address), {"main-0"})
+    assert [finding.kind for finding in findings] == [DiagnosisKind.NOT_READY]
 
 
 def test_registries_are_named_alike_if_a_space_follows_the_comma(monkeypatch):

@@ -10,6 +10,7 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import Iterator
+from http.client import HTTPException
 from pathlib import Path
 from typing import Any
 
@@ -171,11 +172,11 @@ def _probe_url(url: str) -> str | None:
             return None
     except urllib.error.HTTPError as error:
         return None if error.code < 500 else f"HTTP {error.code}"
-    except (OSError, ValueError) as error:
+    except (OSError, ValueError, HTTPException) as error:
         return _describe_error(error)
 
 
-def _describe_error(error: OSError | ValueError) -> str:
+def _describe_error(error: Exception) -> str:
     return str(error.reason if isinstance(error, urllib.error.URLError) else error)
 
 
@@ -211,7 +212,7 @@ def _fetch_readiness(url: str) -> tuple[str | None, list[str]]:
         body = error.read(_MAX_RESPONSE_BYTES)
         reason = "; ".join(_parse_list_field(body, "why")) or f"HTTP {error.code}"
         return f"it is not ready ({reason}): see its log", _parse_list_field(body, "throttled")
-    except (OSError, ValueError) as error:
+    except (OSError, ValueError, HTTPException) as error:
         reason = _describe_error(error)
         return f"it is not responding ({reason}): check that it is running, and that metrics_address is correct", []
 
