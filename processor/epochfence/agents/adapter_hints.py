@@ -250,7 +250,9 @@ def _detect_result_api(message: dict[str, object]) -> str | None:
 
 
 def warn_if_not_functions(tools: object) -> None:
-    for name, tool in tools.items() if isinstance(tools, dict) else ():
+    if not isinstance(tools, dict):
+        return
+    for name, tool in tools.items():
         if tool is not None and not callable(tool):
             warn_of_argument(
                 f"ToolLoop got a {type(tool).__name__} as the tool {name!r:.60}: "

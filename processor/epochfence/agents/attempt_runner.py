@@ -1,13 +1,13 @@
 """Execute a tool and its `before` callback where the tool's caller expects them to run.
 
 The call runtime invokes both from the fence's event loop. But an async tool may use objects that are bound to its
-caller's loop, and a sync tool would block, so the first is sent to the caller's loop and the second to a thread.
+caller's loop, so it runs on that loop. A sync tool would block, so it runs in a thread.
 
 `before` is an optional callback that reads the state which the tool will overwrite, so that an undo can restore it.
 """
 
-import asyncio
 import inspect
+from asyncio import AbstractEventLoop
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
@@ -39,13 +39,9 @@ class AttemptRunner:
     """Serves one call. Async functions run on `caller_loop`, or on `fence_loop` if that is None."""
 
     def __init__(
-        self,
-        tool: FencedTool,
-        invocation: ToolInvocation,
-        fence_loop: asyncio.AbstractEventLoop,
-        caller_loop: asyncio.AbstractEventLoop | None,
+        self, invocation: ToolInvocation, fence_loop: AbstractEventLoop, caller_loop: AbstractEventLoop | None
     ) -> None:
-        self.tool = tool
+        self.tool = invocation.tool
         self._invocation = invocation
         self._fence_loop = fence_loop
         self.caller_loop = caller_loop
@@ -54,14 +50,13 @@ class AttemptRunner:
         """Run the tool once. `slot` is a permit to use a thread, so hold it only while using one."""
         slot = call.run.slot
         if slot is None or not needs_thread(tool_body):
-            # Any slot was only needed for `before`.
-            call.run.release_slot()
+            call.run.release_slot()  # if there is one, only `before` needed it
             return await self._run_in_caller_context(tool_body, call)
         with slot:
             return await self._run_in_caller_context(with_early_slot_release(tool_body, slot), call)
 
     async def _run_in_caller_context(self, function: Callable[[Any], Any], argument: Any) -> bytes:
-        """Run `function` with the caller's contextvars. Both runners below encode its return value as bytes."""
+        """Run `function` with the caller's contextvars, and return its value encoded as bytes."""
         try:
             if self.caller_loop is not None and self.caller_loop is not self._fence_loop:
                 return await LoopBoundFunction(function, self.caller_loop)(argument) or b""
@@ -74,7 +69,6 @@ class AttemptRunner:
         return outcome.payload or b""
 
     async def read_before(self) -> bytes:
-        """Run `before`, and return the dict from `serialize_before`, which `_run_in_caller_context` encodes."""
         before = self.tool.before
         assert before is not None
         serialize = partial(serialize_before, self.tool)

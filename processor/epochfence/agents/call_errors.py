@@ -31,9 +31,7 @@ from epochfence.agents.tool_errors.restored_errors import deserialize_error
 from epochfence.agents.tool_errors.stored_errors import format_error_for_model, format_refusal
 from epochfence.agents.tool_invocation import ToolInvocation
 from epochfence.agents.tool_options import FencedTool
-from epochfence.agents.values.answers import (
-    RETURNED_FAILURE,
-)
+from epochfence.agents.values.answers import RETURNED_FAILURE
 from epochfence.calls import BusyError
 from epochfence.calls.advice.rules import AdviceInputs, ErrorSummary
 from epochfence.calls.request import CallResult
@@ -74,8 +72,7 @@ class CallErrors:
         self._waiter = waiter
         self._caller = caller
         self._declared_error: BaseException | None = None
-        self.raised: NotDone | None = None
-        """Saved to be raised again if the agent framework swallows it."""
+        self.raised: NotDone | None = None  # saved to be raised again if the agent framework swallows it
 
     def record_failure(self, call_result: CallResult, cause: BaseException | None) -> NotDone:
         self.raised = self.build_for_model(call_result, cause)
@@ -109,10 +106,11 @@ class CallErrors:
         return inputs
 
     def _get_no_effect_reason(self, stored: dict[str, Any]) -> str:
-        """Return the stored message. If it was withheld from the log, fall back to the local exception."""
-        # Only an exception's payload has a "message" key, and a withheld message is stored as "".
-        if stored.get("message") != "":
-            return str(stored.get("message", "it was refused" if RETURNED_FAILURE in stored else "it did not begin"))
+        """Return the stored message. If it was withheld from the log (stored as ""), use the local exception's."""
+        if "message" not in stored:  # only an exception's payload has one
+            return "it was refused" if RETURNED_FAILURE in stored else "it did not begin"
+        if stored["message"] != "":
+            return str(stored["message"])
         error = self._invocation.error
         reason = "" if error is None else self._invocation.arguments.redact(format_error_for_model(error))
         return reason or str(stored.get("error"))

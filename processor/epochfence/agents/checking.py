@@ -74,8 +74,7 @@ class ToolCheck:
     def __str__(self) -> str:
         if self.log_is_empty:
             return _NO_CALLS_MESSAGE
-        calls = pluralize(self.calls, "stored call")
-        lines = [f"{calls} may still be undone."]
+        lines = [f"{pluralize(self.calls, 'stored call')} may still be undone."]
         lines += [f"problem: {finding}" for finding in self.problems]
         lines += [f"caution: {finding}" for finding in self.cautions]
         return "\n".join(lines)
@@ -222,8 +221,8 @@ def _find_mismatches(tool: FencedTool | None, call_id: str, dispatch: Dispatch) 
     mismatches: list[ArgumentMismatch] = []
     if tool.undo is not None or tool.lookup is not None:  # the callbacks that read the stored arguments
         mismatches += mismatch_by_parameter.values()
-    are_all_readable = all(mismatch.consequence not in _BLOCKS_UNDO for mismatch in mismatch_by_parameter.values())
-    if stored.has_all_values and are_all_readable and _has_key_changed(tool, values, call_id, dispatch.tool):
+    has_unreadable = any(mismatch.consequence in _BLOCKS_UNDO for mismatch in mismatch_by_parameter.values())
+    if stored.has_all_values and not has_unreadable and _has_key_changed(tool, values, call_id, dispatch.tool):
         reason = "key= is new, has been removed, or gives another key for these values"
         mismatches.append(ArgumentMismatch(MismatchConsequence.RUNS_AGAIN, reason))
     return mismatches
@@ -264,7 +263,6 @@ def _check_before_values(
         if call is None or response is None or response.body is None:
             continue
         try:
-            # Deserialize it only to see whether that fails.
             tools[call.tool].old_state(ledgers.StartEntry.from_fields(parse_json_object(response.body)).before)
         except PersonNeeded as error:
             call.mismatches.append(ArgumentMismatch(MismatchConsequence.ESCALATES, error.reason))

@@ -1,8 +1,4 @@
-"""The `@fenced` decorator.
-
-It validates its options up front and stores them in a `FencedTool`. On each call, the wrapper finds an open `Fence`
-that has the tool and delegates to it.
-"""
+"""`@fenced` validates its options, stores them in a `FencedTool`, and sends each call to an open `Fence`."""
 
 import inspect
 import math
@@ -47,8 +43,7 @@ __all__ += ["find_fenced_tool", "is_refusal", "this_call"]
 
 log = Logger()
 
-Function = TypeVar("Function")
-"""A function, or a framework's tool object."""
+Function = TypeVar("Function")  # or a framework's tool object
 
 
 class _Default(int):
@@ -157,7 +152,7 @@ def fenced(
     """
     key_callback = to_key_function(key)
     callbacks = {"key": key_callback, "resource": resource, "before": before, "refused": refused, "labels": labels}
-    _validate_callbacks(undo, lookup, callbacks, name)
+    _validate_callbacks({"undo": None if undo is UNSET else undo, "lookup": lookup} | callbacks, name)
     timeout_ms = _to_ms("timeout", timeout)
     settle_ms = _to_ms("settle", settle)
     max_timeout_ms = None if max_timeout is None else _to_ms("max_timeout", max_timeout)
@@ -231,7 +226,7 @@ def _warn_if_idempotent_is_mistyped(idempotent: object) -> None:
         )
 
 
-def _warn_default_settle(tool: object) -> None:
+def _warn_default_settle(tool: str) -> None:
     log.warning(
         "this tool is sent again if its lookup finds nothing, so a search that lags longer than the default settle "
         "doubles its effect",
@@ -287,7 +282,7 @@ def _to_ms(option: str, duration: float | timedelta) -> int:
     return int(seconds * 1000)
 
 
-def _validate_callbacks(undo: Any, lookup: Any, callbacks: dict[str, Any], name: str | None) -> None:
+def _validate_callbacks(callbacks: dict[str, Any], name: str | None) -> None:
     if name is not None:
         require_type(str, name=name, example=f"name={OPTION_EXAMPLES['name']}")
     if callbacks["before"] is not None and callbacks["resource"] is None:
@@ -295,7 +290,7 @@ def _validate_callbacks(undo: Any, lookup: Any, callbacks: dict[str, Any], name:
             "before= needs resource=: another call could change the state before this one starts. Add "
             "resource=lambda args: …, returning the name of the data that the tool changes"
         )
-    for option, function in ({"undo": None if undo is UNSET else undo, "lookup": lookup} | callbacks).items():
+    for option, function in callbacks.items():
         if function is None:
             continue
         example = OPTION_EXAMPLES[option] + _ALTERNATIVES.get(option, "")
@@ -334,14 +329,14 @@ def _require_one_parameter(option: str, function: Callable[..., Any], example: s
 
 
 def _validate_tool(tool: FencedTool) -> None:
-    function = tool.function
+    function: Any = tool.function
     if tool_copies.is_tool_collection(function):
         raise UsageError(
             f"a {type(function).__name__} has many tools: load them, and apply fenced(…) to each one that writes"
         )
-    if isinstance(cast(object, function), str):
+    if isinstance(function, str):
         raise UsageError(f"{function!r:.60} is not a function: to name the tool, write @fenced(name=…, undo=…)")
-    if isinstance(cast(object, function), type):
+    if isinstance(function, type):
         raise UsageError(f"{function.__name__} is a class: put @fenced on the method that does the work")
     if not inspect.isroutine(function):
         raise UsageError(f"{function!r:.60} is not a function: write @fenced below the framework's own decorator")

@@ -44,7 +44,6 @@ class RuntimeBridge:
             self.owner.loop.call_soon_threadsafe(function)
 
     def require_same_process(self) -> None:
-        """Raise MisplacedError in a forked child."""
         if not self.owner.is_current_process:
             raise MisplacedError(
                 "this fence was opened before the process was forked, so the child cannot use it: open a fence in "

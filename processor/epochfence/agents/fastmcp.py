@@ -1,9 +1,6 @@
 """Adapter for FastMCP servers.
 
-A client that times out and retries could book twice. So `FenceMiddleware` gives each call an identity, and a retry with
-the same idempotency key gets the first result (see `epochfence.agents.mcp`). Register retry middleware before it.
-
-If a booking is later rolled back, the next result in its conversation carries a *notice*: a text that tells the model.
+Retries and rollback notices work as in `epochfence.agents.mcp`. Register retry middleware before `FenceMiddleware`.
 
 Example:
 
@@ -80,13 +77,14 @@ class FenceMiddleware(Middleware):
         origin = _read_origin(context.fastmcp_context)
         request = McpToolRequest(self._fence, name, origin.meta, origin.request_handle)
         call = request.to_model_call(context.message.arguments)
+        server = None if context.fastmcp_context is None else context.fastmcp_context.fastmcp
         parent = find_parent_call(origin.request_handle)
         if parent is None:
             if request.has_idempotency_key and origin.client_context is not None:
                 await reject_key_for_background_task(self._fence, name, origin.client_context)
-            active = ActiveCall(origin.request_handle, _get_server(context), call)
+            active = ActiveCall(origin.request_handle, server, call)
         else:
-            active = parent.add_child(call, _get_server(context), has_idempotency_key=request.has_idempotency_key)
+            active = parent.add_child(call, server, has_idempotency_key=request.has_idempotency_key)
 
         token = ACTIVE_CALL.set(active)
         try:
@@ -119,7 +117,3 @@ def _read_origin(fastmcp_context: Context | None) -> _CallOrigin:
         return _CallOrigin(request_handle=fastmcp_context, meta=None, client_context=None)
     meta, request_handle = get_meta_and_handle(fastmcp_context.request_context)
     return _CallOrigin(request_handle, meta, fastmcp_context)
-
-
-def _get_server(context: MiddlewareContext[Any]) -> object:
-    return None if context.fastmcp_context is None else context.fastmcp_context.fastmcp

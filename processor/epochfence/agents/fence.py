@@ -9,8 +9,7 @@ call in a log, and undoes the calls whose results did not arrive in time.
 3. The tool's `@fenced` wrapper calls `call_function` or `call_plain_function`, which logs and runs the call.
 4. Before the next model request, `missed` finds what happened without the model's knowledge, such as a `rollback`.
 
-Step 2 passes the ids to step 3 in a context variable, whose `CallScope` describes what encloses the running code.
-The work is done by the call runtime on one event loop. `RuntimeBridge` hands it over from any other thread.
+Step 2 passes the ids to step 3 in a context variable that holds a `CallScope`.
 A *turn* is a user message and everything up to the model's final reply.
 """
 
@@ -149,8 +148,7 @@ class Fence(LegacyRunMixin):
         self._monitor = Monitor(core.runtime, agent)
         self._runtime_tools = {name: to_runtime_tool(tool, agent) for name, tool in tools.items()}
         self._close: Callable[[], None] | None = None
-        self._needs_unclosed_check = False
-        """Set by `start` unless used in a `with`. The first call then warns if the host may skip closing the fence."""
+        self._needs_unclosed_check = False  # set by a `start` without a `with`, which relies on `atexit` to close
         self._is_used = False  # whether a tool call or a model request has reached the fence
 
     # ---- open and close -----------------------------------------------------------------------------------------
@@ -380,14 +378,15 @@ class Fence(LegacyRunMixin):
         return self._bridge.run_blocking(self._prepare_undo(call_id), "fence.undo_blocking")
 
     def _prepare_undo(self, call_id: str) -> Callable[[], Coroutine[Any, Any, RollbackReport]]:
-        """Capture the enclosing calls in the caller's context, before switching to the fence's loop."""
-        return partial(self._undo_call, call_id, list_enclosing_call_ids(self))
+        requester_ids = list_enclosing_call_ids(self)  # in the caller's context, before the switch to the fence's loop
 
-    async def _undo_call(self, call_id: str, requester_ids: Iterable[str]) -> RollbackReport:
-        fence_hints.require_call_id(call_id)
-        report = await self._bridge.runtime.undo(call_id, asking=requester_ids)
-        fence_hints.warn_if_not_call_id(call_id, report)
-        return report
+        async def undo() -> RollbackReport:
+            fence_hints.require_call_id(call_id)
+            report = await self._bridge.runtime.undo(call_id, asking=requester_ids)
+            fence_hints.warn_if_not_call_id(call_id, report)
+            return report
+
+        return undo
 
     @explain_arguments(
         'await fence.rollback("CONVERSATION"), optionally with after=CALL_ID', examples=fence_hints.ARGUMENT_EXAMPLES
@@ -550,13 +549,14 @@ class Fence(LegacyRunMixin):
         calls a tool first, so it registers here.
         """
         main_agent_call = call_scope.model_tool_calls[0].call
-        assert main_agent_call.exclusive_run is not None
-        main_agent_call.exclusive_run.raise_if_superseded()
-        if main_agent_call.exclusive_run.conversation is not None:  # already registered
+        run = main_agent_call.exclusive_run
+        assert run is not None
+        run.raise_if_superseded()
+        if run.conversation is not None:  # already registered
             return
         conversation = call_scope.conversation()
         turn = None if main_agent_call.turn is None else main_agent_call.turn()
-        if conversation is None or turn is None or turn.run is not main_agent_call.exclusive_run:
+        if conversation is None or turn is None or turn.run is not run:
             raise UsageError(
                 "an exclusive run needs a conversation id, and a turn whose `run` is the ModelCall's `exclusive_run`"
             )
@@ -594,8 +594,7 @@ class Fence(LegacyRunMixin):
     def _create_missed_reader(self) -> missed_reader.MissedCallsReader:
         self._is_used = True
         tools = self._index_tools_by_log_name()
-        call_scope = get_current_scope()
-        return missed_reader.MissedCallsReader(self._bridge.runtime, tools, call_scope, self._agent_prefix)
+        return missed_reader.MissedCallsReader(self._bridge.runtime, tools, get_current_scope(), self._agent_prefix)
 
     # ---- FenceInterface, used by the @fenced wrapper -----------------------------------------------------------------
 
@@ -628,13 +627,11 @@ class Fence(LegacyRunMixin):
             self._needs_unclosed_check = False
             server_shutdown.warn_if_never_closed(tool)
         instance = arguments.pop("self", UNSET)
-        registered = self._instance_by_tool.get(tool.name, UNSET)
+        registered_instance = self._instance_by_tool.get(tool.name, UNSET)
         # A tool that runs outside its adapter's hooks, as in a FastMCP task, has no scope. The adapter may supply one.
         with enter_fallback_scope(self):
             runtime_tool = self._runtime_tools[tool.name]
-            return FencedCall(
-                self, self._bridge, tool, runtime_tool, arguments, instance=instance, registered_instance=registered
-            )
+            return FencedCall(self, self._bridge, tool, runtime_tool, arguments, instance, registered_instance)
 
     async def call_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
         """Run an async tool as a fenced call. `named` holds the keyword arguments."""
@@ -683,8 +680,7 @@ def _bind_arguments(tool: FencedTool, args: tuple[Any, ...], kwargs: dict[str, A
 
 
 async def _open_connection(connection: ConnectionArgument, stack: AsyncExitStack) -> Connection:
-    # An already open connection stays owned by the caller.
-    if hasattr(connection, "append"):
+    if hasattr(connection, "append"):  # it is already open, and stays owned by the caller
         return cast(Connection, connection)
     context = connection if isinstance(connection, AbstractAsyncContextManager) else connect(connection)
     try:

@@ -1,9 +1,7 @@
 """Turn one invocation of a `@fenced` Python function into a request to the call runtime.
 
-The application opens a `Fence`, the object that owns the log connection, the runtime and their event loop. When an
-agent calls `book(seat=12)`, the runtime first logs the call, so that a retry gets the stored result and a timeout
-triggers the undo. But the runtime works with bytes, on the fence's event loop, while the caller has Python values and
-may be on another thread or loop. `FencedCall` connects the two:
+The runtime logs `book(seat=12)` and decides whether to run it. But it works with bytes, on the fence's event loop,
+while the caller has Python values and may be on another thread or loop. `FencedCall` connects the two:
 
 1. `Fence` creates it in the caller's context, from which it derives the call's identity.
 2. `Fence` calls `run` (or `run_blocking`, or `submit`), which builds the request and waits for its outcome.
@@ -33,7 +31,7 @@ from epochfence.agents.scope.call_sites import ModelCall, get_current_scope
 from epochfence.agents.scope.host_warnings import warn_if_scope_ambiguous
 from epochfence.agents.scope.request_links import link_to_enclosing_calls
 from epochfence.agents.tool_invocation import ToolInvocation
-from epochfence.agents.tool_options import UNSET, FencedTool, FenceInterface
+from epochfence.agents.tool_options import FencedTool, FenceInterface
 from epochfence.agents.values.arguments import CallArguments
 from epochfence.calls import Request, Tool
 from epochfence.calls.request import CallResult
@@ -47,8 +45,7 @@ from epochfence.system.event_loops import find_running_loop
 
 Value = TypeVar("Value")
 
-AttemptCallback = Callable[[ExecutionContext], Any]
-"""Calls the user's function, and returns its serialized result."""
+AttemptCallback = Callable[[ExecutionContext], Any]  # calls the user's function, and returns its serialized result
 
 
 def _classify_caller(tool: FencedTool, tool_call: ModelCall | None) -> Caller:
@@ -61,9 +58,8 @@ def _classify_caller(tool: FencedTool, tool_call: ModelCall | None) -> Caller:
 class FencedCall:
     """One invocation of a fenced function. Must be created in the caller's context, which determines its identity.
 
-    `tool` holds the function and its `@fenced` options. `runtime_tool` is the same tool as registered with the runtime.
-    `bridge` submits work to the fence's event loop. For a method, `instance` is its `self`, and `registered_instance`
-    is the object passed to `Fence.open`. Raises UsageError if no identity can be derived.
+    For a method, `instance` is its `self`, and `registered_instance` is the object passed to `Fence.open`. Otherwise
+    both are UNSET. Raises UsageError if no identity can be derived.
     """
 
     def __init__(
@@ -73,9 +69,8 @@ class FencedCall:
         tool: FencedTool,
         runtime_tool: Tool,
         arguments: dict[str, Any],
-        *,
-        instance: Any = UNSET,
-        registered_instance: Any = UNSET,
+        instance: Any,
+        registered_instance: Any,
     ) -> None:
         self._fence = fence
         self._bridge = bridge
@@ -111,7 +106,7 @@ class FencedCall:
             bridge, scope, transaction, self._identity, is_requested_by_model=self.is_requested_by_model
         )
         self.invocation = ToolInvocation(fence, bridge, tool, self._arguments, scope, self._waiter.on_attempt_start)
-        self._attempt_runner = AttemptRunner(tool, self.invocation, bridge.owner.loop, caller_loop=find_running_loop())
+        self._attempt_runner = AttemptRunner(self.invocation, bridge.owner.loop, caller_loop=find_running_loop())
         self.error_builder = CallErrors(bridge, self.invocation, self._waiter, caller)
         to_framework_type = None if tool_call is None else tool_call.rebuild
         self.result_converter = ResultConverter(
@@ -150,10 +145,9 @@ class FencedCall:
                 resources = self._bridge.run_blocking(lambda: _to_coroutine(awaitable), self.tool.name)
         request = self._build_request(attempt, resources)
         self._attempt_runner.caller_loop = None  # the caller's loop is about to be blocked
+        start_and_wait = partial(self._waiter.start_and_wait, self.tool.name, request)
         with self._handle_wait_errors():
-            return self._bridge.run_blocking(
-                partial(self._waiter.start_and_wait, self.tool.name, request), self.tool.name
-            )
+            return self._bridge.run_blocking(start_and_wait, self.tool.name)
 
     def submit(self, attempt: AttemptCallback) -> "Future[CallResult]":
         """Schedule `run` on the fence's loop, for a caller that is about to block its own event loop."""
@@ -196,7 +190,6 @@ class FencedCall:
             raise error
         run_attempt = partial(self._attempt_runner.run_attempt, attempt)
         request = Request(self._runtime_tool, arguments.body, run_attempt, self._identity, self._conversation)
-        # `before` is the user's hook that snapshots the backend for the undo.
         request.before = None if tool.before is None else self._attempt_runner.read_before
         request.needs_thread = needs_thread(attempt) or (tool.before is not None and needs_thread(tool.before))
         # The runtime first waits for aborted calls on the same target, whose undo could remove the new effect.

@@ -58,12 +58,9 @@ class ToolReportedError(Exception):
 class WrapOptions:
     """The options of `fenced(framework_tool, undo=…)`, ready to be applied to the function behind that tool."""
 
-    settings: FencedTool
-    """`undo`, `lookup`, `refused` and so on. `fence` copies it, with a function in place of the framework's tool."""
-    decorate: Callable[[FencedTool], Any]
-    """Builds the wrapper that logs each call, as the `@fenced` decorator does."""
-    original_lookup: Callable[..., object] | None = None
-    """The user's `lookup`, if `with_lookup_converter` has wrapped it. Kept to validate its signature."""
+    settings: FencedTool  # its `function` is still the framework's tool
+    decorate: Callable[[FencedTool], Any]  # builds the wrapper that logs each call, as `@fenced` does
+    original_lookup: Callable[..., object] | None = None  # set by `with_lookup_converter`, to validate its signature
 
     def fence(self, function: Callable[..., Any]) -> Any:
         """Return `function` as if decorated with `@fenced` and these options."""
@@ -79,7 +76,7 @@ class WrapOptions:
         if original_lookup is None:
             return self
 
-        async def lookup(call: Undo) -> Any:  # lookups get the same description of the call as undo callbacks
+        async def lookup(call: Undo) -> Any:
             value = await call_function(original_lookup, call)
             if value is None:
                 return None

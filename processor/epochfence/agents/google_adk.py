@@ -33,12 +33,7 @@ from epochfence.agents import Fence, NotDone, restoring
 from epochfence.agents.adapter import current_model_call
 from epochfence.agents.adapter_hints import describe_adapter, warn_if_not_fence
 from epochfence.agents.framework_tools import AdkInterrupt, build_unknown_tool_error
-from epochfence.agents.history.adk_events import (
-    drop_rewound,
-    ends_with_final_reply,
-    find_turn,
-    find_unanswered_calls,
-)
+from epochfence.agents.history.adk_events import drop_rewound, ends_with_final_reply, find_turn, find_unanswered_calls
 from epochfence.agents.history.adk_history import build_history, build_rewind_history
 from epochfence.agents.history.adk_restoring import add_to_session_and_request, fill_in_results, unhide_restored_calls
 from epochfence.agents.history.turns import is_exclusive
@@ -109,10 +104,8 @@ class FencePlugin(BasePlugin):
         if not unanswered:
             return
         tools = {tool.name: tool for tool in await agent.canonical_tools(context)}
-        history = replace(
-            build_history(conversation_of(context.session), events, context, tools), unanswered=unanswered
-        )
-        additions = await restoring.restored(self._fence, history)
+        history = build_history(conversation_of(context.session), events, context, tools)
+        additions = await restoring.restored(self._fence, replace(history, unanswered=unanswered))
         await fill_in_results(unanswered, additions, context, tools)
 
     async def before_model_callback(self, *, callback_context: Context, llm_request: LlmRequest) -> None:
@@ -135,10 +128,9 @@ class FencePlugin(BasePlugin):
         session = invocation_context.session
         events = drop_rewound(session.events)
         if self._restore_mode != "nothing" and ends_with_final_reply(events):
-            history = replace(
-                build_history(conversation_of(session), events), turn=find_turn(events, invocation_context)
-            )
-            await restoring.end_turn(self._fence, history, history.bookmark)
+            history = build_history(conversation_of(session), events)
+            turn = find_turn(events, invocation_context)
+            await restoring.end_turn(self._fence, replace(history, turn=turn), history.bookmark)
 
 
 @explain_arguments("await rewind(fence, runner, user_id=…, session_id=…, before_invocation_id=…)")
@@ -172,8 +164,7 @@ def conversation_of(session: Session) -> str:
 async def _run_fenced(tool: BaseTool, run_tool: Any, *, args: dict[str, Any], tool_context: Context) -> Any:
     fence: Fence | None = vars(tool_context).get("_fence")
     handler = partial(run_tool, args=args, tool_context=tool_context)
-    # The patched tool is shared with a runner that does not use the plugin.
-    if fence is None:
+    if fence is None:  # the patched tool is shared with a runner that does not use the plugin
         return await handler()
     name = tool.name
     call = ModelCall(

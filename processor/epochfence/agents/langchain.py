@@ -66,7 +66,7 @@ from epochfence.agents.langchain_tool_calls import (
     classify_output,
     handle_failed_call,
     invoke_tool,
-    mark_as_fenced,
+    mark_passed_middleware,
     should_end_turn,
     to_model_tool_call,
 )
@@ -158,7 +158,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             history = build_history(request.state, request.runtime.config)
             with _bubble_up_fatal_errors():
                 await restoring.end_turn(self._fence, history, history.bookmark)
-        return mark_as_fenced(output, request)
+        return mark_passed_middleware(output, request)
 
     def wrap_tool_call(self, request: ToolCallRequest, handler: Callable[[ToolCallRequest], ToolOutput]) -> ToolOutput:
         """Sync version of `awrap_tool_call`."""
@@ -186,7 +186,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
             history = build_history(request.state, request.runtime.config)
             with _bubble_up_fatal_errors():
                 restoring.end_turn_blocking(self._fence, history, history.bookmark)
-        return mark_as_fenced(output, request)
+        return mark_passed_middleware(output, request)
 
     @explain_arguments("await guard.arun_tool(tool, call, state, config), with one item of message.tool_calls")
     async def arun_tool(self, tool: BaseTool, call: ToolCall, state: Any, config: RunnableConfig) -> ToolOutput:

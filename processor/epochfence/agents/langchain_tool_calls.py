@@ -3,8 +3,8 @@
 A call's identity is derived from the checkpointed messages alone. A graph that resumes after a crash therefore derives
 the same identity, and gets the logged result instead of executing the tool again.
 
-An application can write a tool result itself, such as "Stopped", although the booking went through. Tags show which
-results really came from a `@fenced` function. The others are later checked against the log of tool calls.
+An application can write a tool result itself, such as "Stopped", although the booking went through. So a result is
+later checked against the log unless it has the tag PASSED_MIDDLEWARE_KEY and lacks the tag NO_FENCED_CALL_KEY.
 """
 
 from collections.abc import Mapping
@@ -36,15 +36,14 @@ def to_model_tool_call(fence: Fence, request: ToolCallRequest, method: str) -> M
     """Describe the request. `method` is "_run" or "_arun": a subclass of BaseTool may have `@fenced` on each."""
     tool = fence.tool_of(getattr(request.tool, method, None)) or fence.tool_of(request.tool)
     tool_call = request.tool_call
-    # Parallel agents on the same thread must not mistake this call for one that their own history has lost.
-    langgraph_runs.record_call(request.runtime.config, tool_call["id"] or "", tool_call["name"])
+    langgraph_runs.record_call(request.runtime.config, tool_call["id"] or "", tool_call["name"])  # for parallel agents
     return ModelCall(
         partial(_build_identity, request),
         tool_call["name"],
         tool_call["id"] or "",
         tool_call["args"],
         tool=tool,
-        asks=(GraphBubbleUp,),  # an interrupt requests user input before the tool has any effect
+        asks=(GraphBubbleUp,),  # the exceptions by which a tool asks for user input, before it has any effect
         rebuild=tuple if has_artifact(request.tool) else None,  # a stored (content, artifact) is a JSON list
         turn=partial(langchain_turns.find_turn, request.state, request.runtime.config),
         exclusive_run=langgraph_runs.get_or_create_run_if_exclusive(request.runtime.config),
@@ -52,7 +51,7 @@ def to_model_tool_call(fence: Fence, request: ToolCallRequest, method: str) -> M
 
 
 def _build_identity(request: ToolCallRequest) -> CallIdentity:
-    """Identify a call by its thread, its model message, and its position among calls with the same id."""
+    """Identify a call by its thread, model message and id. Calls that share an id differ by name and arguments."""
     thread_id = langgraph_runs.get_thread_id(request.runtime.config)
     if thread_id is None:
         raise UsageError('invoke the agent with config={"configurable": {"thread_id": …}}')
@@ -73,7 +72,7 @@ def should_end_turn(request: ToolCallRequest) -> bool:
     if not getattr(request.tool, "return_direct", False):
         return False
     turn = langchain_turns.find_turn(request.state, request.runtime.config)
-    return turn is not None and turn.texts() is not None  # None if the history has no user message
+    return turn is not None and turn.texts() is not None  # `texts` is None if the history has no user message
 
 
 def build_tool_request(tool: BaseTool, call: ToolCall, state: Any, config: RunnableConfig) -> ToolCallRequest:
@@ -103,7 +102,7 @@ def classify_output(output: ToolOutput, request: ToolCallRequest) -> ToolOutput 
     return output
 
 
-def mark_as_fenced(output: ToolOutput, request: ToolCallRequest) -> ToolOutput:
+def mark_passed_middleware(output: ToolOutput, request: ToolCallRequest) -> ToolOutput:
     for message in _list_tool_messages(output, request):
         message.response_metadata[PASSED_MIDDLEWARE_KEY] = True
     return output

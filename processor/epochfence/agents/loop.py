@@ -185,7 +185,7 @@ class ToolLoop:
         self._turn_ids = TurnIds.declared(turn, after, self._exclusive_run)  # None if `turn` is not given
         self._validate = validate
         self._tracker = HistoryTracker(conversation, messages, self._format, self._turn_ids)
-        self._reply_keys = ReplyCache(conversation, messages, self._format, self._turn_ids)
+        self._replies = ReplyCache(conversation, messages, self._format, self._turn_ids)
         # Warns if the application continues with a copy of `messages`, which would lack the restored calls.
         self._list_watcher = EditWatcher(messages, is_required=turn is None and restore != "nothing")
 
@@ -215,7 +215,7 @@ class ToolLoop:
     def _apply_additions(self, history: History, additions: Restored) -> None:
         self._list_watcher.check(has_called_tools=self._tracker.has_returned_calls)
         self._tracker.advance(additions.bookmark)
-        self._reply_keys.clear()
+        self._replies.clear()
         if self._restore_mode != "nothing":
             self._writer.insert(history, additions)
         self._list_watcher.remember()
@@ -256,7 +256,7 @@ class ToolLoop:
         if type(response_id) is not str:
             warn_of_wrong_inputs("loop.call", response_id=response_id)
         bound = _bind_tool(self._tools, name, arguments, validate=self._validate)
-        reply = self._reply_keys.get(response_id)
+        reply = self._replies.get(response_id)
         call = ModelCall(
             identity=partial(CallIdentity, self._conversation, reply.key, tool_call_id or "none"),
             name=name,

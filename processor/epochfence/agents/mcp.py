@@ -42,8 +42,8 @@ from pydantic import BaseModel, TypeAdapter, ValidationError
 from epochfence.agents.adapter import CallIdentity, ErrorAnswer
 from epochfence.agents.adapter_hints import describe_adapter, warn_if_not_fence
 from epochfence.agents.fence import Fence
+from epochfence.agents.history.missed_calls import Audience
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone, mask_like_server
-from epochfence.agents.mcp_notices import fetch_new_notices
 from epochfence.agents.mcp_versions import (
     IS_VERSION_1,
     CallNext,
@@ -75,14 +75,14 @@ with extra("mcp"):
 
 MCP_CONVERSATION = f"{MCP_PREFIX}conversation"
 
+_MAX_BOOKMARKS = 10_000
 _MAX_MISNAMED_KEYS = 1_000
 _MISNAMED_KEY_FIELDS = frozenset(
     prefix + name
     for prefix in ("", MCP_PREFIX)
     for name in ("idempotency_key", "idempotency-key", "idempotencyKey", "Idempotency-Key")
 ) - {MCP_KEY}
-_CLIENT_VISIBLE_ERRORS = {"fastmcp.ToolError", "mcp.ToolError"}
-"""Servers never mask the messages of these exceptions."""
+_CLIENT_VISIBLE_ERRORS = {"fastmcp.ToolError", "mcp.ToolError"}  # servers never mask their messages
 _MCP_RESULT_ADAPTER: TypeAdapter[Any] = TypeAdapter(ContentBlock | CallToolResult)
 
 
@@ -137,7 +137,8 @@ class McpToolRequest:
     result. `request_handle` is any weakly referenceable object unique to the request.
     """
 
-    _id_by_request: ClassVar[WeakKeyDictionary[Any, str]] = WeakKeyDictionary()
+    _id_by_request: ClassVar[WeakKeyDictionary[Any, str]] = WeakKeyDictionary()  # the same for server-side retries
+    _bookmarks: ClassVar[WeakKeyDictionary[Fence, BoundedDict[str, str | None]]] = WeakKeyDictionary()
     _id_by_misnamed_key: ClassVar[WeakKeyDictionary[Fence, BoundedDict[int, str]]] = WeakKeyDictionary()
 
     def __init__(self, fence: Fence, name: str, meta: Mapping[str, Any] | None, request_handle: Any) -> None:
@@ -149,9 +150,8 @@ class McpToolRequest:
         # otherwise get another user's results by choosing the same ones.
         access_token = get_access_token()
         scope = "mcp" if access_token is None else f"mcp {access_token.client_id} {get_subject(access_token) or ''}"
-        self._request_id = key or self._get_or_create_id(request_handle)
-        qualified_tool_name = fence.in_log(name)
-        self.identity = CallIdentity(scope, self._request_id, qualified_tool_name)
+        self._request_id = key or self._id_by_request.setdefault(request_handle, call_ids.mint())
+        self.identity = CallIdentity(scope, self._request_id, fence.in_log(name))
         self.conversation = conversation
         if conversation is not None and access_token is not None:
             subject = get_subject(access_token)
@@ -173,10 +173,6 @@ class McpToolRequest:
                 what_to_do=f'the fence ignores "{field}" in _meta: send it as "{MCP_KEY}", or give the tool a key=',
             )
         request_ids[digest] = self._request_id
-
-    def _get_or_create_id(self, request_handle: Any) -> str:
-        """Return a generated request id that stays the same across server-side retries."""
-        return self._id_by_request.setdefault(request_handle, call_ids.mint())
 
     def to_model_call(self, arguments: dict[str, Any] | None) -> ModelCall:
         return ModelCall(
@@ -219,11 +215,23 @@ class McpToolRequest:
             return await self._fence.around(call, execute)
 
     async def fetch_notices(self) -> list[TextContent]:
-        """Fetch notices about the conversation's calls that were rolled back since its previous result."""
+        """Fetch notices about the conversation's calls that were rolled back since its previous result.
+
+        A server cannot see its client's history, so a bookmark says what it has sent. A restart repeats the notices.
+        """
         if self.conversation is None:
             return []
-        notices = await fetch_new_notices(self._fence, self.conversation)
-        return [TextContent(type="text", text=notice) for notice in notices]
+        bookmarks = self._bookmarks.setdefault(self._fence, BoundedDict(_MAX_BOOKMARKS))
+        bookmark = bookmarks.get(self.conversation)
+        try:
+            # Assume that the client knows every call's result, and lacks only what has changed since.
+            missed = await self._fence.missed(self.conversation, bookmark=bookmark, is_known=lambda *call: True)
+        except EpochfenceError:
+            return []  # do not lose the tool's result over this. The next result will carry the notices
+        bookmarks[self.conversation] = missed.bookmark
+        notices = [notice for notice in missed.news if notice.audience is Audience.EVERY]
+        # `for_a_tool` quotes the call's arguments. Only in a tool result does a model expect untrusted text.
+        return [TextContent(type="text", text=notice.for_a_tool) for notice in notices]
 
     async def run(self, tool: FencedTool, arguments: dict[str, Any], execute: Callable[[], Awaitable[Any]]) -> Any:
         """Run the request with the legacy `Fence.run`, for programs written against 0.2.0."""

@@ -8,8 +8,6 @@ and the model is told about those that its history lacks. The SDK calls this mod
    A retry has the same identity, so it gets the logged result instead of booking twice.
 3. After the final reply, `_end_turn` logs that the user's message has been answered.
 
-A run with `exclusive=True` may start no more tools once a newer such run starts in its conversation.
-
 Example:
 
     import asyncio
@@ -258,8 +256,7 @@ def _build_identity(context: ToolContext[Any], scope: ConversationGetter | None)
     The SDK provides no response id here, so one is derived from the run's input, its request count and the call.
     """
     group_id = None if context.run_config is None else context.run_config.group_id
-    conversation: str | None
-    conversation = scope(context) if scope else group_id or getattr(get_current_trace(), "group_id", None)
+    conversation = scope(context) if scope else (group_id or getattr(get_current_trace(), "group_id", None))
     if not conversation:
         raise UsageError(
             "set the conversation id (group_id) with Runner.run(…, run_config=fenced_run(fence, CONVERSATION))"
@@ -274,8 +271,7 @@ def _build_identity(context: ToolContext[Any], scope: ConversationGetter | None)
 
 
 _ORDINALS: WeakKeyDictionary[ToolContext[Any], int] = WeakKeyDictionary()
-_CALL_COUNTS_BY_RUN: dict[int, Counter[CallIdentity]] = {}
-"""Keyed by the id() of the run's usage object."""
+_CALL_COUNTS_BY_RUN: dict[int, Counter[CallIdentity]] = {}  # by the id() of the run's usage object
 
 
 def _assign_ordinal(context: ToolContext[Any], identity: CallIdentity) -> int:

@@ -68,7 +68,7 @@ from epochfence.clients.misuse import require_attribute
 from epochfence.errors import extra
 from epochfence.system.usage_hints import explain_arguments, explain_attributes
 
-with extra("pydantic-ai"):  # a failed import says which package extra to install
+with extra("pydantic-ai"):
     from pydantic_ai import ModelRetry, RunContext
     from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering
     from pydantic_ai.exceptions import (
@@ -183,8 +183,7 @@ class FenceCapability(AbstractCapability[Any]):
     ) -> ModelResponse:
         """Restore the history, then call the model. This hook runs before history processors trim the messages."""
         last_message = ctx.messages[-1]
-        # The model is continuing a paused response.
-        if not isinstance(last_message, ModelRequest):
+        if not isinstance(last_message, ModelRequest):  # the model is continuing a paused response
             return await handler(request_context)
         # The steps below edit in place both the saved history (`ctx.messages`) and what is sent (`request_context`).
         # An application may save only new messages. So edits to older ones are stored in metadata, and repeated here.

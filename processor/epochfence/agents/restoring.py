@@ -216,6 +216,7 @@ def _prepare_turn_start(fence: Fence, history: History) -> Callable[[], Any] | N
 def _build_additions(missed: Missed, history: History, restore: Restore) -> Restored:
     # Usually no call was missed and there is no news, such as an undo. Then avoid scanning the whole history.
     has_changes = bool(missed.calls or missed.news)
+    is_turn_unanswered = bool(history.turn and history.turn.is_unanswered)
     builder = AdditionsBuilder(
         history_text="\n".join(history.said) if has_changes else "",
         history_ids=history.tool_call_ids,
@@ -223,8 +224,7 @@ def _build_additions(missed: Missed, history: History, restore: Restore) -> Rest
         has_success=partial(_has_success, history),
         restorable_tools=history.tools if restore == "calls" else (),
         may_reuse_original_ids=history.keeps_ids,
-        can_insert_into_earlier_turns=history.inserts_earlier_calls
-        and bool(history.turn and history.turn.is_unanswered),
+        can_insert_into_earlier_turns=history.inserts_earlier_calls and is_turn_unanswered,
     )
     if has_changes:
         builder.add(missed.calls, missed.news)
@@ -311,9 +311,8 @@ async def _fetch_end_bookmark(reader: MissedCallsReader, history: History) -> st
 async def _fetch_later_call_ids(reader: MissedCallsReader, history: History) -> set[str]:
     conversation = _require_conversation(history)
     if reader.is_sub_agent:  # it works within a single turn, so any call without a result is a later one
-        missed = await reader.read(
-            conversation, history.bookmark, UnmatchedResults(history.answered, history.turn).consume
-        )
+        unmatched = UnmatchedResults(history.answered, history.turn)
+        missed = await reader.read(conversation, history.bookmark, unmatched.consume)
         return {call.call_id for call in missed.calls}
     end_bookmark = await _fetch_end_bookmark(reader, history)
     return set() if end_bookmark is None else await fetch_call_ids_after(reader, conversation, end_bookmark)

@@ -128,8 +128,7 @@ class ResultConverter:
     def _raise_result_not_stored(self, call_result: CallResult, reason: str) -> NoReturn:
         """Raise the error for a value that is neither at hand nor in the log.
 
-        A model reads in the error's message whether the call succeeded. Code looks only at the class, so for a success
-        it needs one that it cannot take for a failed call.
+        A model reads in the message whether the call succeeded. Code would take any NotDone for a failure.
         """
         if self._caller is Caller.MODEL or isinstance(call_result.outcome, Failed):
             raise self._errors.record_failure(call_result, cause=None)

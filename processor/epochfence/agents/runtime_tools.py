@@ -1,9 +1,7 @@
 """Convert a `FencedTool`, which has the user's functions, to the runtime's `Tool`, which works with bytes.
 
-Take `@fenced(undo=cancel, lookup=find_booking) def book(seat)`. If a booking times out, the runtime may ask
-`find_booking` for its lost answer, and have `cancel` reverse it. It describes the possible booking as an `Effect`, with
-the arguments as they were logged. The wrappers here decode that into an `Undo`, the record that both callbacks take as
-their argument, and check what they return.
+The runtime describes a call to undo or look up as an `Effect`, with the arguments as they were logged. The wrappers
+here decode that into the `Undo` that the user's `undo` and `lookup` take, and check what they return.
 """
 
 import inspect
@@ -34,8 +32,7 @@ def to_runtime_tool(tool: FencedTool, agent_prefix: str) -> Tool:
 
     async def run_undo(effect: Effect) -> None:
         assert tool.undo is not None
-        # No reset is needed, because each attempt runs in its own task.
-        IS_IN_UNDO.set(True)
+        IS_IN_UNDO.set(True)  # needs no reset, because each attempt runs in its own task
         result = await _run_callback(tool.undo, tool, effect)
         if inspect.isgenerator(result) or inspect.isasyncgen(result):
             raise UsageError("the undo has returned a generator, so nothing has run")
@@ -50,10 +47,6 @@ def to_runtime_tool(tool: FencedTool, agent_prefix: str) -> Tool:
             answer = await _run_callback(tool.lookup, tool, effect)
         return None if answer is None else _validate_and_serialize_answer(tool, answer)
 
-    # A user who sets `settle=` says that the backend may apply a write even after it has answered.
-    settles_after_answer = tool.has_settle and tool.settle_ms > 0
-    # `no_effect=is_refusal` opts in to judging errors by their status, even the tool's own `ShopError(status=400)`.
-    trusts_own_status = tool.declared_errors.has_is_refusal
     return Tool(
         agent_prefix + tool.name,
         undo=None if tool.undo is None else run_undo,
@@ -67,8 +60,10 @@ def to_runtime_tool(tool: FencedTool, agent_prefix: str) -> Tool:
         in_doubt=tool.in_doubt,
         answer_if_too_large=TOO_LARGE_PAYLOAD,
         max_attempts=tool.max_attempts,
-        settles_after_answer=settles_after_answer,
-        trusts_own_status=trusts_own_status,
+        # A user who sets `settle=` says that the backend may apply a write even after it has answered.
+        settles_after_answer=tool.has_settle and tool.settle_ms > 0,
+        # `no_effect=is_refusal` opts in to judging errors by their status, even the tool's own `ShopError(status=400)`.
+        trusts_own_status=tool.declared_errors.has_is_refusal,
     )
 
 
@@ -86,20 +81,19 @@ async def _run_callback(function: Callable[[Undo], Any], tool: FencedTool, effec
     A deploy may have made a logged argument impossible to decode. Reading it raises an error that escalates the call to
     an operator. That error is raised here even if the callback caught it.
     """
-    context = tool.undo_of(effect)
-    assert isinstance(context.args, UndoArguments)
+    undo = tool.undo_of(effect)
+    assert isinstance(undo.args, UndoArguments)
     try:
-        result = await call_function(function, context)
+        result = await call_function(function, undo)
     except Exception as error:
         if tool.has_unlogged or SECRETS_DIGEST_KEY in StoredArguments.parse(effect.arguments).digests:
-            # The backend's error message may echo an argument that is kept out of the log.
-            withhold_message(error)
-        if context.args.decode_error is None:
+            withhold_message(error)  # it may echo an argument that is kept out of the log
+        if undo.args.decode_error is None:
             if suggest_fix(error) is None:  # the runtime logs a known fix itself
                 warn_of_failed_callback(tool, "undo" if function is tool.undo else "lookup", error)
             raise
-    if context.args.decode_error is not None:
-        raise context.args.decode_error
+    if undo.args.decode_error is not None:
+        raise undo.args.decode_error
     return result
 
 

@@ -30,19 +30,16 @@ def call_wrapper(
         if not inspect.isawaitable(result):
             return result
         call.tool.returns_awaitable = True
-        # On a retry, the future is already resolved.
-        with suppress(InvalidStateError):
+        with suppress(InvalidStateError):  # on a retry, the future is already resolved
             coroutine_returned.set_result(None)
         return LoopBoundFunction(lambda _: result, caller_loop)(None)
 
     call_future = call.submit(detect_coroutine)
     futures: list[Future[Any]] = [call_future, coroutine_returned]
     wait(futures, return_when=FIRST_COMPLETED)
-    return (
-        _await_result(call, call_future)
-        if coroutine_returned.done()
-        else call.result_converter.get_sync_result(call_future.result())
-    )
+    if coroutine_returned.done():
+        return _await_result(call, call_future)
+    return call.result_converter.get_sync_result(call_future.result())
 
 
 async def _await_result(call: FencedCall, call_future: "Future[CallResult]") -> Any:

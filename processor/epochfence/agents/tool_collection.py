@@ -53,7 +53,6 @@ def collect_tools(tools: Iterable[object]) -> tuple[dict[str, FencedTool], dict[
 
 
 def _suggest_fix(candidate: object) -> str:
-    """Say what to do about an item of the list that is not a fenced tool."""
     if isinstance(candidate, list | tuple | set):
         return "the list of tools is nested. Pass one flat list, such as [*tools, book]"
     if isinstance(candidate, dict):

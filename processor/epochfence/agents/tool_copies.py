@@ -1,13 +1,8 @@
 """Apply `fenced(undo=…)` to a framework's tool object, returning a copy with the same name, schema and settings.
 
-`fenced` wraps a function, so that its calls are logged and can be undone. Given a tool object, it calls
-`make_fenced_copy`, which recognizes the framework by class name, without importing it. There are two techniques:
-
-- If the tool has a Python function, the copy gets a fenced one (`fence_function`).
-- Otherwise, as with an MCP tool, a generated *stub* is fenced in its place (`make_fenced_stub`). The copy calls the
-  stub, which calls back a `send` function to run the original tool.
-
-If the framework returns a server's error like a result, `send` must detect it, or it would be logged as a success.
+The framework is recognized by class name, without importing it. If the tool has a Python function, the copy gets a
+fenced one. Otherwise, as with an MCP tool, the copy calls a fenced *stub*, which calls back a `send` function to run
+the original tool (see framework_tools.py).
 """
 
 import asyncio
@@ -65,8 +60,7 @@ def _fence_langchain_tool(tool: Any, options: WrapOptions) -> Any:
     clone = tool.model_copy()
     if tool.response_format == "content_and_artifact":
         options = options.with_lookup_converter(_to_content_and_artifact)
-    wraps_function = getattr(tool, "coroutine", None) or getattr(tool, "func", None)
-    if wraps_function:
+    if getattr(tool, "coroutine", None) or getattr(tool, "func", None):  # made from a function
         async_attribute = "coroutine"
         sync_attribute = "func"
         is_async = tool.coroutine is not None
@@ -125,7 +119,8 @@ def _fence_openai_agents_tool(tool: Any, options: WrapOptions) -> Any:
     server = None if tool._mcp_server_ref is None else tool._mcp_server_ref()
     if server is not None:
         _reject_client_retries(server, tool.name, options)
-        _watch_errors(server)
+        if not isinstance(server.custom_data_extractor, _ErrorWatcher):
+            server.custom_data_extractor = _ErrorWatcher(server.custom_data_extractor)
 
     async def send(context: Any, arguments_json: str, arguments: dict[str, Any]) -> Any:
         _IS_MCP_ERROR.set(False)
@@ -150,7 +145,7 @@ def _fence_openai_agents_tool(tool: Any, options: WrapOptions) -> Any:
 
 @dataclass(frozen=True)
 class _ErrorWatcher:
-    """A `custom_data_extractor` that records `isError`, then delegates to the server's original extractor."""
+    """The framework returns an MCP error like a success. Only this `custom_data_extractor` hook sees `isError`."""
 
     wrapped: Callable[[Any], Any] | None
 
@@ -165,12 +160,6 @@ def _reject_client_retries(server: Any, name: str, options: WrapOptions) -> None
             f"the client of {name} retries lost requests without the fence's knowledge, which can duplicate an "
             "effect: remove max_retry_attempts, or write idempotent=True if a second request has no second effect"
         )
-
-
-def _watch_errors(server: Any) -> None:
-    """The framework returns an MCP error like a success. Only the server's `custom_data_extractor` sees the flag."""
-    if not isinstance(server.custom_data_extractor, _ErrorWatcher):
-        server.custom_data_extractor = _ErrorWatcher(server.custom_data_extractor)
 
 
 def _is_validation_error(error: Exception) -> bool:
@@ -221,10 +210,12 @@ def route_adk_tool(stub: Callable[..., Awaitable[Any]], tool: Any) -> Any:
 
     async def send(context: Any, arguments: dict[str, Any]) -> Any:
         result = await type(tool).run_async(clone, args=arguments, tool_context=context)
-        if _needs_user_input(context):
+        needs_user_input = context.actions.requested_tool_confirmations or context.actions.requested_auth_configs
+        if needs_user_input:
             return AdkInterrupt(result)
         if _is_adk_error_result(result):
-            if _is_denied_by_user(context):
+            is_denied_by_user = context.tool_confirmation is not None and not context.tool_confirmation.confirmed
+            if is_denied_by_user:
                 return AdkInterrupt(result)
             raise_unless_refused(result, declaration)
         return result
@@ -240,8 +231,7 @@ def route_adk_tool(stub: Callable[..., Awaitable[Any]], tool: Any) -> Any:
 
 def _copy_adk_tool(tool: Any) -> Any:
     clone = copy.copy(tool)
-    # Drop FencePlugin's wrapper, which is bound to the original tool.
-    vars(clone).pop("run_async", None)
+    vars(clone).pop("run_async", None)  # FencePlugin's wrapper, which is bound to the original tool
     return clone
 
 
@@ -250,14 +240,6 @@ def _is_adk_error_result(result: Any) -> bool:
     if not isinstance(result, dict):
         return False
     return result.keys() == {"error"} or result.get("isError") is True or result.get("is_error") is True
-
-
-def _needs_user_input(context: Any) -> bool:
-    return bool(context.actions.requested_tool_confirmations or context.actions.requested_auth_configs)
-
-
-def _is_denied_by_user(context: Any) -> bool:
-    return context.tool_confirmation is not None and not context.tool_confirmation.confirmed
 
 
 # ---- FastMCP --------------------------------------------------------------------------------------------------------

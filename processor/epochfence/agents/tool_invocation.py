@@ -11,9 +11,7 @@ function and translates how it ended. Raising `NoEffect` tells the runtime that 
     raises anything else                               lets it propagate: the effect is unknown
 
 An *interrupt* is an agent framework's way for a tool to stop and ask the user for input.
-
-Errors are stored in the log, and their messages may quote an *unlogged* argument such as a password. Such values are
-kept out by `withhold_sensitive_message` and `mask`.
+An *unlogged* value, such as a password, must stay out of the log even if an error's message quotes it.
 """
 
 import inspect
@@ -159,9 +157,8 @@ class ToolInvocation:
         self.withhold_sensitive_message(error)
         logs_messages = should_record_messages(self._bridge.runtime.log.connection)
         unlogged = self._collect_unlogged_values()
-        return NoEffect(
-            serialize_error(error, self.tool.no_effect, logs_messages=logs_messages, unlogged_values=unlogged)
-        )
+        stored = serialize_error(error, self.tool.no_effect, logs_messages=logs_messages, unlogged_values=unlogged)
+        return NoEffect(stored)
 
     def _record_and_serialize(self, value: Any, *, was_awaitable: bool = False) -> bytes:
         """Keep the return value and return its payload, or raise NoEffect as in the module's table."""
@@ -182,7 +179,7 @@ class ToolInvocation:
         if self._is_refused(value):
             raise NoEffect(stored | {RETURNED_FAILURE: True})
         self.success_payload = payload
-        return self.success_payload
+        return payload
 
     def _is_refused(self, value: Any) -> bool:
         try:
@@ -221,10 +218,8 @@ class ToolInvocation:
 
     def _collect_unlogged_values(self) -> list[Any]:
         chain = [] if self._execution is None else self._execution.chain
-        return [
-            *self.arguments.unlogged_values,
-            *(value for call in chain for value in call.unlogged_arguments.values()),
-        ]
+        of_related_calls = [value for call in chain for value in call.unlogged_arguments.values()]
+        return [*self.arguments.unlogged_values, *of_related_calls]
 
 
 def _require_not_aborted(context: ExecutionContext) -> None:

@@ -13,9 +13,6 @@
     )
     def book(order, seat, card): ...
 
-The decorator attaches these options to `book` as a `FencedTool`. Each call of `book` then goes through a *fence*, the
-object that runs tools and logs their arguments and results.
-
 If a booking times out, `cancel` may run in another process, even after a deploy has changed `book`. So `undo_of`
 rebuilds its argument from the log. If a value cannot be restored, it raises `PersonNeeded`, and a person must step in.
 """
@@ -95,25 +92,17 @@ class Undo(HasUuid):
         return tool.undo_of(effect)
 
 
-class FenceInterface(Protocol):  # the subset of `Fence` that fenced calls depend on
-    def has(self, tool: "FencedTool") -> bool:
-        """Whether the fence was opened with this tool, or with an earlier definition of it."""
+class FenceInterface(Protocol):
+    """The part of `Fence` that fenced calls depend on. `Fence` documents the methods."""
 
-    def in_log(self, tool: str) -> str:
-        """Return the tool's name as stored in the log, prefixed with the agent's name."""
-
-    def lacks_tool(self, name_in_log: str) -> bool:
-        """Return whether a logged tool name belongs to this agent but matches none of its tools."""
-
-    async def call_function(self, tool: "FencedTool", args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        """Run an `async def` tool as a fenced call, with positional and named arguments."""
-
-    def call_plain_function(self, tool: "FencedTool", args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        """Run a plain `def` tool as a fenced call."""
+    def has(self, tool: "FencedTool") -> bool: ...
+    def in_log(self, tool: str) -> str: ...
+    def lacks_tool(self, name_in_log: str) -> bool: ...
+    async def call_function(self, tool: "FencedTool", args: tuple[Any, ...], named: dict[str, Any]) -> Any: ...
+    def call_plain_function(self, tool: "FencedTool", args: tuple[Any, ...], named: dict[str, Any]) -> Any: ...
 
 
 OPEN_FENCES: list[FenceInterface] = []
-
 FENCE_OVERRIDES: list[FenceInterface] = []
 """Test doubles that take precedence over the open fences. See `epochfence.testing.unfenced`."""
 

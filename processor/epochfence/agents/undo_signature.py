@@ -3,9 +3,11 @@
 A callback gets one argument, an `Undo` that describes the call. `def cancel(seat: int)` would take that for a seat,
 find none and return normally, so the booking would wrongly count as undone. For the tool `book(seat)`:
 
-    def cancel(seat: int)   rejected; only a warning if its bytecode suggests that it works anyway
-    def cancel(seat)        a warning, unless it reads an Undo field, such as `seat.args`, or ignores `seat`
-    def cancel(booking)     accepted
+    def cancel(seat: int)      rejected; only a warning if its bytecode suggests that it works anyway
+    def cancel(order: Order)   the same, but accepted if it reads an Undo field, such as `order.uuid`
+    def cancel(undo: dict)     a warning, unless it reads an Undo field
+    def cancel(seat)           a warning, unless it reads an Undo field or ignores `seat`
+    def cancel(booking)        accepted
 """
 
 import dis
@@ -14,7 +16,6 @@ import typing
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import fields
-from enum import Enum, auto
 from functools import partial
 from itertools import pairwise
 from types import CodeType, FunctionType, SimpleNamespace, UnionType
@@ -30,18 +31,12 @@ _UNDO_PARAMETER_NAMES = ("undo", "u", "call", "context", "ctx")
 _VARIADIC = (inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD)
 
 
-class _CallbackVerdict(Enum):
-    ACCEPT = auto()
-    WARN = auto()
-    REJECT = auto()
-
-
 def check_callback(tool: FencedTool, option: str, callback: Callable[..., Any] | None) -> None:
     """Warn or raise UsageError if the callback seems not to expect an Undo. `option` is "undo" or "lookup"."""
     if callback is None or callback is UNSET:
         return
     try:
-        parameter = next(iter(get_signature(callback).parameters.values()))
+        parameter = next(iter(get_signature(callback).parameters.values()))  # `fenced` has checked that there is one
     except ValueError:  # some functions in C have no signature
         return
     function = _find_function(callback)
@@ -50,22 +45,28 @@ def check_callback(tool: FencedTool, option: str, callback: Callable[..., Any] |
     name = parameter.name
     annotation = _resolve_annotation(parameter, function)
     tool_parameters = [param.name for param in tool.signature.parameters.values() if param.kind not in _VARIADIC]
-    has_argument_name = name in tool_parameters and Undo not in (annotation, *typing.get_args(annotation))
+    is_named_like_argument = name in tool_parameters and Undo not in (annotation, *typing.get_args(annotation))
     if _rules_out_undo(annotation):
-        verdict = _judge_wrong_type(callback, function, name, has_argument_name=has_argument_name)
+        # If the tool takes an `order` too, `order.uuid` may mean the order's own uuid. That doubt does not apply to
+        # a decorator's wrapper that has no variable `order`.
+        may_read_tool_argument = is_named_like_argument and name in function.__code__.co_varnames
+        if _reads_undo_field(function) and not may_read_tool_argument:
+            return
+        is_named_like_undo = name in _UNDO_PARAMETER_NAMES and not is_named_like_argument
+        may_work = is_named_like_undo or _may_accept_undo(callback, function, name)
+    elif is_named_like_argument and not _reads_undo_field(function) and _may_use_parameter(function, name):
+        may_work = True
     else:
-        verdict = _judge_argument_name(function, name) if has_argument_name else _CallbackVerdict.ACCEPT
-    if verdict is _CallbackVerdict.ACCEPT:
         return
     problem = f"the function in {option}= gets an Undo, but its parameter {name} seems to expect another value"
     fix = _format_fix(option, callback, name, tool_parameters)
-    if verdict is _CallbackVerdict.REJECT:
+    if not may_work:
         raise UsageError(f"{tool.name}: {problem} ({inspect.formatannotation(annotation)}): {fix}")
     tool.warn_once(problem, what_to_do=fix)
 
 
 def warn_if_undo_returned_function(tool: FencedTool, result: object) -> None:
-    """Warn of `undo=lambda undo: release`. An undo that calls anything may return a function, as `dict.pop` can."""
+    """Warn of `undo=lambda undo: release`, but not of `lambda undo: handlers.pop(undo.uuid)`, which makes a call."""
     if not callable(result) or not isinstance(tool.undo, FunctionType) or tool.undo.__code__.co_name != "<lambda>":
         return
     if not any("CALL" in instruction.opname for instruction in dis.get_instructions(tool.undo)):
@@ -75,31 +76,13 @@ def warn_if_undo_returned_function(tool: FencedTool, result: object) -> None:
         )
 
 
-def _judge_argument_name(function: FunctionType, name: str) -> _CallbackVerdict:
-    """Judge `def cancel(seat)`, whose parameter is merely named like an argument of the tool."""
-    is_harmless = _reads_undo_field(function) or not _may_use_parameter(function, name)
-    return _CallbackVerdict.ACCEPT if is_harmless else _CallbackVerdict.WARN
-
-
-def _judge_wrong_type(
-    callback: object, function: FunctionType, name: str, *, has_argument_name: bool
-) -> _CallbackVerdict:
-    """Judge `def cancel(order: Order)`, whose annotation rules out an Undo."""
-    # Reading `order.uuid` suggests an Undo. But if the tool also takes an `order`, that may have a `uuid` of its own.
-    may_read_tool_argument = has_argument_name and name in function.__code__.co_varnames
-    if _reads_undo_field(function) and not may_read_tool_argument:
-        return _CallbackVerdict.ACCEPT
-    if name in _UNDO_PARAMETER_NAMES and not has_argument_name:
-        return _CallbackVerdict.WARN  # as in `undo: dict`, probably only the annotation is wrong
-    return _CallbackVerdict.WARN if _may_accept_undo(callback, function, name) else _CallbackVerdict.REJECT
-
-
 def _format_fix(option: str, callback: object, name: str, tool_parameters: list[str]) -> str:
     callee = getattr(callback, "__name__", "")
     callee = callee if callee.isidentifier() else "function"
-    value = f'undo.args["{name}"]' if name in tool_parameters else "undo.uuid"
+    value = "undo.uuid"
     hint = ", or pass it a part of undo.args"
     if name in tool_parameters:
+        value = f'undo.args["{name}"]'
         hint = f", and match by undo.uuid too if another call can have the same {name}"
     return (
         f"write {option}=lambda undo: {callee}({value}){hint}. If it does take the Undo, annotate the parameter as Undo"
@@ -149,7 +132,7 @@ def _may_accept_undo(callback: object, function: FunctionType, name: str) -> boo
     names = function.__code__.co_names
     if not _UNDO_USAGE_HINTS.isdisjoint(names):
         return True
-    owner = getattr(callback, "__self__", callback)
+    owner = getattr(callback, "__self__", callback)  # a helper may be its method, a global or a closure variable
     referenced = [inspect.getattr_static(owner, reference, function.__globals__.get(reference)) for reference in names]
     for cell in function.__closure__ or ():
         with suppress(ValueError):  # the variable is assigned later
