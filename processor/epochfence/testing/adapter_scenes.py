@@ -14,8 +14,8 @@ the model, and "take back" for roll back.
 import asyncio
 import re
 from abc import ABC, abstractmethod
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass, field
 from email.message import Message
 from itertools import count
@@ -155,11 +155,9 @@ class _Harness:
         if not self.driver.has_history:
             raise SkipTest("this adapter sees no history")
 
-    @asynccontextmanager
-    async def open_fence(self) -> AsyncIterator[Fence]:
+    def open_fence(self) -> AbstractAsyncContextManager[Fence]:
         """Open a new fence on the same log. Each block simulates one process lifetime."""
-        async with Fence.open([self.book], connection=self.cluster.connect(), answer_timeout_ms=20_000) as fence:
-            yield fence
+        return Fence.open([self.book], connection=self.cluster.connect(), answer_timeout_ms=20_000)
 
     def tool_call(self, tool: str = "book", **arguments: Any) -> Ask:
         return Ask(tool, arguments, f"call_{next(self._call_counter)}")
@@ -171,6 +169,10 @@ class _Harness:
         script = Script(*tool_calls)
         await self.driver.turn(fence, {"book": self.book, **tools}, script)
         return script
+
+    async def turn_in_new_fence(self, *tool_calls: Ask, **tools: Any) -> Script:
+        async with self.open_fence() as fence:
+            return await self.turn(fence, *tool_calls, **tools)
 
 
 _Scenario = Callable[[_Harness], Awaitable[None]]
@@ -212,8 +214,7 @@ def _assert_model_saw(script: Script, text: str, times: int = 1) -> None:
 
 @_scenario("an answer in time")
 async def _check_timely_result(harness: _Harness) -> None:
-    async with harness.open_fence() as fence:
-        script = await harness.turn(fence, harness.tool_call(seat=1), harness.tool_call(seat=2))
+    script = await harness.turn_in_new_fence(harness.tool_call(seat=1), harness.tool_call(seat=2))
     _assert_model_saw(script, "is yours", times=2)
     _assert_equal(harness.seats, [1, 2], "seats")
 
@@ -237,8 +238,7 @@ async def _check_failure_after_effect(harness: _Harness) -> None:
 
 @_scenario("a failure without an effect is explained")
 async def _check_failure_without_effect(harness: _Harness) -> None:
-    async with harness.open_fence() as fence:
-        script = await harness.turn(fence, *harness.bookings(_SOLD_OUT, _INVALID, 1))
+    script = await harness.turn_in_new_fence(*harness.bookings(_SOLD_OUT, _INVALID, 1))
     _assert_model_saw(script, "had no effect: HTTP Error 422: no such seat")
     _assert_model_saw(script, "had no effect: seat 93 is sold out")
     _assert_equal(harness.seats, [1], "seats")
@@ -246,8 +246,7 @@ async def _check_failure_without_effect(harness: _Harness) -> None:
 
 @_scenario("the model corrects refused arguments")
 async def _check_invalid_arguments(harness: _Harness) -> None:
-    async with harness.open_fence() as fence:
-        script = await harness.turn(fence, harness.tool_call(), harness.tool_call(seat=1))
+    script = await harness.turn_in_new_fence(harness.tool_call(), harness.tool_call(seat=1))
     _assert_model_saw(script, _BEING_UNDONE, times=0)
     _assert_equal((harness.attempted_seats, harness.seats), ([1], [1]), "starts and seats")
 
@@ -262,9 +261,8 @@ async def _check_reused_tool_call_id(harness: _Harness) -> None:
 
 @_scenario("a renamed tool is fenced alike")
 async def _check_renamed_tool(harness: _Harness) -> None:
-    async with harness.open_fence() as fence:
-        tool_calls = [harness.tool_call("reserve", seat=seat) for seat in (1, _SLOW, _SOLD_OUT)]
-        script = await harness.turn(fence, *tool_calls, reserve=harness.book)
+    tool_calls = [harness.tool_call("reserve", seat=seat) for seat in (1, _SLOW, _SOLD_OUT)]
+    script = await harness.turn_in_new_fence(*tool_calls, reserve=harness.book)
     for text in ("is yours", _BEING_UNDONE, "had no effect: seat 93 is sold out"):
         _assert_model_saw(script, text)
     _assert_equal(harness.seats, [1], "seats")
@@ -276,8 +274,7 @@ async def _check_equal_calls_from_one_tool(harness: _Harness) -> None:
         """Book a seat twice."""
         return f"{await harness.book(seat)}, and {await harness.book(seat)}"
 
-    async with harness.open_fence() as fence:
-        script = await harness.turn(fence, harness.tool_call("twice", seat=1), twice=twice)
+    script = await harness.turn_in_new_fence(harness.tool_call("twice", seat=1), twice=twice)
     _assert_model_saw(script, "is yours", times=2)
     _assert_equal(harness.seats, [1, 1], "seats")
 
@@ -338,28 +335,23 @@ async def _run_turn_and_lose_history(harness: _Harness, *tool_calls: Ask, **tool
 @_scenario("a lost call is restored once")
 async def _check_lost_call(harness: _Harness) -> None:
     harness.skip_without_history()
-    async with harness.open_fence() as fence:
-        await harness.turn(fence, harness.tool_call(seat=1))
+    await harness.turn_in_new_fence(harness.tool_call(seat=1))
     await _run_turn_and_lose_history(harness, *harness.bookings(2, _FAILS_AFTER_WRITE, _SOLD_OUT))
     for seat in (3, 4):
-        async with harness.open_fence() as fence:
-            script = await harness.turn(fence, harness.tool_call(seat=seat))
+        script = await harness.turn_in_new_fence(harness.tool_call(seat=seat))
         # Expect exactly one answer for each booked seat, in order, and none for the two failed calls.
         is_in_order = [f"seat {n} is" in text for n, text in enumerate(script.answers, 1)]
-        booked_seats = range(1, seat + 1)
-        _assert_equal(is_in_order, [True] * len(booked_seats), "answers")
+        _assert_equal(is_in_order, [True] * seat, "answers")
     _assert_equal(harness.seats, [1, 2, 3, 4], "seats")
 
 
 @_scenario("a lost call with a reused tool call id is restored")
 async def _check_lost_call_with_reused_id(harness: _Harness) -> None:
     harness.skip_without_history()
-    async with harness.open_fence() as fence:
-        await harness.turn(fence, Ask("book", {"seat": 1}, "call_0"))
+    await harness.turn_in_new_fence(Ask("book", {"seat": 1}, "call_0"))
     await _run_turn_and_lose_history(harness, Ask("book", {"seat": 2}, "call_0"))
     for _ in range(2):
-        async with harness.open_fence() as fence:
-            script = await harness.turn(fence)
+        script = await harness.turn_in_new_fence()
         _assert_model_saw(script, "seat 1 is yours")
         _assert_model_saw(script, "seat 2 is yours")
 
@@ -367,11 +359,9 @@ async def _check_lost_call_with_reused_id(harness: _Harness) -> None:
 @_scenario("the lost call of a tool that the agent lacks is restored as a note")
 async def _check_lost_call_of_removed_tool(harness: _Harness) -> None:
     harness.skip_without_history()
-    async with harness.open_fence() as fence:
-        await harness.turn(fence)
+    await harness.turn_in_new_fence()
     await _run_turn_and_lose_history(harness, harness.tool_call("reserve", seat=1), reserve=harness.book)
-    async with harness.open_fence() as fence:
-        script = await harness.turn(fence)
+    script = await harness.turn_in_new_fence()
     _assert_equal(script.answers, [], "answers")
     _assert_model_saw(script, "book(seat=1) was done")
     _assert_model_saw(script, "is yours", times=0)
@@ -380,8 +370,7 @@ async def _check_lost_call_of_removed_tool(harness: _Harness) -> None:
 @_scenario("the model fetches the answer that a note leaves out")
 async def _check_recall_of_omitted_result(harness: _Harness) -> None:
     harness.skip_without_history()
-    async with harness.open_fence() as fence:
-        await harness.turn(fence)
+    await harness.turn_in_new_fence()
     await _run_turn_and_lose_history(harness, harness.tool_call("reserve", seat=1), reserve=harness.book)
     async with harness.open_fence() as fence:
         script = await harness.turn(fence, recall_call=recall_tool(fence))
@@ -393,8 +382,7 @@ async def _check_recall_of_omitted_result(harness: _Harness) -> None:
 @_scenario("a trimmed history lacks nothing")
 async def _check_trimmed_history(harness: _Harness) -> None:
     harness.skip_without_history()
-    async with harness.open_fence() as fence:
-        await harness.turn(fence, harness.tool_call(seat=1))
+    await harness.turn_in_new_fence(harness.tool_call(seat=1))
     await harness.driver.trim()
     async with harness.open_fence() as fence:
         _assert_model_saw(await harness.turn(fence), "is yours", times=0)
@@ -424,8 +412,7 @@ async def _check_lost_sub_agent_call(harness: _Harness) -> None:
         helper = harness.driver.sub_agent(fence, {"book": harness.book}, Script(harness.tool_call(seat=2)))
         await harness.turn(fence, harness.tool_call("helper", request="a seat"), helper=helper)
         await harness.driver.load(saved)
-    async with harness.open_fence() as fence:
-        script = await harness.turn(fence)
+    script = await harness.turn_in_new_fence()
     _assert_equal(script.answers, [], "answers")
     _assert_model_saw(script, "book(seat=2) was done")
     _assert_model_saw(script, "is yours", times=0)

@@ -21,15 +21,11 @@ class BusyThreads:
         self.ignored = {thread for thread in threading.enumerate() if not thread.name.startswith("ThreadPoolExecutor")}
 
     def find(self) -> list[threading.Thread]:
-        """Return the watched threads that are currently busy."""
-        watched = [thread for thread in threading.enumerate() if self._is_watched(thread)]
+        watched = [thread for thread in threading.enumerate() if thread not in self.ignored and _is_foreign(thread)]
         if not watched:
             return []
         frames = read_current_frames()
         return [thread for thread in watched if not _is_idle(frames.get(thread.ident or 0))]
-
-    def _is_watched(self, thread: threading.Thread) -> bool:
-        return thread not in self.ignored and not _is_internal(thread)
 
 
 def read_current_frames() -> dict[int, FrameType]:
@@ -44,9 +40,9 @@ def read_current_frames() -> dict[int, FrameType]:
                 gc.enable()
 
 
-def _is_internal(thread: threading.Thread) -> bool:
-    """Return whether this is the current thread or an epochfence worker, whose jobs the loop already tracks."""
-    return thread.name.startswith("epochfence") or thread is threading.current_thread()
+def _is_foreign(thread: threading.Thread) -> bool:
+    """False for the current thread and for epochfence's workers, whose jobs the loop already tracks."""
+    return not thread.name.startswith("epochfence") and thread is not threading.current_thread()
 
 
 def _is_idle(frame: FrameType | None) -> bool:

@@ -56,7 +56,6 @@ class PassThroughFence:
         return False
 
     async def call_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        """Call an async tool."""
         with self.intercept_calls(DirectCall.new(tool)):
             return await await_fully(tool.function(*args, **named))
 

@@ -14,8 +14,7 @@ from epochfence.protocol.events import Compensation
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.testing.virtual_time import NothingWillComeError, VirtualTimeLoop
 
-_MAX_FAILURES = 50
-"""About four hours of retries."""
+_MAX_FAILURES = 50  # about four hours of retries
 _LONG_SLEEP_S = 60
 
 
@@ -34,8 +33,7 @@ class EndlessUndoDetector:
             del self._failures_by_call[event.call_id]
             return
         reason, detail = parse_event_reason(event.event_id)
-        if not reason:
-            # Without a reason code, the event came from the test itself and not from a compensator.
+        if not reason:  # the event came from the test itself and not from a compensator
             return
         self._failures_by_call[event.call_id] += 1
         if self._failures_by_call[event.call_id] < _MAX_FAILURES:
@@ -43,11 +41,8 @@ class EndlessUndoDetector:
         del self._failures_by_call[event.call_id]
         if not any(map(_is_test_sleeping, asyncio.all_tasks())):
             cause = f"{reason.removeprefix(ERROR_PREFIX)}: {detail}"
-            loop.abort(
-                UndoKeepsFailingError(
-                    f"the test would wait forever, because the undo of {event.call_id} keeps failing: {cause}"
-                )
-            )
+            message = f"the test would wait forever, because the undo of {event.call_id} keeps failing: {cause}"
+            loop.abort(UndoKeepsFailingError(message))
 
 
 def _is_test_sleeping(task: "asyncio.Task[Any]") -> bool:

@@ -3,7 +3,6 @@
 Clients append events (calls, timeouts, results, compensations) through a `MemoryConnection`, and the processor writes
 one decision per event. The serialization, the partition task and the watchdog, which times out overdue calls, are
 production code. Only Kafka is faked, so there are no lost records, crashes or aborted transactions.
-The `explain_*` decorators only add a usage hint to the error for a wrong call.
 """
 
 import asyncio
@@ -81,8 +80,7 @@ class MemoryCluster:
         self._partitions = [
             MemoryPartition(n, self.facts, parameters, watchdog_grace_ms, snapshot_interval) for n in range(partitions)
         ]
-        # Used as an ordered set, so that connections are notified in a deterministic order.
-        self._connections: dict[MemoryConnection, None] = {}
+        self._connections: dict[MemoryConnection, None] = {}  # an ordered set, to notify them deterministically
         self._is_reachable = True
         self._is_processor_running = True
         self._endless_undo_detector = EndlessUndoDetector()

@@ -114,7 +114,10 @@ class MemoryFence(Fence):
             stack.enter_context(injector.check_on_exit())
             tools_by_name, _ = collect_tools(tools)
             for tool in tools_by_name.values():
-                overrides = injector.wrap_functions(tool) | _build_time_overrides(timeout, settle)
+                overrides: dict[str, Any] = {"function": injector.wrap_tool(tool), "undo": injector.wrap_undo(tool)}
+                for option, seconds in (("timeout", timeout), ("settle", settle)):
+                    if seconds is not None:
+                        overrides[f"{option}_ms"] = int(to_seconds(option, seconds) * 1000)
                 stack.enter_context(patch.multiple(tool, **overrides))
             async with super().open(tools, connection=cluster.connect(), on_attention=alert, **options) as base_fence:
                 fence = cast(MemoryFence, base_fence)
@@ -172,24 +175,12 @@ class MemoryFence(Fence):
         return record.status is Status.COMPENSATING and record.tool in map(self.in_log, self.tools)
 
 
-def _build_time_overrides(timeout: float | timedelta | None, settle: float | timedelta | None) -> dict[str, Any]:
-    overrides: dict[str, Any] = {}
-    for option, seconds in {"timeout": timeout, "settle": settle}.items():
-        if seconds is not None:
-            overrides[f"{option}_ms"] = int(to_seconds(option, seconds) * 1000)
-    return overrides
-
-
 class _FaultInjector:
     def __init__(self) -> None:
         self.faults_by_tool: defaultdict[str, deque[_Fault]] = defaultdict(deque)
         self._loop = asyncio.get_running_loop()
         self._undo_failures: Counter[str] = Counter()
-        self._broken_undos: dict[str, tuple[str, Exception]] = {}
-        """Maps a call's idempotency key to its tool name and its last undo error."""
-
-    def wrap_functions(self, tool: FencedTool) -> dict[str, Any]:
-        return {"function": self._wrap_tool(tool), "undo": self._wrap_undo(tool)}
+        self._broken_undos: dict[str, tuple[str, Exception]] = {}  # idempotency key -> (tool name, last error)
 
     @contextmanager
     def check_on_exit(self) -> Iterator[None]:
@@ -204,7 +195,7 @@ class _FaultInjector:
         if unused:
             raise AssertionError(f"the fault {', '.join(unused)} was never triggered: call the tool after injecting it")
 
-    def _wrap_tool(self, tool: FencedTool) -> Callable[..., Any]:
+    def wrap_tool(self, tool: FencedTool) -> Callable[..., Any]:
         function = tool.function
 
         @wraps(function)
@@ -243,14 +234,13 @@ class _FaultInjector:
         if fault is _Fault.LATE:
             yield max(this_call().deadline_s - self._loop.time(), 0) + _PAST_DEADLINE_S
         elif fault is _Fault.LOST_RESPONSE:
-            # An error response is lost just like a successful one.
-            with suppress(Exception):
+            with suppress(Exception):  # an error response is lost just like a successful one
                 yield 0
             raise ConnectionResetError("injected fault: the answer is lost")
         else:
             yield 0
 
-    def _wrap_undo(self, tool: FencedTool) -> Callable[[Undo], Any] | None:
+    def wrap_undo(self, tool: FencedTool) -> Callable[[Undo], Any] | None:
         original_undo = tool.undo
         if original_undo is None:
             return None

@@ -38,9 +38,12 @@ _MEMORY_FENCE_ATTRIBUTES = ("delay_next", "lose_next_request", "lose_next_answer
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_makereport(call: "pytest.CallInfo[None]") -> None:
     """Add the fix to the failure of a test that misused a fixture, or forgot to await `probe`."""
-    error = None if call.excinfo is None else call.excinfo.value
-    if type(error) is TypeError and call.excinfo is not None:
-        statement = linecache.getline(str(call.excinfo.traceback[-1].path), call.excinfo.traceback[-1].lineno + 1)
+    if call.excinfo is None:
+        return
+    error = call.excinfo.value
+    if type(error) is TypeError:
+        frame = call.excinfo.traceback[-1]
+        statement = linecache.getline(str(frame.path), frame.lineno + 1)
         for pattern, usage in _USAGE_BY_MISUSE.items():
             if re.search(pattern, statement):
                 error.add_note(usage)

@@ -113,10 +113,8 @@ class _PacingSelector(selectors.DefaultSelector):
         self._loop = loop
         self._busy_threads = BusyThreads()
         self._ignored_sockets: dict[int, selectors.SelectorKey] = {}
-        self._unapplied_s = 0.0
-        """Elapsed real time not yet added to the virtual clock."""
-        self._idle_s = 0.0
-        """Real time that the loop has waited since the last event."""
+        self._unapplied_s = 0.0  # elapsed real time not yet added to the virtual clock
+        self._idle_s = 0.0  # real time that the loop has waited since the last event
         self._resumed_at_s = math.inf
         self._resumed_cpu_s = 0.0
 
@@ -142,7 +140,7 @@ class _PacingSelector(selectors.DefaultSelector):
     def _advance_clock(self, until_timer_s: float) -> list[Any]:
         if self._loop._jobs:
             return self._wait_in_real_time(until_timer_s)
-        if self._loop.waits_for_threads:
+        if self._loop._client_jobs:
             return self._wait_for_client_job(until_timer_s)
         # Check threads before polling for events. A thread posts its result before it becomes idle, so this order
         # cannot miss both.

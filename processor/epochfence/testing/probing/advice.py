@@ -1,4 +1,4 @@
-"""The advice printed in the report of `probe`, which tests a user's tool and undo against a backend.
+"""The advice printed in the report of `probe`.
 
 `FIX_BY_CHECK` has the default advice for each failed check. A `*_FIX` replaces it when the cause is more specific, and
 a `*_HINT` is appended to it. A `*_NOTE` is an observation that does not fail a check.

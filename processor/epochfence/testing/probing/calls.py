@@ -1,11 +1,9 @@
 """Simulate one call of a `@fenced` tool, without a log, for `probe`, which tests a user's tool against its backend.
 
-A typical scenario books a seat, pretends that the result was lost, and checks that the undo still frees the seat.
 Values pass through the real serialization, so the undo sees only what it would get from the log.
 
-A scenario calls `ProbedCall.prepare` once, and then `attempt`, `undo` and `look_up` in any order. The *lookup* is the
-user's function that searches the backend for a lost result. A *nested* call is one that the tool makes to another
-`@fenced` tool: if `book_trip` calls `book_seat` and then fails, its retry gets the same seat without booking again.
+A scenario calls `ProbedCall.prepare` once, and then `attempt`, `undo` and `look_up` in any order. A *nested* call is
+one to another `@fenced` tool: if `book_trip` calls `book_seat` and then fails, its retry does not book again.
 """
 
 import asyncio
@@ -38,14 +36,10 @@ from epochfence.testing.probing.workers import call_without_blocking
 
 
 class ProbedCall:
-    """A call and its serialized values.
-
-    `keyed_calls` is shared by all calls of a scenario. It holds the nested calls that have a deduplication key and have
-    not been undone, by call id.
-    """
+    """`keyed_calls`, shared by a scenario, has the nested calls with a `key=` that were not undone, by call id."""
 
     def __init__(self, arguments: CallArguments, keyed_calls: "dict[str, ProbedCall]") -> None:
-        self.tool = arguments.tool  # the user's function and its `@fenced` options
+        self.tool = arguments.tool
         self._result_codec = self.tool.parameters.codecs["return"]
         self._arguments = arguments
         self._keyed_calls = keyed_calls
@@ -54,29 +48,23 @@ class ProbedCall:
             # The first id is the current one. The others serve calls made before a deploy.
             self._keyed_call_id = list_key_call_ids(arguments, self.tool.key, former_names=[], model_call=None)[0]
         self._this_call = replace(DirectCall.new(self.tool), arguments=arguments.body, attempt=0)
-        """What `this_call()` returns inside the tool."""
         self._runtime_tool = to_runtime_tool(_with_nonblocking_callbacks(self.tool), agent_prefix="")
-        """The tool with an undo and a lookup that take serialized values."""
         self._loop = asyncio.get_running_loop()
         self._epoch = 1  # as in production, each undo gets a higher fencing token
-        self.traffic: Traffic | None = None
-        """Set by the caller before an attempt, to record its network exchanges. None for nested calls."""
+        self.traffic: Traffic | None = None  # set before an attempt, to record its exchanges; None for nested calls
 
         # Set by `prepare`.
         self._before_state: bytes | None = None
         self._labels: dict[str, str] = {}
 
         # Updated by each attempt.
-        self.stored_result: bytes | None = None
-        """The serialized result of the latest successful attempt."""
+        self.stored_result: bytes | None = None  # of the latest successful attempt
         self.return_value: Any = None
         self.error: Exception | None = None
-        self.declares_no_effect = False
-        """Whether the tool's options say that this error or return value, such as `SoldOut`, changed nothing."""
+        self.declares_no_effect = False  # `no_effect=` covers the error, or `refused=` the return value
         self.returned_awaitable = False
         self._nested_calls: list[ProbedCall] = []
-        self._reusable_nested_calls: list[ProbedCall] = []
-        """Successful nested calls of earlier attempts, which this attempt has not repeated yet."""
+        self._reusable_nested_calls: list[ProbedCall] = []  # earlier successes that this attempt has not repeated yet
 
     @property
     def has_succeeded(self) -> bool:
@@ -124,9 +112,9 @@ class ProbedCall:
         with self._record_attempt():
             self.return_value = self.tool.function(*args, **kwargs)
             self.returned_awaitable = inspect.isawaitable(self.return_value)
-            if self.returned_awaitable and self.is_on_loop_thread:  # waiting for the loop below would deadlock
-                raise MisplacedError(f"{self.tool.name} is a plain function: make it `async def`")
             if self.returned_awaitable:
+                if self.is_on_loop_thread:  # waiting for the loop below would deadlock
+                    raise MisplacedError(f"{self.tool.name} is a plain function: make it `async def`")
                 future = asyncio.run_coroutine_threadsafe(await_fully(self.return_value), self._loop)
                 self.return_value = future.result()
 
@@ -141,11 +129,9 @@ class ProbedCall:
         self._this_call = replace(self._this_call, attempt=self._this_call.attempt + 1, deadline_s=deadline_s)
         self._reusable_nested_calls = [nested for nested in self._nested_calls if nested.has_succeeded]
         self.error = None
+        interceptor = _NestedCallInterceptor(self, self._loop)
         try:
-            with (
-                _NestedCallInterceptor(self, self._loop).intercept_calls(self._this_call),
-                attribute_sends_to(self.traffic),
-            ):
+            with interceptor.intercept_calls(self._this_call), attribute_sends_to(self.traffic):
                 yield
                 is_lazy = inspect.isgenerator(self.return_value) or isinstance(self.return_value, map)
                 # A generator has done no work yet, so run it while its calls are still intercepted. With a return
@@ -153,8 +139,7 @@ class ProbedCall:
                 if is_lazy and not self._result_codec.is_annotated:
                     self.return_value = list(self.return_value)
             reject_lazy_result(self.tool.function, self.return_value)  # rejects, say, a coroutine that was not awaited
-            is_refusal = self.tool.refused
-            self.declares_no_effect = is_refusal is not None and bool(is_refusal(self.return_value))
+            self.declares_no_effect = self.tool.refused is not None and bool(self.tool.refused(self.return_value))
             if not self.declares_no_effect:
                 _, self.stored_result = serialize_result(self._result_codec, self.return_value)
         except Exception as error:  # noqa: BLE001 - the scenario inspects it
@@ -208,16 +193,8 @@ class ProbedCall:
             deadline_s=self._loop.time() + self.tool.timeout_ms / 1000,
             attempt=1,
         )
-        return Effect(
-            call.call_id,
-            self._arguments.body,
-            key,
-            result,
-            before=self._before_state,
-            labels=self._labels,
-            is_last=True,
-            run=run,
-        )
+        body = self._arguments.body
+        return Effect(call.call_id, body, key, result, self._before_state, self._labels, is_last=True, run=run)
 
     async def open_nested_call(self, arguments: CallArguments) -> "ProbedCall":
         """Create a nested call, or reuse a successful one from a previous attempt or with the same key."""
@@ -282,5 +259,5 @@ def _with_nonblocking_callbacks(tool: FencedTool) -> FencedTool:
 
 def bind_arguments(tool: FencedTool, args: tuple[Any, ...], kwargs: dict[str, Any]) -> CallArguments:
     arguments = dict(tool.signature.bind(*args, **kwargs).arguments)
-    owner = arguments.pop("self", UNSET)
-    return CallArguments(tool, arguments, tool.name, instance=owner)
+    instance = arguments.pop("self", UNSET)
+    return CallArguments(tool, arguments, tool.name, instance=instance)

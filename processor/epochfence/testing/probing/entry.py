@@ -1,9 +1,6 @@
 """The entry points `probe` and `probe_blocking`, which test a tool's undo and lookup against a test backend.
 
-The lookup searches the backend for a call's effect, which may appear up to `settle` seconds after its timeout.
-
-Both skip the checks that do not apply to the tool, run each scenario (a lost request, a late result and so on), and
-restore the backend in between. `run_check` records a failure and carries on. `add_skip` never overwrites a result.
+They run each scenario that applies (a lost request, a late result and so on), and restore the backend in between.
 """
 
 import asyncio
@@ -64,7 +61,7 @@ async def probe(
     - `refused`: overrides for `arguments` that make the backend reject the call.
     - `other`: for a tool with `key`, overrides for `arguments` that produce a different key.
     - `context`: for a tool object: LangChain's config, OpenAI's context, Pydantic AI's deps, or ADK's session state.
-    - `limit`: seconds after which a function counts as hanging. Default: `timeout + settle`, and at least 5.
+    - `limit`: seconds until a function counts as hanging. Default: `(max_timeout or timeout) + settle`, at least 5.
     - `network`: whether to fail each network exchange of the tool in turn. That takes up to six calls for each.
 
     It uses the real clock, and needs no fence. Raises UsageError if the tool is not fenced.
@@ -173,9 +170,8 @@ def _find_skip_reason(session: ProbeSession, check: ProbeCheck) -> str | None:
         return "the tool does not say idempotent=True"
     if check is ProbeCheck.REFUSAL and session.refused_overrides is None:
         return "give refused=, with arguments that the backend refuses"
-    needs_equal_call = check is ProbeCheck.UNDO_SPARES_EQUAL_CALL or (
-        check is ProbeCheck.LOOKUP_IGNORES_EQUAL_CALL and tool.undo is None
-    )
+    is_lookup_only_check = check is ProbeCheck.LOOKUP_IGNORES_EQUAL_CALL and tool.undo is None
+    needs_equal_call = check is ProbeCheck.UNDO_SPARES_EQUAL_CALL or is_lookup_only_check
     if needs_equal_call and not session.can_make_sibling:
         return "equal calls of a tool with a key are one call: give other=, with arguments for another key"
     return None
@@ -197,7 +193,7 @@ async def _run_probe(session: ProbeSession) -> None:
     except ProbeStoppedError:
         skip_reason = "the probe had to stop"
     for check in ProbeCheck:
-        results.add_skip(check, skip_reason)
+        results.add_skip(check, skip_reason)  # affects only the checks without a result
 
 
 def _require_fence_opens(tool: FencedTool) -> None:

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from enum import Enum
 from weakref import WeakKeyDictionary, WeakSet
 
+# A simulated outage ends at either limit, because a tool may retry forever.
 _MAX_OUTAGE_S = 10.0
 _MAX_REFUSALS = 300
-"""A simulated outage ends at either limit, because a tool may retry forever."""
 
 CLOSE_HEADER = b"Connection: close\r\n"
 _FINAL_STATUS_LINE = re.compile(rb"HTTP/1\.[01] [2-5]\d\d[^\r\n]*\r\n")
@@ -36,13 +36,8 @@ class NetworkFault(Enum):
 
 @dataclass
 class NetworkExchange:
-    """One request and its response, numbered from 1.
-
-    `request` appears in the report, so it holds only a method and path or a command: no query, headers or body.
-    """
-
-    number: int
-    request: str
+    number: int  # from 1
+    request: str  # appears in the report, so only a method and path, or a command: no query, headers or body
     peer: str
     has_response: bool = False
 
@@ -79,8 +74,7 @@ class Traffic:
         self.connections: WeakSet[object] = WeakSet()
         self.stateful_connections: WeakKeyDictionary[object, str] = WeakKeyDictionary()
         """The peer of each connection that is neither HTTP/1 nor Redis. Such clients may never reconnect."""
-        self.injected_fault = ""
-        """A description of the fault for the report. Empty until it has been injected."""
+        self.injected_fault = ""  # its description for the report, once it has been injected
         self.disable_keep_alive = disable_keep_alive
         self.fault = fault
         self._fault_exchange = fault_exchange

@@ -1,8 +1,7 @@
 """Invokes a tool the way its agent framework would, for `probe`, which tests the tool's undo on a real backend.
 
-The probe accepts framework tool objects as well as bare functions. Going through the framework ensures that the fenced
-function gets the same validated and converted arguments as in production. Frameworks are optional dependencies, so they
-are imported on use.
+The fenced function thus gets the same validated and converted arguments as in production. Frameworks are optional
+dependencies, so they are imported on use.
 """
 
 import inspect
@@ -142,10 +141,7 @@ class _Intercepted(BaseException):
 
 
 class _Interceptor(PassThroughFence):
-    """Captures the arguments passed to the tool function, and runs an attempt of `call` if one is given.
-
-    A `@fenced` function delegates each invocation to the current fence, and this object takes that fence's place.
-    """
+    """Stands in for the fence: captures the tool's arguments, and runs an attempt of `call` if one is given."""
 
     def __init__(self, call: ProbedCall | None) -> None:
         self.arguments: CallArguments | None = None
@@ -159,7 +155,6 @@ class _Interceptor(PassThroughFence):
         return _get_result_or_unwind(self._call)
 
     def call_plain_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        """Like `call_function`, for a sync tool."""
         self.arguments = bind_arguments(tool, args, named)
         if self._call is None:
             raise _Intercepted

@@ -7,8 +7,6 @@ passes, because no wrong outcome is reported.
 
 Example: the response to `POST /bookings` is dropped, and the tool's SDK silently resends the request. The tool succeeds
 with two bookings where each baseline made one, so the check fails.
-
-Each call is sent with a `Traffic`, which names the fault to inject, if any, and records the exchanges and connections.
 """
 
 import asyncio
@@ -28,8 +26,7 @@ from epochfence.testing.probing.session import CheckFailedError, ProbeSession
 from epochfence.testing.probing.state_changes import StateChange, has_stable_sum_delta
 from epochfence.testing.probing.states import format_difference
 
-_EXTRA_BASELINES = 3
-"""Extra baseline calls to run before reporting a mismatch. Two baselines can share a timestamp by chance."""
+_EXTRA_BASELINES = 3  # before a mismatch is reported, because two baselines can share a timestamp by chance
 _MAX_RETRIES = 2
 
 
@@ -79,10 +76,9 @@ class _NetworkFaultRunner:
         self._exempt: WeakSet[object] = WeakSet()  # connections that are never broken
         self._baselines: list[StateChange] = []
         self._baseline_durations_s: list[float] = []
-        self._last_baseline_states: tuple[Any, Any] = (None, None)
-        """The (before, after) states, shown in the report as the expected change."""
+        self._last_baseline_states: tuple[Any, Any] = (None, None)  # (before, after), reported as the expected change
         self._last_fault = ""
-        self._call_started_s = 0.0
+        self._call_started_s = 0.0  # of the latest call with a fault
 
     async def run_all(self) -> None:
         # Two baselines reveal which connections the tool reuses.
@@ -160,9 +156,8 @@ class _NetworkFaultRunner:
         call = await self._reset_and_open_call()
         self._call_started_s = time.monotonic()
         await self._session.send(call, traffic=traffic)
-        # The call ended before the targeted exchange. A baseline call verifies that the tool still works.
-        if not traffic.injected_fault:
-            await self._run_baseline()
+        if not traffic.injected_fault:  # the call ended before the targeted exchange
+            await self._run_baseline()  # check that the tool still works
             return
         self.injected_count += 1
         self._last_fault = traffic.injected_fault

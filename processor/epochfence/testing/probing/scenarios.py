@@ -7,9 +7,7 @@ matter. A passing scenario restores the backend if the tool has an undo; a tool 
 - sibling: a second, independent call with equal arguments, or with another key if the tool has `key=`.
 - refusal: a failure that the tool declares to have had no effect.
 
-`with session.run_check(...)` records a failure in its block and carries on; `record_pass=False` leaves the pass to a
-later scenario. `expect_unchanged` reads the state once, while `expect_restored` polls until it matches. The strings
-given as `description` and `when` only label a step in the report.
+`with session.run_check(...)` records a failure and carries on. `description` and `when` only label a step's report.
 """
 
 import asyncio
@@ -129,8 +127,7 @@ async def _check_lookup_after_call(session: ProbeSession, call: ProbedCall) -> N
             lookup_result = await session.look_up(call, when="repeatedly from now on")
         except CheckFailedError:
             if session.has_failed(ProbeCheck.LOOKUP_BEFORE_CALL):
-                # This lookup raises to signal "not found", which has already been reported.
-                return False
+                return False  # this lookup raises to signal "not found", which has already been reported
             raise
         if lookup_result is not None and _parse_return_value(lookup_result) != _parse_return_value(call.stored_result):
             session.results.add_note(advice.LOOKUP_RESULT_NOTE)
@@ -226,8 +223,7 @@ async def _check_lost_result(session: ProbeSession) -> None:
     if not session.has_failed(ProbeCheck.UNDO_WITHOUT_EFFECT):
         await _check_repeated_undo(session, call, with_result=False)
     if not session.has_failed(ProbeCheck.UNDO_WITH_ANSWER):
-        # Simulate the result arriving after all.
-        await _check_repeated_undo(session, call, with_result=True)
+        await _check_repeated_undo(session, call, with_result=True)  # the result arrives after all
 
 
 async def _check_late_result(session: ProbeSession) -> None:
@@ -290,17 +286,17 @@ async def _check_refused_call(session: ProbeSession) -> None:
         problem = "the call is declared to have no effect, and it changed the state"
         await session.expect_restored(session.start_state, problem)
         return
-    if tool.undo is None and tool.lookup is None:
-        raise CheckFailedError("the refusal is not declared, so each refused call would be escalated to an operator")
     if tool.undo is not None:
         if tool.lookup is not None and not session.has_failed(ProbeCheck.LOOKUP_BEFORE_CALL):
             await _check_lookup_after_refusal(session, call)
         await undo_until_settled(session, call)
-    else:
+    elif tool.lookup is not None:
         await session.wait_out_lag()
         _expect_not_found(await session.look_up(call, when="after the refusal"))
         problem = "the refused call changed the state, and lookup does not show that"
         await session.expect_unchanged(session.start_state, problem)
+    else:
+        raise CheckFailedError("the refusal is not declared, so each refused call would be escalated to an operator")
     session.results.add_note(advice.UNDECLARED_NOTE)
 
 

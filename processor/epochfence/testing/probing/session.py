@@ -33,11 +33,9 @@ from epochfence.text.secret_masking import mask_credentials
 
 Value = TypeVar("Value")
 
-_BASE_WAIT_S = 2.0
-"""How long an undo gets to become visible or to stop raising, if no lag has been measured."""
+_BASE_WAIT_S = 2.0  # how long an undo gets to become visible or to stop raising, if no lag has been measured
 _MAX_LAG_PAST_SETTLE_S = 3.0
-_RECONNECT_ALLOWANCE_S = 20.0
-"""Extra time for an attempt with a network fault, to allow for its client's backoff."""
+_RECONNECT_ALLOWANCE_S = 20.0  # extra time for an attempt with a network fault, for its client's backoff
 _FIRST_POLL_S = 0.02
 _POLLS_PER_WAIT = 20
 
@@ -51,8 +49,7 @@ class CheckFailedError(PortableError):
     observed: str = ""
     fix: str = ""
     hint: str = ""
-    steps: tuple[str, ...] = ()
-    """The steps to report, if different from those of the current scenario."""
+    steps: tuple[str, ...] = ()  # the steps to report, if not those of the current scenario
 
 
 class ProbeStoppedError(PortableError):
@@ -86,10 +83,8 @@ class ProbeSession:
         self.sibling_description = "equal arguments" if self.sibling_overrides is None else "another key"
         self.has_reset = reset is not None
         self.has_seen_exchange = False  # a network request with a response
-        self.start_state: Any = None
-        """The backend state at the start of the current scenario."""
-        self.sent_calls: list[ProbedCall] = []
-        """The calls of the current scenario whose tool has run."""
+        self.start_state: Any = None  # of the backend, when the current scenario began
+        self._sent_calls: list[ProbedCall] = []  # the scenario's calls whose tool has run
         self._invoker = invoker
         self._arguments = arguments
         self._observe = observe
@@ -248,7 +243,7 @@ class ProbeSession:
 
     async def reset_and_observe(self) -> None:
         """Clear the previous scenario, call `reset` if there is one, and record the start state."""
-        for collection in (self._steps, self._arguments_by_call, self._keyed_calls, self.sent_calls):
+        for collection in (self._steps, self._arguments_by_call, self._keyed_calls, self._sent_calls):
             collection.clear()
         if self._reset is not None:
             await self._run_test_callback("reset", partial(call_without_blocking, self._reset))
@@ -259,7 +254,7 @@ class ProbeSession:
         """Undo the scenario's remaining effects, unless `reset` will. Return False if the undos fail to do so."""
         if self.tool.undo is None or self.has_reset:
             return True
-        for call in reversed(dict.fromkeys(self.sent_calls)):
+        for call in reversed(dict.fromkeys(self._sent_calls)):
             if await self.observe() != self.start_state:
                 await self.wait_out_lag()
                 with suppress(CheckFailedError):
@@ -324,7 +319,7 @@ class ProbeSession:
     async def send(self, call: ProbedCall, description: str = "is sent", *, traffic: Traffic | None = None) -> None:
         """Run one attempt of the tool. Store its outcome in `call` and its network exchanges in `traffic`."""
         self.results.calls += 1
-        self.sent_calls.append(call)
+        self._sent_calls.append(call)
         step_index = len(self._steps)
         self._steps.append(f"{self.get_call_label(call)} {description}")
         started_s = time.monotonic()
@@ -340,9 +335,7 @@ class ProbeSession:
         timeout_s = (self.tool.max_timeout_ms or self.tool.timeout_ms) / 1000
         if not has_fault and time.monotonic() - started_s > timeout_s:
             self.results.add_note("a call took longer than the tool's timeout, so the fence would have found it late")
-        if (
-            call.declares_no_effect and call.stored_result is None
-        ):  # it declared no effect, and no attempt has succeeded
+        if call.declares_no_effect and call.stored_result is None:  # no earlier attempt has succeeded
             await self._run_user_code("the undo of an inner call", partial(call.undo_nested_calls, with_result=True))
 
     @contextmanager

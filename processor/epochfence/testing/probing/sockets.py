@@ -2,8 +2,10 @@
 
 The patches are installed only while a probed tool runs. They report to the attempt's `Traffic`, which decides when to
 inject a fault. Sends are attributed to the tool through a context variable. Reads are attributed by connection, because
-an event loop reads in a different context. All other socket calls pass through unchanged.
-TLS is intercepted on the plaintext side, so handshakes and session tickets are not mistaken for responses.
+an event loop reads in a different context. TLS is intercepted on the plaintext side, so that handshakes and session
+tickets are not mistaken for responses.
+
+Every module's `sleep` is patched too, to skip the tool's backoff, and so is `ThreadPoolExecutor.submit`.
 """
 
 import asyncio
@@ -172,7 +174,7 @@ def _read_response(traffic: Traffic, connection: _Connection, read: Callable[[in
     response = traffic.record_response(connection, data)
     if response is None:  # `traffic` injects a fault
         raise _break_connection(connection)
-    return response if len(response) <= size else data
+    return response if len(response) <= size else data  # without the inserted header if that does not fit
 
 
 def _read_response_into(traffic: Traffic, connection: _Connection, read_into: _Function, buffer: Any, size: int) -> int:

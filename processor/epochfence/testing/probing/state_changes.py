@@ -23,10 +23,8 @@ class StateChange(NamedTuple):
     """The difference between two backend states, each flattened to a multiset of strings."""
 
     added_values: Counter[str]
-    count_delta: int
-    """The change in the number of values. Detects a duplicate record."""
-    sum_delta: Decimal
-    """The change in the sum of all numbers. Detects a duplicate increment."""
+    count_delta: int  # the change in the number of values, which detects a duplicate record
+    sum_delta: Decimal  # the change in the sum of all numbers, which detects a duplicate increment
     number_deltas: frozenset[tuple[_Path, Decimal]]
     """(path, delta) for each number changed in place. In `sum_delta`, a new record's numbers can mask these."""
 
