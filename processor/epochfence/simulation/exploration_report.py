@@ -7,6 +7,7 @@ In the output, "folds" counts the events applied, and "SOMETIMES" labels coverag
 
 import json
 from collections.abc import Sequence
+from dataclasses import asdict
 from typing import Any
 
 from epochfence.protocol import fold
@@ -27,8 +28,7 @@ SAFETY_PROPERTIES = (
 )
 """Display text only. The checks are in explorer.py, explorer_fold.py and protocol/invariants.py."""
 
-UNCONDITIONAL_PROPERTY_COUNT = 4
-"""The first four properties hold even with a hostile sender."""
+UNCONDITIONAL_PROPERTY_COUNT = 4  # the first four hold even with a hostile sender
 
 HOSTILE_ONLY_ROWS = frozenset(
     {
@@ -116,20 +116,9 @@ def has_passed(result: ExplorationResult) -> bool:
 
 
 def as_json(result: ExplorationResult) -> dict[str, Any]:
-    settings = result.settings
     counterexample = result.counterexample
     return {
-        "settings": {
-            "policy": settings.policy,
-            "orphans": settings.orphans,
-            "idempotent": settings.idempotent,
-            "epochs": settings.epochs,
-            "duplicates": settings.duplicates,
-            "deliveries": settings.deliveries,
-            "operator_epochs": settings.operator_epochs,
-            "hostile": settings.hostile,
-            "broken": settings.broken,
-        },
+        "settings": asdict(result.settings),
         "states": result.states,
         "transitions": result.transitions,
         "depth": result.depth,
@@ -155,8 +144,7 @@ def _format_step(step: CounterexampleStep) -> str:
 
 def to_trace_lines(counterexample: Counterexample) -> list[bytes]:
     """Return the counterexample's events as input for `simulate --trace-file`."""
-    events = [step.event for step in counterexample.steps if step.event is not None]
-    return [_encode_event_line(event) for event in events]
+    return [_encode_event_line(step.event) for step in counterexample.steps if step.event is not None]
 
 
 def _encode_event_line(event: Event) -> bytes:
@@ -199,9 +187,8 @@ def _render_step(step: CounterexampleStep) -> Sequence[str]:
     ]
     dispatch = step.fold_result.dispatch
     if dispatch is not None:
-        arrows.append(
-            f"processor-->>{_RECIPIENT_BY_ACTION[dispatch.action]}: {dispatch.action}, epoch {dispatch.epoch}"
-        )
+        recipient = _RECIPIENT_BY_ACTION[dispatch.action]
+        arrows.append(f"processor-->>{recipient}: {dispatch.action}, epoch {dispatch.epoch}")
     return arrows
 
 

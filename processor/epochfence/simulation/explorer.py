@@ -15,6 +15,7 @@ import time
 from array import array
 from collections.abc import Iterator
 from dataclasses import dataclass, field, fields
+from functools import cache
 from itertools import pairwise
 from operator import attrgetter
 from typing import NamedTuple
@@ -66,11 +67,9 @@ class ExplorationResult:
     settings: ExplorationSettings
     states: int = 0
     transitions: int = 0
-    depth: int = 0
-    """The number of steps to the farthest state."""
+    depth: int = 0  # the number of steps to the farthest state
     states_per_depth: list[int] = field(default_factory=lambda: [1])
-    complete: bool = False
-    """Whether every state within the limits of the settings was explored."""
+    complete: bool = False  # whether every state within the limits of the settings was explored
     fold_count: int = 0
     record_count: int = 0
     seconds: float = 0.0
@@ -83,8 +82,7 @@ class _Edge(NamedTuple):
 
     record_id: int
     dispatch_id: int
-    reply_bit: int
-    """0 if the event is not a reply in flight."""
+    reply_bit: int  # 0 if the event is not a reply in flight
     commits_result: bool
     violation: str | None
     hostile: bool
@@ -105,16 +103,13 @@ class Explorer:
         self._replies: list[Event] = []
         self._reply_bits: dict[PendingReply, int] = {}
         self._reply_fold_cache: dict[tuple[int, int], FoldResult] = {}  # by (record id, reply id)
-        self._reply_edge_cache: dict[tuple[int, int], list[_Edge]] = {}  # by (record id, reply mask)
-        self._unsolicited_edge_cache: dict[int, list[_Edge]] = {}
-        self._move_cache: dict[int, list[tuple[int, int]]] = {}
-        self._dispatch_cache: dict[tuple[int, int], int] = {}
-        self._budget_cache: dict[tuple[int, bool], int] = {}
-        self._mismatch_cache: dict[tuple[int, int], str | None] = {}
-        # Both lists are indexed by world id.
-        self._is_quiescent: list[bool] = []
-        self._is_compensating: list[bool] = []
         self.covered_rows: set[int] = set()
+        self._get_reply_edges = cache(self._list_reply_edges)
+        self._get_unsolicited_edges = cache(self._list_unsolicited_edges)
+        self._get_moves = cache(self._list_moves)
+        self._get_world_after_dispatch = cache(self._apply_dispatch)
+        self._get_world_after_duplicate = cache(self._spend_duplicate)
+        self._get_world_after_hostile = cache(self._spend_hostile)
 
     # ---- used by independence.py -------------------------------------------------------------------------------------
 
@@ -174,7 +169,7 @@ class Explorer:
             for successor, violation in self._iter_transitions(state):
                 result.transitions += 1
                 if violation is not None:
-                    path = [*self._path_to(seen, parents, state_id), successor]
+                    path = [*_path_to(seen, parents, state_id), successor]
                     result.counterexample = self._build_counterexample(path, violation, is_step_violation=True)
                     return next_frontier
                 if successor in seen:
@@ -182,10 +177,9 @@ class Explorer:
                 seen[successor] = len(parents)
                 parents.append(state_id)
                 next_frontier.append(successor)
-                record_id, world_id, reply_mask = successor
-                mismatch = None if reply_mask else self._check_quiescent_state(record_id, world_id)
+                mismatch = self._check_quiescent_state(successor)
                 if mismatch is not None:
-                    path = self._path_to(seen, parents, seen[successor])
+                    path = _path_to(seen, parents, seen[successor])
                     result.counterexample = self._build_counterexample(path, mismatch, is_step_violation=False)
                     return next_frontier
         return next_frontier
@@ -193,38 +187,27 @@ class Explorer:
     def _iter_transitions(self, state: SearchState) -> Iterator[tuple[SearchState, str | None]]:
         """Yield `(next state, violation or None)` for every possible step."""
         record_id, world_id, reply_mask = state
-        if reply_mask:
+        has_sent_undo = bool(self._worlds[world_id].compensations)
+        after_dispatch = self._get_world_after_dispatch
+        for edge in self._get_reply_edges(record_id, reply_mask):
+            violation = GHOST_WRITE if edge.commits_result and has_sent_undo else edge.violation
+            yield (edge.record_id, after_dispatch(world_id, edge.dispatch_id), reply_mask & ~edge.reply_bit), violation
             # While the duplicate budget lasts, a delivered reply may also stay in flight.
-            duplicate_world_id = self._spend_budget(world_id, hostile=False)
-            for edge in self._get_reply_edges(record_id, reply_mask):
-                violation = GHOST_WRITE if edge.commits_result and self._is_compensating[world_id] else edge.violation
-                next_world_id = self._apply_dispatch(world_id, edge.dispatch_id)
-                yield (edge.record_id, next_world_id, reply_mask & ~edge.reply_bit), violation
-                if duplicate_world_id:
-                    next_world_id = self._apply_dispatch(duplicate_world_id, edge.dispatch_id)
-                    yield (edge.record_id, next_world_id, reply_mask), violation
+            if (duplicate_world_id := self._get_world_after_duplicate(world_id)) is not None:
+                yield (edge.record_id, after_dispatch(duplicate_world_id, edge.dispatch_id), reply_mask), violation
         for edge in self._get_unsolicited_edges(record_id):
-            next_world_id = world_id
-            if edge.hostile:
-                next_world_id = self._spend_budget(world_id, hostile=True)
-                if not next_world_id:
-                    continue
-            next_world_id = self._apply_dispatch(next_world_id, edge.dispatch_id)
-            violation = GHOST_WRITE if edge.commits_result and self._is_compensating[world_id] else edge.violation
-            yield (edge.record_id, next_world_id, reply_mask), violation
+            sender_world_id = self._get_world_after_hostile(world_id) if edge.hostile else world_id
+            if sender_world_id is not None:
+                violation = GHOST_WRITE if edge.commits_result and has_sent_undo else edge.violation
+                yield (edge.record_id, after_dispatch(sender_world_id, edge.dispatch_id), reply_mask), violation
         for next_world_id, bits in self._get_moves(world_id):
             yield (record_id, next_world_id, reply_mask | bits), None
 
     # ---- processor transitions ---------------------------------------------------------------------------------------
 
-    def _get_reply_edges(self, record_id: int, reply_mask: int) -> list[_Edge]:
-        edges = self._reply_edge_cache.get((record_id, reply_mask))
-        if edges is None:
-            edges = self._reply_edge_cache[record_id, reply_mask] = []
-            for reply_id in range(reply_mask.bit_length()):
-                if reply_mask >> reply_id & 1:
-                    edges.append(self._to_edge(self._fold_reply(record_id, reply_id), 1 << reply_id))
-        return edges
+    def _list_reply_edges(self, record_id: int, reply_mask: int) -> list[_Edge]:
+        reply_ids = [reply_id for reply_id in range(reply_mask.bit_length()) if reply_mask >> reply_id & 1]
+        return [self._to_edge(self._fold_reply(record_id, reply_id), reply_bit=1 << reply_id) for reply_id in reply_ids]
 
     def _fold_reply(self, record_id: int, reply_id: int) -> FoldResult:
         step = self._reply_fold_cache.get((record_id, reply_id))
@@ -233,23 +216,20 @@ class Explorer:
             self.covered_rows.add(step.row)
         return step
 
-    def _to_edge(self, step: FoldResult, reply_bit: int = 0, hostile: bool = False) -> _Edge:
+    def _to_edge(self, step: FoldResult, *, reply_bit: int = 0, hostile: bool = False) -> _Edge:
         dispatch_id = self._intern_dispatch(step.dispatch)
         return _Edge(step.next_record_id, dispatch_id, reply_bit, step.commits_result, step.violation, hostile)
 
-    def _get_unsolicited_edges(self, record_id: int) -> list[_Edge]:
+    def _list_unsolicited_edges(self, record_id: int) -> list[_Edge]:
         """Try every event that a planner, the watchdog, an operator or a hostile sender could send."""
-        edges = self._unsolicited_edge_cache.get(record_id)
-        if edges is None:
-            edges = self._unsolicited_edge_cache[record_id] = []
-            for event, hostile in self._iter_unsolicited_events(record_id):
-                step = self._fold.step(record_id, event)
-                self.covered_rows.add(step.row)
-                edge = self._to_edge(step, hostile=hostile)
-                # Drop self-loops and duplicate edges.
-                changes = step.next_record_id != record_id or edge.dispatch_id or step.violation is not None
-                if changes and edge not in edges:
-                    edges.append(edge)
+        edges: list[_Edge] = []
+        for event, hostile in self._iter_unsolicited_events(record_id):
+            step = self._fold.step(record_id, event)
+            self.covered_rows.add(step.row)
+            edge = self._to_edge(step, hostile=hostile)
+            is_self_loop = step.next_record_id == record_id and step.dispatch is None and step.violation is None
+            if not is_self_loop and edge not in edges:
+                edges.append(edge)
         return edges
 
     def _iter_unsolicited_events(self, record_id: int) -> Iterator[tuple[Event, bool]]:
@@ -266,35 +246,23 @@ class Explorer:
     def _intern_world(self, world: WorldState) -> int:
         world_id = self._world_ids.get(world)
         if world_id is None:
-            if not self._worlds:
-                # Reserve id 0, which `_spend_budget` returns for "exhausted".
-                self._worlds.append(world)
-                self._is_quiescent.append(True)
-                self._is_compensating.append(False)
             world_id = self._world_ids[world] = len(self._worlds)
             self._worlds.append(world)
-            self._is_quiescent.append(world.is_quiescent)
-            self._is_compensating.append(bool(world.compensations))
         return world_id
 
-    def _get_moves(self, world_id: int) -> list[tuple[int, int]]:
+    def _list_moves(self, world_id: int) -> list[tuple[int, int]]:
         """Return `(next world id, mask of new replies)` for each possible participant action."""
-        transitions = self._move_cache.get(world_id)
-        if transitions is None:
-            transitions = self._move_cache[world_id] = []
-            for move in iter_moves(self._worlds[world_id], self.settings):
-                bits = 0
-                for reply in move.replies:
-                    bits |= self._intern_reply(reply)
-                transitions.append((self._intern_world(move.next_world), bits))
-        return transitions
+        moves = iter_moves(self._worlds[world_id], self.settings)
+        return [(self._intern_world(move.next_world), self._to_reply_mask(move.replies)) for move in moves]
 
-    def _intern_reply(self, reply: PendingReply) -> int:
-        bit = self._reply_bits.get(reply)
-        if bit is None:
-            bit = self._reply_bits[reply] = 1 << len(self._replies)
-            self._replies.append(explorer_events.build_reply_event(self.call, reply))
-        return bit
+    def _to_reply_mask(self, replies: tuple[PendingReply, ...]) -> int:
+        mask = 0
+        for reply in replies:
+            if reply not in self._reply_bits:
+                self._reply_bits[reply] = 1 << len(self._replies)
+                self._replies.append(explorer_events.build_reply_event(self.call, reply))
+            mask |= self._reply_bits[reply]
+        return mask
 
     def _intern_dispatch(self, dispatch: Dispatch | None) -> int:
         if dispatch is None:
@@ -309,46 +277,29 @@ class Explorer:
     def _apply_dispatch(self, world_id: int, dispatch_id: int) -> int:
         """Hand the dispatch, if any, to the gateway or compensator and return the new world id."""
         dispatch = self._dispatches[dispatch_id]
-        if dispatch is None:
-            return world_id
-        next_world_id = self._dispatch_cache.get((world_id, dispatch_id))
-        if next_world_id is None:
-            next_world = _add_dispatch(self._worlds[world_id], dispatch)
-            next_world_id = self._dispatch_cache[world_id, dispatch_id] = self._intern_world(next_world)
-        return next_world_id
+        return world_id if dispatch is None else self._intern_world(_add_dispatch(self._worlds[world_id], dispatch))
 
-    def _spend_budget(self, world_id: int, hostile: bool) -> int:
-        """Spend one hostile event or duplicate delivery. Return the new world id, or 0 if none is left."""
-        next_world_id = self._budget_cache.get((world_id, hostile))
-        if next_world_id is None:
-            world = self._worlds[world_id]
-            if hostile:
-                budget, next_world = world.hostile_budget, world._replace(hostile_budget=world.hostile_budget - 1)
-            else:
-                budget, next_world = world.duplicate_budget, world._replace(duplicate_budget=world.duplicate_budget - 1)
-            next_world_id = self._budget_cache[world_id, hostile] = self._intern_world(next_world) if budget else 0
-        return next_world_id
+    def _spend_duplicate(self, world_id: int) -> int | None:
+        """Return the id of the world with one duplicate delivery fewer, or None if it has none left."""
+        world = self._worlds[world_id]
+        budget = world.duplicate_budget
+        return self._intern_world(world._replace(duplicate_budget=budget - 1)) if budget else None
 
-    def _check_quiescent_state(self, record_id: int, world_id: int) -> str | None:
-        """Once nothing is running, check the outcome against the real effects. Skipped if a sender may lie."""
-        if not self._is_quiescent[world_id] or self.settings.hostile:
+    def _spend_hostile(self, world_id: int) -> int | None:
+        world = self._worlds[world_id]
+        budget = world.hostile_budget
+        return self._intern_world(world._replace(hostile_budget=budget - 1)) if budget else None
+
+    def _check_quiescent_state(self, state: SearchState) -> str | None:
+        """Once nothing runs or is in flight, check the outcome against the real effects, unless a sender may lie."""
+        record_id, world_id, reply_mask = state
+        record = self._fold.records[record_id]
+        world = self._worlds[world_id]
+        if record is None or reply_mask or self.settings.hostile or not world.is_quiescent:
             return None
-        if (record_id, world_id) not in self._mismatch_cache:
-            call_record = self._fold.records[record_id]
-            effects = self._worlds[world_id].effects
-            mismatch = None if call_record is None else _find_effect_mismatch(call_record, effects)
-            self._mismatch_cache[record_id, world_id] = mismatch
-        return self._mismatch_cache[record_id, world_id]
+        return _find_effect_mismatch(record, world.effects)
 
     # ---- counterexamples ----------------------------------------------------------------------------------------
-
-    @staticmethod
-    def _path_to(seen: dict[SearchState, int], parents: "array[int]", target_id: int) -> list[SearchState]:
-        states = list(seen)
-        state_ids = [target_id]
-        while state_ids[-1]:
-            state_ids.append(parents[state_ids[-1]])
-        return [states[state_id] for state_id in reversed(state_ids)]
 
     def _build_counterexample(self, path: list[SearchState], violation: str, is_step_violation: bool) -> Counterexample:
         """`is_step_violation` means that the last step violates the property, rather than the state it leads to."""
@@ -360,17 +311,19 @@ class Explorer:
         """Find the step between two states by trying all candidates, since the search stores only parents."""
         record_id, world_id, reply_mask = before
         for move in iter_moves(self._worlds[world_id], self.settings):
-            bits = sum(self._intern_reply(reply) for reply in set(move.replies))
+            bits = self._to_reply_mask(move.replies)
             if (record_id, self._intern_world(move.next_world), reply_mask | bits) == after and violation is None:
                 return CounterexampleStep(move.actor, move.description, event=None, fold_result=None)
         candidates = [(event, 0) for event, _ in self._iter_unsolicited_events(record_id)]
         candidates += [(event, 1 << n) for n, event in enumerate(self._replies) if reply_mask >> n & 1]
+        world_ids = (world_id, self._spend_duplicate(world_id), self._spend_hostile(world_id))
         for event, bit in candidates:
             step = self._fold.step(record_id, event)
             dispatch_id = self._intern_dispatch(step.dispatch)
             reachable = {
                 (step.next_record_id, self._apply_dispatch(variant, dispatch_id), next_mask)
-                for variant in self._get_budget_variants(world_id)
+                for variant in world_ids
+                if variant is not None
                 for next_mask in (reply_mask, reply_mask & ~bit)
             }
             # A ghost write depends on the world, so the fold reports no violation for it.
@@ -379,8 +332,13 @@ class Explorer:
                 return CounterexampleStep(event.source, _describe_event(event), event, step)
         raise AssertionError("a step of the counterexample cannot be found again")
 
-    def _get_budget_variants(self, world_id: int) -> set[int]:
-        return {world_id, self._spend_budget(world_id, hostile=False), self._spend_budget(world_id, hostile=True)} - {0}
+
+def _path_to(seen: dict[SearchState, int], parents: "array[int]", target_id: int) -> list[SearchState]:
+    states = list(seen)
+    state_ids = [target_id]
+    while state_ids[-1]:
+        state_ids.append(parents[state_ids[-1]])
+    return [states[state_id] for state_id in reversed(state_ids)]
 
 
 def _describe_event(event: Event) -> str:
@@ -397,9 +355,8 @@ def _add_dispatch(world: WorldState, dispatch: Dispatch) -> WorldState:
         calls.setdefault(dispatch.epoch, DispatchedCall(dispatch.epoch, failed=False, runs=()))
         return world._replace(calls=tuple(calls[epoch] for epoch in sorted(calls)))
     pending = {undo.epoch: undo for undo in world.compensations}
-    pending.setdefault(
-        dispatch.epoch, PendingCompensation(dispatch.epoch, _parse_key_number(dispatch), delivery_count=0)
-    )
+    key = _parse_key_number(dispatch)
+    pending.setdefault(dispatch.epoch, PendingCompensation(dispatch.epoch, key, delivery_count=0))
     return world._replace(compensations=tuple(pending[epoch] for epoch in sorted(pending)))
 
 

@@ -69,8 +69,8 @@ def iter_valid_events(call: ToolCall, record: CallRecord | None, settings: Explo
             yield _build_timeout(call, epoch, Cause.OPERATOR)
 
 
-def _build_timeout(call: ToolCall, epoch: int | None, cause: Cause, incarnation: int | None = None) -> Timeout:
-    return Timeout("t", call.call_id, epoch, incarnation, cause, _SENDER_BY_CAUSE[cause], 0)
+def _build_timeout(call: ToolCall, epoch: int, cause: Cause) -> Timeout:
+    return Timeout("t", call.call_id, epoch, None, cause, _SENDER_BY_CAUSE[cause], 0)  # for any incarnation
 
 
 def iter_hostile_events(call: ToolCall, record: CallRecord | None) -> Iterator[Event]:

@@ -7,7 +7,6 @@ A call's attempts are numbered by *epoch*, and the current one is *live*. A *dis
 run. A *fence* ends the live epoch and starts the next. A call *commits* when the outcome of one epoch is accepted.
 """
 
-from collections.abc import Callable
 from dataclasses import fields
 from typing import NamedTuple
 
@@ -25,19 +24,16 @@ from epochfence.wire.schemas import TOPIC_BY_EVENT_CLASS
 _FIELDS = tuple(field.name for field in fields(CallRecord))
 
 NO_ROW = 0
-NO_RECORD = 0
-"""The record id of a call that does not exist yet."""
+NO_RECORD = 0  # the record id of a call that does not exist yet
 
 
 class FoldResult(NamedTuple):
     next_record_id: int
     dispatch: Dispatch | None
     commits_result: bool  # as opposed to a compensation, whose outcome is OK
-    row: int
-    """The matching row of the transition table, or NO_ROW if validation rejected the event first."""
+    row: int  # of the transition table, or NO_ROW if validation rejected the event first
     violation: str | None
-    summary: str
-    """The decision as `simulate` prints it, or "" if an invariant failed."""
+    summary: str  # the decision as `simulate` prints it, or "" if an invariant failed
 
 
 class InterningFold:
@@ -90,10 +86,8 @@ class InterningFold:
         return record_id
 
     def _find_violation(self, before: CallRecord | None, after: CallRecord | None, decision: Decision) -> str | None:
-        for check in LOG_PROPERTIES:
-            violation = check(before, after, decision)
-            if violation is not None:
-                return violation
+        if violation := _check_transition(before, after, decision):
+            return violation
         if self._forbid_double_compensation and decision.reason is Reason.DOUBLE_COMPENSATION:
             return "a double compensation was reported for an honest compensator"
         dispatch = decision.dispatch
@@ -126,57 +120,32 @@ def _normalize(record: CallRecord) -> CallRecord:
     return normalized
 
 
-LogProperty = Callable[[CallRecord | None, CallRecord | None, Decision], str | None]
-
-
-def _check_single_commit(before: CallRecord | None, after: CallRecord | None, decision: Decision) -> str | None:
-    if before is None or before.committed_epoch is None:
-        return None
-    if decision.verdict is Verdict.COMMIT or after is None or after.committed_epoch != before.committed_epoch:
+def _check_transition(before: CallRecord | None, after: CallRecord | None, decision: Decision) -> str | None:
+    """Return the first violated property, or None. This is independent of the fold's own invariant checks."""
+    if before is None:
+        return _check_dispatch(decision, previous_epoch=0, was_compensating=False)
+    commits = decision.verdict is Verdict.COMMIT
+    has_committed = before.committed_epoch is not None
+    if has_committed and (commits or after is None or after.committed_epoch != before.committed_epoch):
         return "a second epoch committed"
-    return None
-
-
-def _check_epoch_monotonic(before: CallRecord | None, after: CallRecord | None, decision: Decision) -> str | None:
-    if before is not None and (after is None or after.live_epoch < before.live_epoch):
+    if after is None or after.live_epoch < before.live_epoch:
         return "the live epoch fell"
-    return None
-
-
-def _check_fence_before_dispatch(before: CallRecord | None, after: CallRecord | None, decision: Decision) -> str | None:
-    dispatch = decision.dispatch
-    if dispatch is None:
-        return None
-    previous = 0 if before is None else before.live_epoch
-    if not previous < dispatch.epoch == decision.live_epoch:
-        return (
-            f"a {dispatch.action} was dispatched in epoch {dispatch.epoch}, and no fence ended epoch {previous} before"
-        )
-    if dispatch.action is Action.CALL and before is not None and before.kind is Kind.COMPENSATION:
-        return "a CALL was dispatched after a compensation"
-    return None
-
-
-def _check_commit_in_live_epoch(before: CallRecord | None, after: CallRecord | None, decision: Decision) -> str | None:
-    if decision.verdict is not Verdict.COMMIT or before is None:
-        return None
-    if decision.epoch != before.live_epoch:
+    if violation := _check_dispatch(decision, before.live_epoch, was_compensating=before.kind is Kind.COMPENSATION):
+        return violation
+    if commits and decision.epoch != before.live_epoch:
         return f"epoch {decision.epoch} committed while {before.live_epoch} was live"
-    return None
-
-
-def _check_new_epoch_dispatches(before: CallRecord | None, after: CallRecord | None, decision: Decision) -> str | None:
-    epoch_advanced = after is not None and before is not None and after.live_epoch > before.live_epoch
-    if epoch_advanced and decision.dispatch is None and decision.status is not Status.CANCELLED:
+    if after.live_epoch > before.live_epoch and decision.dispatch is None and decision.status is not Status.CANCELLED:
         return "an epoch was raised without a dispatch"
     return None
 
 
-LOG_PROPERTIES: tuple[LogProperty, ...] = (
-    _check_single_commit,
-    _check_epoch_monotonic,
-    _check_fence_before_dispatch,
-    _check_commit_in_live_epoch,
-    _check_new_epoch_dispatches,
-)
-"""Each returns a violation message or None. They are independent of the fold's own invariant checks."""
+def _check_dispatch(decision: Decision, previous_epoch: int, *, was_compensating: bool) -> str | None:
+    dispatch = decision.dispatch
+    if dispatch is None:
+        return None
+    if dispatch.epoch <= previous_epoch or dispatch.epoch != decision.live_epoch:
+        dispatched = f"a {dispatch.action} was dispatched in epoch {dispatch.epoch}"
+        return f"{dispatched}, and no fence ended epoch {previous_epoch} before"
+    if dispatch.action is Action.CALL and was_compensating:
+        return "a CALL was dispatched after a compensation"
+    return None

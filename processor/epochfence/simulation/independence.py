@@ -6,12 +6,12 @@ the sum of its two depths. A final state count confirms this.
 """
 
 import time
+from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import cache, partial
 
 from epochfence.protocol.admission import Parameters
-from epochfence.protocol.events import Event
 from epochfence.protocol.partition import Partition
-from epochfence.protocol.records import CallRecord
 from epochfence.simulation.explorer import UNBOUNDED, Explorer, SearchState
 from epochfence.simulation.explorer_fold import decide_and_commit
 from epochfence.simulation.world import ExplorationSettings
@@ -24,11 +24,9 @@ StatePair = tuple[SearchState, SearchState]
 @dataclass(frozen=True, slots=True)
 class IndependenceResult:
     states: int
-    expected: int
-    """The state count predicted from the single-call exploration, up to `depth`."""
+    expected: int  # the state count predicted from the single-call exploration, up to `depth`
     depth: int
-    complete: bool
-    """Whether the state space was exhausted."""
+    complete: bool  # whether the state space was exhausted
     seconds: float
     broken: str | None  # the first violation, if any
 
@@ -40,13 +38,13 @@ def explore_two_calls(
     started_at = time.monotonic()
     explorer = Explorer(settings)
     levels = explorer.run().states_per_depth
-    checker = _IndependenceCheck(explorer)
+    find_violation = cache(partial(_find_violation, explorer))
     frontier = [(explorer.initial_state, explorer.initial_state)]
     seen = set(frontier)
     depth = 0
     violation = None
     while frontier and violation is None and depth != max_steps and len(seen) < max_states:
-        frontier, violation = _expand_frontier(frontier, seen, explorer, checker)
+        frontier, violation = _expand_frontier(frontier, seen, explorer, find_violation)
         depth += bool(frontier)
     expected_states = sum(a * b for i, a in enumerate(levels) for j, b in enumerate(levels) if i + j <= depth)
     if violation is None and len(seen) != expected_states:
@@ -55,13 +53,13 @@ def explore_two_calls(
 
 
 def _expand_frontier(
-    frontier: list[StatePair], seen: set[StatePair], explorer: Explorer, checker: "_IndependenceCheck"
+    frontier: list[StatePair], seen: set[StatePair], explorer: Explorer, find_violation: Callable[..., str | None]
 ) -> tuple[list[StatePair], str | None]:
     """Return the unseen pairs one step from `frontier`, and the first violation."""
     next_frontier: list[StatePair] = []
     for left, right in frontier:
         left_id, right_id = left[0], right[0]  # the record ids
-        violation = checker.find_violation(left_id, right_id) or checker.find_violation(right_id, left_id)
+        violation = find_violation(left_id, right_id) or find_violation(right_id, left_id)
         if violation is not None:
             return next_frontier, violation
         pairs = [(after, right) for after in explorer.successors(left)]
@@ -73,36 +71,20 @@ def _expand_frontier(
     return next_frontier, None
 
 
-class _IndependenceCheck:
-    """Compares deciding a call alone with deciding it next to another, memoized per pair of record ids."""
-
-    def __init__(self, explorer: Explorer) -> None:
-        self._explorer = explorer
-        self._cache: dict[tuple[int, int], str | None] = {}
-
-    def find_violation(self, record_id: int, other_id: int) -> str | None:
-        if (record_id, other_id) not in self._cache:
-            self._cache[record_id, other_id] = self._check_all_events(record_id, other_id)
-        return self._cache[record_id, other_id]
-
-    def _check_all_events(self, record_id: int, other_id: int) -> str | None:
-        target, other = self._explorer.get_record(record_id), self._explorer.get_record(other_id)
-        for event in self._explorer.iter_tried_events(record_id):
-            violation = self._check_event(event, target, other)
-            if violation is not None:
-                return violation
-        return None
-
-    def _check_event(self, event: Event, target: CallRecord | None, other_record: CallRecord | None) -> str | None:
+def _find_violation(explorer: Explorer, record_id: int, other_id: int) -> str | None:
+    """Decide each event of a call twice, alone and together with another call, and compare the results."""
+    call_id = explorer.call.call_id
+    target = explorer.get_record(record_id)
+    other = explorer.get_record(other_id)
+    for event in explorer.iter_tried_events(record_id):
         alone = Partition(Parameters())
         together = Partition(Parameters())
-        neighbour = None if other_record is None else replace(other_record, call_id=OTHER_CALL_ID)
+        neighbour = None if other is None else replace(other, call_id=OTHER_CALL_ID)
         alone.load([] if target is None else [target])
         together.load([record for record in (target, neighbour) if record is not None])
         decisions_differ = decide_and_commit(alone, event) != decide_and_commit(together, event)
-        call_id = self._explorer.call.call_id
         if decisions_differ or alone.calls.get(call_id) != together.calls.get(call_id):
             return f"{type(event).__name__} of call {call_id} is decided otherwise beside another call"
         if together.calls.get(OTHER_CALL_ID) is not neighbour:
             return f"{type(event).__name__} of call {call_id} changed call {OTHER_CALL_ID}"
-        return None
+    return None

@@ -40,14 +40,14 @@ class LineFold:
             decision = self.partition.decide(
                 event=None, key=None, call_id="", is_correct_partition=True, origin=origin, advances_stream_time=False
             )
-            return self._commit(decision)
+            self._commit()
+            return decision
         event = self._fill_defaults(parsed)
         topic = DEFAULT_PREFIX + TOPIC_BY_EVENT_CLASS[type(event)]
         origin = Input(topic, 0, self._offset, parsed.timestamp_ms, event.event_id)
         key = event.call_id.encode()
-        decision = self._commit(
-            self.partition.decide(event, key, event.call_id, is_correct_partition=True, origin=origin)
-        )
+        decision = self.partition.decide(event, key, event.call_id, is_correct_partition=True, origin=origin)
+        self._commit()
         if decision.reason in _STATELESS_REJECTIONS:
             rejection = find_fault(event, parsed.timestamp_ms, self.partition.parameters)
             self.last_error = None if rejection is None else rejection.message
@@ -62,7 +62,6 @@ class LineFold:
                 event.incarnation = record.incarnation
         return event
 
-    def _commit(self, decision: Decision) -> Decision:
+    def _commit(self) -> None:
         self.partition.end_transaction(now_ms=None)
         self.partition.commit()
-        return decision

@@ -25,8 +25,6 @@ from epochfence.protocol.vocabulary import EventType, Outcome
 
 
 class NaiveState(StrEnum):
-    """The state that the last write set."""
-
     OPEN = "OPEN"
     HELD = "HELD"
     FAILED = "FAILED"
@@ -57,8 +55,7 @@ class LastWriter:
 
     def __init__(self) -> None:
         self.states: dict[str, NaiveState] = {}
-        self._released: set[str] = set()
-        """Calls that were released and not opened again."""
+        self._released: set[str] = set()  # calls that were released and not opened again
 
     def apply(self, call_id: str, event: EventType, outcome: Outcome | None) -> NaiveWrite:
         new_state = _to_state(event, outcome)
@@ -75,12 +72,14 @@ class LastWriter:
 def run_last_writer(events: Sequence[Event | None]) -> list[NaiveWrite]:
     """Return the state after each event. A None event represents an unparsable line."""
     writer = LastWriter()
-    return [NaiveWrite(None, None, ghost=False) if event is None else _apply_event(writer, event) for event in events]
-
-
-def _apply_event(writer: LastWriter, event: Event) -> NaiveWrite:
-    outcome = event.outcome if isinstance(event, Result | Compensation) else None
-    return writer.apply(event.call_id, EVENT_TYPES[type(event)], outcome)
+    writes = []
+    for event in events:
+        if event is None:
+            writes.append(NaiveWrite(None, None, ghost=False))
+        else:
+            outcome = event.outcome if isinstance(event, Result | Compensation) else None
+            writes.append(writer.apply(event.call_id, EVENT_TYPES[type(event)], outcome))
+    return writes
 
 
 def _to_state(event: EventType, outcome: Outcome | None) -> NaiveState | None:

@@ -35,11 +35,9 @@ from epochfence.wire.schemas import TOPIC_BY_EVENT_CLASS
 # distributions are built on `random()` alone, the only method whose output is stable across Python versions.
 
 
-MAX_EXECUTIONS = 8
-"""Tool runs sampled per call. Equals the default `max_epochs`."""
+MAX_EXECUTIONS = 8  # tool runs sampled per call; equals the default `max_epochs`
 MAX_COMPENSATIONS = 16
-MAX_DURATION_MS = 600_000
-"""Caps samples from the unbounded distributions."""
+MAX_DURATION_MS = 600_000  # caps samples from the unbounded distributions
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,29 +45,23 @@ class WorkloadProfile:
     """Parameters of the workload. Durations are lognormal, and rates are probabilities."""
 
     call_interval_ms: int = 20
-    deadline_ms: int = 2_000
-    """Measured from the dispatch."""
+    deadline_ms: int = 2_000  # from the dispatch
     median_execution_ms: int = 400
-    sigma: float = 0.6
-    """The standard deviation of the logarithm of each duration."""
-    tail_rate: float = 0.05
-    """How often an execution or its response gets an extra Pareto-distributed delay."""
+    sigma: float = 0.6  # the standard deviation of the logarithm of each duration
+    tail_rate: float = 0.05  # how often an execution or its response gets an extra Pareto-distributed delay
     tail_min_ms: int = 1_000
     tail_index: float = 1.2
     median_response_ms: int = 20
     median_compensation_ms: int = 200
     failure_rate: float = 0.03
-    loss_rate: float = 0.005
-    """A lost request has neither an effect nor a result."""
+    loss_rate: float = 0.005  # a lost request has neither an effect nor a result
     duplicate_rate: float = 0.02
     compensation_failure_rate: float = 0.02
 
 
 class SimulatedToolRun(NamedTuple):
-    effect_after_ms: int
-    """The time from the request to the effect."""
-    result_after_ms: int
-    """The time from the effect to the delivery of the result."""
+    effect_after_ms: int  # from the request to the effect
+    result_after_ms: int  # from the effect to the delivery of the result
     fails: bool
     lost: bool
     duplicated: bool
@@ -132,8 +124,7 @@ def _pareto(rng: Random, min_ms: int, index: float) -> int:
 # ---- the policies -----------------------------------------------------------------------------------------------
 
 
-DECISION_LATENCY_MS = 30
-"""The time from sending an event until a reader has its committed decision."""
+DECISION_LATENCY_MS = 30  # from sending an event until a reader has its committed decision
 
 
 class Approach(StrEnum):
@@ -149,21 +140,16 @@ class PolicyMetrics(NamedTuple):
     approach: Approach
     tool_honours_key: bool
     calls: int
-    ghosts: int
-    """Calls with a ghost write: a success was recorded after the call had been released."""
-    contradictions: int
-    """Calls whose recorded outcome silently disagrees with their real effects."""
-    double_effects: int
-    """Calls that had two effects at the same time."""
+    ghosts: int  # calls whose success was recorded after their release
+    contradictions: int  # calls whose recorded outcome silently disagrees with their real effects
+    double_effects: int  # calls that had two effects at the same time
     tool_runs: int
     compensations: int
-    extra_compensations: int
-    """Compensations after the first one of a call: retries, and clean-ups of late effects."""
+    extra_compensations: int  # after the first one of a call: retries, and clean-ups of late effects
     without_outcome: int
-    p50_ms: int | None
+    p50_ms: int | None  # from a call to its outcome; None if no call has one
     p99_ms: int | None
     max_ms: int | None
-    """The longest time from a call to its outcome. None if no call has one."""
 
 
 @dataclass(slots=True)
@@ -222,58 +208,52 @@ ResultCallback = Callable[[Outcome, str], None]
 """Called with the outcome and the execution id."""
 
 
-class _SimulatedWorld:
-    """The tool and the compensator of every call."""
+def _run_tool(clock: _Clock, call: _SimulatedCall, on_result: ResultCallback) -> None:
+    execution = call.sample.executions[min(call.tool_runs, len(call.sample.executions) - 1)]
+    call.tool_runs += 1
+    execution_id = f"tool-{call.tool_runs}"
+    if execution.lost:
+        return
+    outcome = Outcome.FAILURE if execution.fails else Outcome.SUCCESS
 
-    def __init__(self, clock: _Clock) -> None:
-        self.clock = clock
+    def finish() -> None:
+        if not execution.fails:
+            call.apply_effect()
+        for _ in range(2 if execution.duplicated else 1):
+            clock.schedule(execution.result_after_ms, lambda: on_result(outcome, execution_id))
 
-    def run_tool(self, call: _SimulatedCall, on_result: ResultCallback) -> None:
-        execution = call.sample.executions[min(call.tool_runs, len(call.sample.executions) - 1)]
-        call.tool_runs += 1
-        execution_id = f"tool-{call.tool_runs}"
-        if execution.lost:
-            return
-        outcome = Outcome.FAILURE if execution.fails else Outcome.SUCCESS
+    clock.schedule(execution.effect_after_ms, finish)
 
-        def finish() -> None:
-            if not execution.fails:
-                call.apply_effect()
-            for _ in range(1 + execution.duplicated):
-                self.clock.schedule(execution.result_after_ms, lambda: on_result(outcome, execution_id))
 
-        self.clock.schedule(execution.effect_after_ms, finish)
+def _run_undo(clock: _Clock, call: _SimulatedCall, key: str, on_result: ResultCallback) -> None:
+    """Remove the call's effects, or repeat the earlier OK if this key has already succeeded."""
+    if key in call.undo_execution_by_key:
+        clock.schedule(1, lambda: on_result(Outcome.OK, call.undo_execution_by_key[key]))
+        return
+    run = call.sample.compensations[min(call.compensations, len(call.sample.compensations) - 1)]
+    call.compensations += 1
+    execution_id = f"compensation-{call.compensations}"
 
-    def compensate(self, call: _SimulatedCall, key: str, on_result: ResultCallback) -> None:
-        """Remove the call's effects, or repeat the earlier OK if this key has already succeeded."""
-        if key in call.undo_execution_by_key:
-            self.clock.schedule(1, lambda: on_result(Outcome.OK, call.undo_execution_by_key[key]))
-            return
-        run = call.sample.compensations[min(call.compensations, len(call.sample.compensations) - 1)]
-        call.compensations += 1
-        execution_id = f"compensation-{call.compensations}"
+    def finish() -> None:
+        if not run.fails:
+            call.effects = 0
+            call.undo_execution_by_key.setdefault(key, execution_id)
+        on_result(Outcome.FAILED if run.fails else Outcome.OK, execution_id)
 
-        def finish() -> None:
-            if not run.fails:
-                call.effects = 0
-                call.undo_execution_by_key.setdefault(key, execution_id)
-            on_result(Outcome.FAILED if run.fails else Outcome.OK, execution_id)
-
-        self.clock.schedule(run.duration_ms, finish)
+    clock.schedule(run.duration_ms, finish)
 
 
 class _LastWriterPlanner:
     """Runs the tool directly, compensates at the deadline, and lets every event overwrite the state."""
 
-    def __init__(self, clock: _Clock, world: _SimulatedWorld, profile: WorkloadProfile) -> None:
+    def __init__(self, clock: _Clock, profile: WorkloadProfile) -> None:
         self._clock = clock
-        self._world = world
         self._profile = profile
         self._writer = LastWriter()
 
     def start(self, call: _SimulatedCall) -> None:
         self._apply(call, ToolCall, outcome=None)
-        self._world.run_tool(call, lambda outcome, _: self._on_result(call, outcome))
+        _run_tool(self._clock, call, lambda outcome, _: self._on_result(call, outcome))
         self._clock.schedule(self._profile.deadline_ms, lambda: self._on_deadline(call))
 
     def _on_result(self, call: _SimulatedCall, outcome: Outcome) -> None:
@@ -288,7 +268,7 @@ class _LastWriterPlanner:
 
     def _compensate(self, call: _SimulatedCall) -> None:
         key = f"{call.call_id}:release"
-        self._world.compensate(call, key, lambda outcome, _: self._on_compensation(call, outcome))
+        _run_undo(self._clock, call, key, lambda outcome, _: self._on_compensation(call, outcome))
 
     def _on_compensation(self, call: _SimulatedCall, outcome: Outcome) -> None:
         self._apply(call, Compensation, outcome)
@@ -299,17 +279,15 @@ class _LastWriterPlanner:
         call.had_ghost_write |= self._writer.apply(call.call_id, EVENT_TYPES[event_class], outcome).ghost
 
     def has_effect_mismatch(self, call: _SimulatedCall) -> bool:
-        return call.effects != (self._writer.states[call.call_id] is NaiveState.HELD)  # HELD: recorded as a success
+        is_recorded_as_success = self._writer.states[call.call_id] is NaiveState.HELD
+        return call.effects != (1 if is_recorded_as_success else 0)
 
 
 class _FencedPlanner:
     """Sends events to an in-memory processor and acts only on its decisions."""
 
-    def __init__(
-        self, clock: _Clock, world: _SimulatedWorld, profile: WorkloadProfile, policy: Policy, sends_timeouts: bool
-    ) -> None:
+    def __init__(self, clock: _Clock, profile: WorkloadProfile, policy: Policy, *, sends_timeouts: bool) -> None:
         self._clock = clock
-        self._world = world
         self._profile = profile
         self._policy = policy
         self._sends_timeouts = sends_timeouts
@@ -352,10 +330,10 @@ class _FencedPlanner:
             return
         on_result = partial(self._send_reply, call, dispatch)
         if dispatch.action is Action.CALL:
-            self._world.run_tool(call, on_result)
+            _run_tool(self._clock, call, on_result)
         else:
             call.released = True
-            self._world.compensate(call, dispatch.idempotency_key, on_result)
+            _run_undo(self._clock, call, dispatch.idempotency_key, on_result)
         if self._sends_timeouts:
             self._clock.schedule(self._profile.deadline_ms, lambda: self._on_deadline(call, dispatch))
 
@@ -378,7 +356,7 @@ class _FencedPlanner:
         record = self._partition.calls[call.call_id]
         if record.unsettled or record.status is Status.ESCALATED or record.committed_epoch is None:
             return False  # `unsettled`: a late effect is known and not yet undone
-        return call.effects != (record.committed_outcome is Outcome.SUCCESS)
+        return call.effects != (1 if record.committed_outcome is Outcome.SUCCESS else 0)
 
 
 VARIANTS = (
@@ -401,13 +379,12 @@ def measure(
     samples: Sequence[CallSample], profile: WorkloadProfile, approach: Approach, tool_honours_key: bool
 ) -> PolicyMetrics:
     clock = _Clock()
-    world = _SimulatedWorld(clock)
     planner: _LastWriterPlanner | _FencedPlanner
     if approach is Approach.LAST_WRITER:
-        planner = _LastWriterPlanner(clock, world, profile)
+        planner = _LastWriterPlanner(clock, profile)
     else:
         policy = Policy.REPLAY if approach is Approach.REPLAY else Policy.COMPENSATE
-        planner = _FencedPlanner(clock, world, profile, policy, sends_timeouts=approach is not Approach.WAIT)
+        planner = _FencedPlanner(clock, profile, policy, sends_timeouts=approach is not Approach.WAIT)
     calls = [_SimulatedCall(number, sample, tool_honours_key) for number, sample in enumerate(samples)]
     for call in calls:
         clock.schedule(call.sample.start_ms, partial(planner.start, call))

@@ -12,12 +12,6 @@ Here a booking times out and is undone, and then turns out to have succeeded lat
     Compensation OK, epoch 3   SETTLE    3                         that booking is cleaned up too
 
 The effect that such a rejected result reports is an *orphan*.
-
-`simulate` calls `check_properties`, which goes through the decisions in order:
-
-1. `_start_tracking` checks a call's first decision, and creates its `_TrackedCall`.
-2. Each function in `RULES` checks a later decision against the tracked state, which is the state *before* it.
-3. `_apply_decision` then updates that state.
 """
 
 from collections.abc import Callable, Sequence
@@ -72,12 +66,9 @@ class _TrackedCall:
 
     # Orphans, and the further compensations that clean them up.
     orphans: list[tuple[str, Outcome]] = field(default_factory=list)  # (execution id, outcome)
-    orphan_epoch: int | None = None
-    """The live epoch when the latest orphan arrived."""
-    unsettled: bool = False
-    """Whether an orphan is still waiting to be undone."""
-    settled_epoch: int | None = None
-    """The epoch of the latest SETTLE."""
+    orphan_epoch: int | None = None  # the live epoch when the latest orphan arrived
+    unsettled: bool = False  # whether an orphan is still waiting to be undone
+    settled_epoch: int | None = None  # the epoch of the latest SETTLE
 
     # The latest compensation's idempotency key, the first epoch that used it, and the first undo to succeed with it.
     compensation_key: str | None = None
@@ -119,16 +110,12 @@ def check_properties(
     failures = []
     for index, (event, decision) in enumerate(zip(events, decisions, strict=True)):
         offset = offsets[index] if offsets else index  # a blank line leaves a gap
-        violations = _check_sequence(index, offset, decision)
+        violations = []
+        if decision.seq != index + 1 or decision.input.offset != offset:
+            violations = [f"seq {decision.seq} answers offset {decision.input.offset}: one is lost or decided twice"]
         violations += _check_decision(calls_by_id, event, decision, max_body_bytes)
         failures += [Failure(offset, violation) for violation in violations]
     return failures
-
-
-def _check_sequence(index: int, offset: int, decision: Decision) -> list[str]:
-    if decision.seq == index + 1 and decision.input.offset == offset:
-        return []
-    return [f"seq {decision.seq} answers offset {decision.input.offset}: one is lost or decided twice"]
 
 
 def _check_decision(
@@ -207,9 +194,7 @@ def _may_have_effect(event: Event) -> bool:
     return type(event) is Result and event.outcome in (Outcome.SUCCESS, Outcome.UNKNOWN)
 
 
-# ---- properties: each returns a violation message or None ------------------------------------------------------------
-
-PropertyCheck = Callable[[_TrackedCall, Event, Decision], str | None]
+# ---- properties: each gets the call's state *before* the decision, and returns a violation or None -------------------
 
 
 def _check_continuity(call: _TrackedCall, event: Event, decision: Decision) -> str | None:
@@ -257,9 +242,8 @@ def _check_single_commit(call: _TrackedCall, event: Event, decision: Decision) -
     """A call commits at most once, with a definite reply to the live dispatch. Later decisions repeat that commit."""
     reported = _extract_commit(decision)
     if decision.verdict is not Verdict.COMMIT:
-        if reported == call.commit:
-            return None
-        return f"the commit changed from {call.commit} to {reported} without a COMMIT"
+        is_same = reported == call.commit
+        return None if is_same else f"the commit changed from {call.commit} to {reported} without a COMMIT"
     if call.commit is not None:
         return f"epoch {decision.committed_epoch} committed, and epoch {call.commit.epoch} had committed already"
     if type(event) is Timeout or type(event) is ToolCall:
@@ -396,7 +380,7 @@ def _get_successful_undo_id(call: _TrackedCall, event: Event) -> str | None:
     return event.execution_id if is_well_formed and has_current_key and _matches_incarnation(call, event) else None
 
 
-RULES: tuple[PropertyCheck, ...] = (
+RULES: tuple[Callable[[_TrackedCall, Event, Decision], str | None], ...] = (
     _check_continuity,
     _check_epoch_monotonic,
     _check_fence_before_dispatch,

@@ -9,12 +9,8 @@ decides the same inputs again, perhaps differently, and even a `read_committed` 
 So a transaction's last decision in each partition carries a *checkpoint* (the stars), and readers hold decisions back
 until a checkpoint *seals* them. Here they discard 4 and 5, and deliver 4', 5' and 6'.
 
-seal_scenarios.py drives the model as follows, and injects faults between the requests:
-
-1. A `ModelProcessor` starts, and `restore` loads its state from the `ModelCluster` (the brokers).
-2. `prepare_writes` decides some inputs, and `plan_requests` turns the records into the requests of a transaction.
-3. `send_request` sends them one by one. A failure leads to `abort`, or to a new `ModelProcessor`.
-4. After each request, seal_checks.py verifies what consumers see, using the production `Seal`.
+A `ModelProcessor` plans each transaction as a list of requests to the `ModelCluster` (the brokers). seal_scenarios.py
+injects faults between those requests, and seal_checks.py verifies what consumers see.
 """
 
 from __future__ import annotations
@@ -155,7 +151,12 @@ class ProducerState:
         self.epoch = 0
         self.state = "empty"  # or "ongoing", "commit", "abort". In the last two, markers may still be pending
         self.partitions: list[str] = []
-        self.pending_markers: list[str] = []
+        self.pending_markers: list[str] = []  # the partitions that still need a commit or abort marker
+
+    def prepare_end(self, action: str) -> None:
+        self.state = action
+        self.pending_markers = self.partitions
+        self.partitions = []
 
 
 @dataclass(slots=True)
@@ -177,10 +178,10 @@ class ModelCluster:
     def init_producer(self, name: str) -> int:
         """InitProducerId: abort any open transaction, fence the previous producer and return the new epoch."""
         producer = self.producers.setdefault(name, ProducerState())
-        self._flush_markers(producer)
+        self._flush_markers(name)
         if producer.state == "ongoing":
-            self._prepare_end(producer, "abort")
-            self._flush_markers(producer)
+            producer.prepare_end("abort")
+            self._flush_markers(name)
         producer.epoch += 1
         producer.state = "empty"
         return producer.epoch
@@ -193,32 +194,31 @@ class ModelCluster:
     def add_partitions(self, name: str, epoch: int, partitions: list[str]) -> None:
         """AddPartitionsToTxn. Clients retry it until the previous transaction's markers are written."""
         producer = self._require_producer(name, epoch)
-        self._flush_markers(producer)
+        self._flush_markers(name)
         producer.state = "ongoing"
         producer.partitions += [partition for partition in partitions if partition not in producer.partitions]
 
     def produce(self, name: str, epoch: int, partition: str, value: Any) -> None:
         """Produce. With verification, a transaction's first write to a partition is checked by the coordinator."""
         producer = self._require_producer(name, epoch)
-        log = self.logs[partition]
-        if self.verifies_partitions and not any(entry.producer is producer and entry.state == "open" for entry in log):
-            self._flush_markers(producer)
+        if self.verifies_partitions and not self._has_open_write(producer, partition):
+            self._flush_markers(name)
             if producer.state != "ongoing" or partition not in producer.partitions:
                 raise AbortableError
-        log.append(ModelLogEntry(producer, value, "open"))
+        self.logs[partition].append(ModelLogEntry(producer, value, "open"))
+
+    def _has_open_write(self, producer: ProducerState, partition: str) -> bool:
+        return any(entry.producer is producer and entry.state == "open" for entry in self.logs[partition])
 
     def end_transaction(self, name: str, epoch: int, action: str, *, flush_markers: bool = True) -> None:
         """EndTxn, which is idempotent. Without `flush_markers`, the caller drives `write_next_marker`."""
         producer = self._require_producer(name, epoch)
         if producer.state == "ongoing":
-            self._prepare_end(producer, action)
+            producer.prepare_end(action)
         elif producer.state != action:
             raise ProducerFencedError
         if flush_markers:
-            self._flush_markers(producer)
-
-    def _prepare_end(self, producer: ProducerState, action: str) -> None:
-        producer.state, producer.pending_markers, producer.partitions = action, producer.partitions, []
+            self._flush_markers(name)
 
     def write_next_marker(self, name: str) -> None:
         producer = self.producers[name]
@@ -228,9 +228,8 @@ class ModelCluster:
                 if entry.producer is producer and entry.state == "open":
                     entry.state = producer.state
 
-    def _flush_markers(self, producer: ProducerState) -> None:
-        name = next(name for name, candidate in self.producers.items() if candidate is producer)
-        while producer.pending_markers:
+    def _flush_markers(self, name: str) -> None:
+        while self.producers[name].pending_markers:
             self.write_next_marker(name)
 
     def read_committed(self, partition: str) -> list[Any]:
@@ -240,7 +239,7 @@ class ModelCluster:
     def read_after_timeouts(self, partition: str) -> list[Any]:
         """Time out the partition's open transactions, fencing their producers, and then read it."""
         for name, producer in self.producers.items():
-            if any(entry.producer is producer and entry.state == "open" for entry in self.logs[partition]):
+            if self._has_open_write(producer, partition):
                 self.init_producer(name)
         if any(entry.state == "open" for entry in self.logs[partition]):
             raise RefusedError("a transaction that nobody ends is open for ever")
@@ -341,14 +340,14 @@ class ModelProcessor:
     def _rebuild_calls(self, log: list[ModelDecision], rows: dict[Any, Any]) -> dict[int, int]:
         """Apply newer decisions on top of the table, or replay the entire log if the table is not trusted."""
         table_checkpoint: ModelCheckpoint | None = rows.pop("checkpoint", None)
-        is_trusted = table_checkpoint is not None
-        if is_trusted and self.rules.compare_checkpoint:
-            is_trusted = table_checkpoint in (INITIAL_CHECKPOINT, *(decision.checkpoint for decision in log))
-        hash_by_call = rows if is_trusted else {}
+        sealed_checkpoints = (INITIAL_CHECKPOINT, *(decision.checkpoint for decision in log))
+        if table_checkpoint is None or (self.rules.compare_checkpoint and table_checkpoint not in sealed_checkpoints):
+            table_checkpoint = INITIAL_CHECKPOINT
+            rows.clear()
         for decision in log:
-            if table_checkpoint is None or not is_trusted or decision.seq > table_checkpoint.seq:
-                apply_decision(hash_by_call, decision)
-        return hash_by_call
+            if decision.seq > table_checkpoint.seq:
+                apply_decision(rows, decision)
+        return rows
 
     def prepare_writes(self, input_counts: Sequence[int], tables_to_write: Sequence[str]) -> dict[str, list[Any]]:
         """Decide `input_counts[i]` inputs in partition i, and return the records to write, keyed by log name."""
@@ -382,7 +381,7 @@ class ModelProcessor:
         }
         commit_offsets = [("add", [OFFSETS]), ("write", (OFFSETS, positions))]
         records: list[tuple[str, Any]] = []
-        if write_order == "interleaved":
+        if write_order == "interleaved":  # one record of each log in turn
             rows = zip_longest(*([(partition, value) for value in values] for partition, values in writes.items()))
             records.append(("add", list(writes)))
             records += [("write", row) for round_robin in rows for row in round_robin if row is not None]

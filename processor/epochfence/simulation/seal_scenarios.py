@@ -3,13 +3,8 @@
 In each transaction, a processor consumes inputs from two partitions, writes a decision for each input, and commits its
 consumer offsets. It may also update a partition's state table, or defer that to a later transaction.
 
-A delayed EndTxn request can end the producer's *next* transaction halfway. So the last decision in each partition
-carries a checkpoint that *seals* the ones before it, and readers hold unsealed decisions back.
-
-- `LateEndTxnScenario` enumerates when the request arrives, and whether an abort or crash follows.
-- `RebalanceScenario` races it against a rebalance between two processors.
-
-A scenario raises if a reader or processor sees wrong data, or if a processor refuses to restart from the log.
+Both scenarios delay an EndTxn request, so that it ends the producer's *next* transaction halfway. They raise if a
+reader or processor sees wrong data, or if a processor refuses to restart from the log.
 """
 
 from __future__ import annotations
@@ -76,7 +71,6 @@ class LateEndTxnScenario:
     def __init__(
         self, schedule: FaultSchedule, rules: SealRules = ALL_RULES, *, verifies_partitions: bool = True
     ) -> None:
-        """`verifies_partitions` is the broker's `transaction.partition.verification.enable`."""
         self.schedule = schedule
         self.rules = rules
         self.cluster = ModelCluster(verifies_partitions=verifies_partitions)
@@ -154,7 +148,6 @@ class RebalanceScenario:
         self.rules = rules
         self.cluster = ModelCluster()
         self.readers = ReaderChecks(self.cluster, rules)
-        self.trace: list[str] = []
 
     def run(self) -> None:
         """Interleave the two processors at random, then restart the new owner and check its recovered state."""
@@ -168,11 +161,9 @@ class RebalanceScenario:
         new_requests: list[tuple[str, Any]] = []
         for tick in range(_TICKS_PER_REBALANCE):
             if tick == late_commit_tick:
-                self._record("late", "commit")
                 with suppress(ProducerFencedError):
                     self.cluster.end_transaction(old_owner.name, epoch, "commit")
             if tick == rebalance_tick:
-                self._record("moves", "to b")
                 self.cluster.generation += 1
                 new_owner = ModelProcessor(self.cluster, self.rules, _NEW_OWNER)
                 new_requests = []
@@ -201,7 +192,6 @@ class RebalanceScenario:
 
     def _send_next_request(self, processor: ModelProcessor, requests: list[Any]) -> list[Any]:
         """Send the first request and return the remaining ones, or an empty list if the transaction aborts."""
-        self._record(processor.name, *requests[0])
         try:
             processor.send_request(*requests[0])
             return requests[1:]
@@ -210,14 +200,10 @@ class RebalanceScenario:
                 self.cluster.end_transaction(processor.name, processor.epoch, "abort")
         except ProducerFencedError:
             pass
-        self._record(processor.name, "aborts")
         if processor.name == _NEW_OWNER:
             processor.epoch = self.cluster.init_producer(_NEW_OWNER)
             processor.restore()
         return []
-
-    def _record(self, *parts: Any) -> None:
-        self.trace.append(" ".join(map(str, parts)))
 
 
 def iter_failures(scenarios: Iterable[LateEndTxnScenario | RebalanceScenario]) -> Iterator[str]:

@@ -30,8 +30,7 @@ class TraceResult:
     decisions: tuple[Decision, ...]
     naive: tuple[NaiveWrite, ...]
     failures: tuple[Failure, ...]
-    not_events: tuple[tuple[int, str], ...]
-    """(0-based line index, error) for each unparsable line."""
+    not_events: tuple[tuple[int, str], ...]  # (0-based line index, error) for each unparsable line
 
     @property
     def naive_broken(self) -> bool:
@@ -55,13 +54,13 @@ def simulate(trace: NamedTrace, control: Control | None = None, parameters: Para
             )
     events: list[Event | None] = []
     parse_errors = []
-    offsets = [number for number, line in enumerate(trace.lines) if line]
-    for number in offsets:
+    offsets = [offset for offset, line in enumerate(trace.lines) if line]
+    for offset in offsets:
         try:
-            events.append(parse_event_line(trace.lines[number], number).event)
+            events.append(parse_event_line(trace.lines[offset], offset).event)
         except LineError as error:
             events.append(None)
-            parse_errors.append((number, str(error)))
+            parse_errors.append((offset, str(error)))
     violations = check_properties(events, decisions, parameters.max_body_bytes, offsets)
     failures = (*_find_unopened_calls(events, decisions, parameters), *violations)
     return TraceResult(trace, tuple(decisions), tuple(run_last_writer(events)), failures, tuple(parse_errors))

@@ -343,8 +343,7 @@ def get_trace(name: str) -> NamedTrace:
 def from_file(name: str, lines: Iterable[bytes], *, allow_undecodable: bool = False) -> NamedTrace:
     """Load a trace from the lines of a file.
 
-    Raises UsageError for an unparsable line unless `allow_undecodable` is set. Otherwise a typo could silently drop a
-    timeout, and the trace would still pass.
+    An unparsable line raises UsageError unless `allow_undecodable` is set, since a mistyped timeout would go unnoticed.
     """
     terminated = (line if line.endswith(b"\n") else line + b"\n" for line in lines)
     return from_chunks(name, terminated, allow_undecodable=allow_undecodable)
@@ -364,14 +363,13 @@ def from_chunks(name: str, chunks: Iterable[bytes], *, allow_undecodable: bool =
                 raise UsageError(f"{name} is longer than {FILE_MAX_BYTES >> 20} MiB: {hint}")
     except TextError as error:
         raise UsageError(f"{name}: line {len(lines) + 1} is {error}") from None
-    trace = NamedTrace(name, "From a file.", tuple(lines))
-    errors = [] if allow_undecodable else list(_iter_parse_errors(trace.lines))
+    errors = [] if allow_undecodable else list(_iter_parse_errors(lines))
     if errors:
         line_number, reason = errors[0]
         total_suffix = f" In total, {len(errors)} lines are not events." if len(errors) > 1 else ""
         hint = "To run the trace with such lines, add --allow-undecodable (in Python: allow_undecodable=True)"
         raise UsageError(f"{name}: line {line_number} is not a valid event: {reason}.{total_suffix} {hint}")
-    return trace
+    return NamedTrace(name, "From a file.", tuple(lines))
 
 
 def _iter_parse_errors(lines: Iterable[bytes]) -> Iterator[tuple[int, str]]:

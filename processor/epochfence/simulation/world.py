@@ -47,22 +47,19 @@ PROMISE_DESCRIPTIONS = {
 
 @dataclass(frozen=True, slots=True)
 class ExplorationSettings:
+    """The field names are part of the JSON output."""
+
     policy: Policy = Policy.COMPENSATE
     """What follows a timeout: the undo (COMPENSATE), or another run of the tool in a new epoch (REPLAY)."""
     orphans: Orphans = Orphans.REPORT
     """Whether an *orphan*, the effect of a rejected result, is only flagged (REPORT) or is undone (COMPENSATE)."""
     idempotent: bool = False
     """Whether the tool is declared idempotent, so that a dispatch may start it twice. REPLAY needs such a tool."""
-    epochs: int = 3
-    """max_epochs of the call."""
-    duplicates: int = 1
-    """How many replies may be delivered twice."""
-    deliveries: int = 2
-    """How often a dispatch may be delivered to its gateway or compensator."""
-    operator_epochs: int = 1
-    """How many epochs an operator may add beyond max_epochs."""
-    hostile: int = 0
-    """How many events may come from a sender that ignores the protocol."""
+    epochs: int = 3  # the call's max_epochs
+    duplicates: int = 1  # how many replies may be delivered twice
+    deliveries: int = 2  # how often a dispatch may be delivered to its gateway or compensator
+    operator_epochs: int = 1  # how many epochs an operator may add beyond max_epochs
+    hostile: int = 0  # how many events may come from a sender that ignores the protocol
     broken: Promise | None = None
 
     def assumes(self, promise: Promise) -> bool:
@@ -91,20 +88,17 @@ class ExecutionState(IntEnum):
     """The state of one execution of a CALL dispatch."""
 
     RUNNING = 1
-    EFFECT_APPLIED = 2
-    """The effect exists, but no result has been sent yet."""
+    EFFECT_APPLIED = 2  # but no result has been sent yet
     DONE_NO_EFFECT = 3
     DONE_WITH_EFFECT = 4
-    ABANDONED = 5
-    """The gateway has reported UNKNOWN, but the execution may still take effect."""
+    ABANDONED = 5  # the gateway has reported UNKNOWN, but the execution may still take effect
 
 
 class DispatchedCall(NamedTuple):
     """The gateway's state for one CALL dispatch."""
 
     epoch: int
-    failed: bool
-    """The gateway has reported FAILURE for this epoch, so it must not run the tool again."""
+    failed: bool  # the gateway has reported FAILURE for this epoch, so it must not run the tool again
     runs: tuple[ExecutionState, ...]
 
 
@@ -119,10 +113,8 @@ class PendingCompensation(NamedTuple):
 class WorldState(NamedTuple):
     """The state of the resource and the participants, and the remaining fault budgets."""
 
-    effects: int
-    """The number of existing effects of the call; -1 if a missing effect was undone."""
-    highest_token: int
-    """The highest epoch that the resource has seen; 0 if it does not remember tokens."""
+    effects: int  # how many effects of the call exist; -1 if a missing effect was undone
+    highest_token: int  # the highest epoch that the resource has seen; 0 if it does not remember tokens
     calls: tuple[DispatchedCall, ...]
     compensations: tuple[PendingCompensation, ...]
     completed_undo_keys: tuple[int, ...]
