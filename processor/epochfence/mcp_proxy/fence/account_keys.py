@@ -38,10 +38,7 @@ class PerhapsRepeatedError(EpochfenceError):
 
 
 class AccountKey(Key):
-    """Gives the call runtime the id for one request.
-
-    `read_body` decodes another call's logged request. `schema` is the tool's input schema, or empty if unknown.
-    """
+    """The id source for one request. `read_body` decodes another call's logged request. `schema` may be empty."""
 
     def __init__(
         self,
@@ -105,8 +102,7 @@ class AccountKey(Key):
         records = await ledger.read_records(head, max(head.count - _MAX_ACCOUNTS_CHECKED, 0))
         entries = [record.entry for record in records]
         if self._own_entry in entries:
-            # Already registered, so only extend the ledger's retention.
-            await ledger.fetch_head(keep_ms=_LEDGER_RETENTION_MS)
+            await ledger.fetch_head(keep_ms=_LEDGER_RETENTION_MS)  # only extends the ledger's retention
         else:
             await ledger.append(self._own_entry, keep_ms=_LEDGER_RETENTION_MS)
         return {entry.account: entry for entry in entries if entry.account != self._own_entry.account}
@@ -146,8 +142,7 @@ class AccountKey(Key):
         state = await find_run_with_effect(call_log, partial(self._build_call_id, ""))
         if state is None:
             return
-        is_from_old_release = "account" not in parse_json_object(await fetch_body(call_log, state))
-        if is_from_old_release:
+        if "account" not in parse_json_object(await fetch_body(call_log, state)):  # later releases log this field
             self._credentials_digest = ""
             self.first_id = self.run_id(0)
 

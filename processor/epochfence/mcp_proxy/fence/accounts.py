@@ -1,19 +1,14 @@
-"""Works out which backend account a client of the MCP proxy uses.
+"""Works out which backend account a client of the MCP proxy uses. `Account` explains the resulting digests.
 
 Suppose that two editors share the proxy, each with its own `GITHUB_TOKEN`. Neither may receive the other's results, and
 an undo must run with the credentials that made the call. So the daemon calls `identify_account` for each client.
 
 That is simple if the config lists the identifying variables in `account`, or if the server uses HTTP and so sees only
 headers. But a subprocess server inherits the client's whole environment and working directory, and the proxy must guess
-from the variables' names which ones matter. An `Account` therefore has several digests, from loose to strict:
+from the variables' names which ones matter.
 
-    identity     identifying variables, without secrets   recognizes an account after a token rotation
-    credentials  identifying variables (GITHUB_TOKEN)     scopes call ids, and so deduplication
-    account      all but the irrelevant variables         decides who may receive a call's result
-    exact        all variables                            picks the best client session for an undo
-
-A JWT counts as the user that it names, so refreshing it keeps the account. `exact_digest` stays in memory. The
-others are stored, so they use scrypt, which makes weak passwords hard to brute-force.
+A JWT counts as the user that it names, so refreshing it keeps the account. Stored digests use scrypt, which makes weak
+passwords hard to brute-force.
 """
 
 import hashlib
@@ -91,12 +86,14 @@ def _infer_from_variable_names(server_name: str, variables: dict[str, str], user
     non_volatile = {name: value for name, value in variables.items() if name not in volatile_names}
     identifying = {name: value for name, value in non_volatile.items() if _IDENTIFYING_VARIABLE.search(name)}
     relevant = {name: value for name, value in variables.items() if not _IRRELEVANT_VARIABLE.fullmatch(name)}
+    # Releases up to 0.4.0 ignored all volatile variables, although one such as `SSH_HOST` may select another backend.
+    is_ambiguous = is_legacy_digest_ambiguous(volatile_names)
     return Account(
         credentials_digest=_hash_with_user(server_name, identifying, user),
         account_digest=_hash_with_user(server_name, relevant | _FORMAT_MARKER, user),
         identity_digest=_hash_values(server_name, _strip_secrets(identifying)),
         exact_digest=short_digest(json.dumps(_replace_jwts_with_users(variables), sort_keys=True)),
-        legacy_digest=_legacy_hash_environment(server_name, non_volatile, volatile_names, user),
+        legacy_digest=None if is_ambiguous else _hash_with_user(server_name, non_volatile, user),
     )
 
 
@@ -110,7 +107,6 @@ def _replace_jwts_with_users(values: dict[str, str]) -> dict[str, str]:
 
 
 def _parse_jwt_user(value: str) -> str | None:
-    """Return the user named by a JWT (with or without "Bearer"), or None for any other value."""
     claims = parse_jwt_claims(value) or parse_jwt_claims(f"Bearer {value}")
     return None if not claims else derive_user_name(claims)
 
@@ -136,13 +132,3 @@ def scrypt_digest(server_name: str, text: str) -> str:
     """Hash `text`, salted with the server's name so that all machines sharing a log get the same digest."""
     salt = f"epochfence/{server_name}".encode()
     return hashlib.scrypt(text.encode(), salt=salt, n=1 << 13, r=8, p=1, dklen=_DIGEST_BYTES).hex()
-
-
-def _legacy_hash_environment(
-    server_name: str, non_volatile: dict[str, str], volatile_names: set[str], user: dict[str, str]
-) -> str | None:
-    """Return `account_digest` as releases up to 0.4.0 computed it, so that a client still owns their calls.
-
-    They ignored all volatile variables. Return None if one of those, such as `SSH_HOST`, may select another backend.
-    """
-    return None if is_legacy_digest_ambiguous(volatile_names) else _hash_with_user(server_name, non_volatile, user)

@@ -39,8 +39,7 @@ class BodyStore:
         self._directory = directory
         self._max_bytes = max_bytes
         self._log_id = log_id
-        self._lock = threading.Lock()
-        """Prevents a new call from reusing a body file while it is being deleted."""
+        self._lock = threading.Lock()  # keeps a new call from reusing a body file while it is being deleted
 
     async def add_references(self, call_id: str, *bodies: bytes | None) -> None:
         """Record that a call uses these encoded bodies. Only stubs need a reference."""
@@ -70,8 +69,7 @@ class BodyStore:
         """Return all references, oldest first, and delete old unreferenced files."""
         references = []
         for reference in self._directory.glob("*.*"):
-            # A killed daemon may have left an empty file.
-            with suppress(ValueError, TypeError):
+            with suppress(ValueError, TypeError):  # a killed daemon may have left an empty file
                 log_id, call_id = json.loads(reference.read_bytes())
                 references.append(_BodyReference(reference.stat().st_mtime, reference, log_id, call_id))
         referenced_digests = {reference.path.stem for reference in references}
@@ -105,7 +103,6 @@ class BodyStore:
         return await run_in_thread(self._store_in_file, body)
 
     def _store_in_file(self, body: dict[str, Any]) -> bytes:
-        """Write the body to its file, and return the stub."""
         encoded = json.dumps(body).encode()
         digest = hashlib.sha256(encoded).hexdigest()
         body_file = self._directory / digest

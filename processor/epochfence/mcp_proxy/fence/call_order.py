@@ -38,8 +38,6 @@ class SendTicket:
 
 
 class CallOrder:
-    """One queue of unsent calls per session."""
-
     def __init__(self) -> None:
         self._tail_by_session: WeakKeyDictionary[Session, asyncio.Future[None]] = WeakKeyDictionary()
 

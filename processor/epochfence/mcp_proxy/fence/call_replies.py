@@ -40,14 +40,12 @@ def describe_not_started(call: ProxiedCall, reason: str, advice: str = "") -> st
 
 
 def _build_retry_advice(call: ProxiedCall) -> AdviceInputs:
-    """Collect what determines whether the model is advised to retry an aborted call."""
     advice_inputs = replace(
         AdviceInputs() if call.runtime_call is None else call.runtime_call.advice_inputs,
         can_undo=call.can_be_undone,
         wait_timeout_ms=int(call.tool_config.timeout_s * 1000),
     )
-    # The server deduplicates identical calls, so a retry is safe.
-    if call.is_idempotent and call.tool_config.key is None:
+    if call.is_idempotent and call.tool_config.key is None:  # the server deduplicates, so a retry is safe
         advice_inputs = replace(advice_inputs, deduplicates_repeats=True, reruns_if_no_effect=True)
     return advice_inputs
 

@@ -35,13 +35,11 @@ from epochfence.system.tasks import wait_for_first
 
 log = Logger()
 
-_MATCHES_NO_CALL = ""
-
 
 class CallSupervisor:
     def __init__(self, deliveries: DeliveryTracker, reply_tracker: ReplyTracker, read_body: ReadBody) -> None:
-        self._deliveries = deliveries  # the undelivered outcomes, shared with other daemons through the log
-        self._reply_tracker = reply_tracker  # makes an outcome undelivered again if the client drops the reply
+        self._deliveries = deliveries
+        self._reply_tracker = reply_tracker
         self._writes = WriteHistory(deliveries)
         self._running: dict[TrackedOutcome, RunToCompletionCall] = {}  # the calls running in this daemon
         self._read_body = read_body
@@ -51,8 +49,8 @@ class CallSupervisor:
     def has_running_or_undelivered_calls(self) -> bool:
         return bool(self._running or self._deliveries.undelivered)
 
-    def record_write(self, session: Session, request_digest: str = _MATCHES_NO_CALL) -> None:
-        """Remember that the session wrote. In create, delete, create, this shows that the last call is no duplicate."""
+    def record_write(self, session: Session, request_digest: str = "") -> None:
+        """In create, delete, create, the delete shows that the last call is no retry. No call has an empty digest."""
         self._writes.record_write(session, request_digest, self._running)
 
     async def supervise(self, call: RunToCompletionCall, runtime_task: asyncio.Future[CallResult]) -> None:
@@ -160,7 +158,7 @@ class CallSupervisor:
 
 async def _wait_for_decision(call: RunToCompletionCall, runtime_task: asyncio.Future[CallResult]) -> CallResult | None:
     """Return the log's decision once the tool has finished, or None if none arrives. Waits briefly for a lookup."""
-    needs_lookup = call.tool_config.lookup is not None and not _server_reported_success_or_no_effect(call)
+    needs_lookup = call.tool_config.lookup is not None and not (call.has_succeeded or call.had_no_effect)
     if needs_lookup and call.runtime_call is not None:  # always set once the request is sent
         # A lost request may take effect late, and the lookup has to wait for that.
         await wait_for_first(runtime_task, timeout_s=max(call.max_effect_delay_s, DECISION_TIMEOUT_S))
@@ -178,8 +176,4 @@ def _has_ambiguous_error(call: RunToCompletionCall) -> bool:
     """Whether the server returned an error that leaves the effect in doubt, and the tool has no undo."""
     if call.response is None or call.response.is_lost or call.tool_config.has_undo:
         return False
-    return not _server_reported_success_or_no_effect(call)
-
-
-def _server_reported_success_or_no_effect(call: RunToCompletionCall) -> bool:
-    return call.has_succeeded or call.had_no_effect
+    return not (call.has_succeeded or call.had_no_effect)

@@ -1,21 +1,25 @@
-"""Decides when to forward a client's cancellation for a tool with `in_doubt = "finish"`, and when to stop waiting.
+"""Holds back a client's cancellation of a call with `in_doubt = "finish"`, so that the call's result is not lost.
 
-An MCP server does not respond to a cancelled request, even if the tool completes, so forwarding a cancellation leaves
-the effect unknown.
+An MCP server sends no result for a cancelled request, even if the tool ran. A client that timed out will probably send
+a duplicate of the call, which needs that result. So the proxy delays forwarding the cancellation (SEND), and later
+stops waiting for the server (ABORT):
 
-1. A user's cancellation is forwarded immediately.
-2. A client-side timeout is withheld, because the user still wants the work and the model will probably retry. It is
-   forwarded if no identical call arrives within `linger_s`.
-3. After forwarding, the proxy waits `linger_s` for a response, and then aborts the call.
+    client times out --(no duplicate comes)--> SEND --(no response comes)--> ABORT
+    user cancels ------(at once)-------------> SEND
 
-Both waits are capped at `settle_s` while another call needs one of this call's resources.
+Each wait lasts the configured `linger_s`, but at most `settle_s` while another call waits for this one.
 """
 
+import asyncio
 import re
+from collections.abc import Callable, Sequence
 from enum import Enum
 from typing import NamedTuple
 
+from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall
 from epochfence.mcp_proxy.transport.messages import RpcMessage, ServerResponse, get_object
+
+_POLL_INTERVAL_S = 0.5
 
 _TIMEOUT_REASON = re.compile(
     r"(^|: )((the|mcp|request|tools?|call|client|context|operation|read|maximum|total|was aborted due to)[ /_])*"
@@ -63,3 +67,57 @@ def is_cancellation_ack(response: ServerResponse) -> bool:
     """
     error = get_object(response.message, "error")
     return error.get("code") == 0 and error.get("message") == "Request cancelled"
+
+
+class HeldCancellation:
+    """One per call, idle until `hold`. `is_blocking` checks whether another call is waiting for the same data."""
+
+    def __init__(
+        self, settle_s: float, is_blocking: Callable[[ProxiedCall], bool], waiting_duplicates: Sequence[ProxiedCall]
+    ) -> None:
+        self._settle_s = settle_s
+        self._is_blocking = is_blocking
+        self._waiting_duplicates = waiting_duplicates  # the call keeps this list up to date
+        self.message: RpcMessage | None = None
+        self.is_sent = False
+        self._wait_started_s = 0.0
+        self._timer: asyncio.TimerHandle | None = None
+
+    def hold(self, call: ProxiedCall, message: RpcMessage | None) -> None:
+        """Start or restart the wait. Without a message, as after a disconnect, there is nothing to forward."""
+        self.message = message
+        self._wait_started_s = asyncio.get_running_loop().time()
+        self._poll(call)
+
+    def restart_hold(self, call: ProxiedCall, duplicate_cancellation: RpcMessage | None) -> None:
+        """Restart the wait when a duplicate stops waiting. A user who cancelled it meant to cancel this call too."""
+        if self.is_sent:
+            return
+        message = self.message
+        if duplicate_cancellation is not None and not call.needs_reply:
+            params = duplicate_cancellation["params"] | {"requestId": call.request["id"]}
+            message = duplicate_cancellation | {"params": params}
+        self.hold(call, message)
+
+    def _poll(self, call: ProxiedCall) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        if self.message is None or not call.is_sent or call.server_wait_ended.done():
+            return
+        loop = asyncio.get_running_loop()
+        state = CancelledCall(
+            is_cancellation_sent=self.is_sent,
+            is_timeout=is_timeout(self.message),
+            has_waiting_duplicate=bool(self._waiting_duplicates),
+            is_blocking=self._is_blocking(call),
+            waited_s=loop.time() - self._wait_started_s,
+        )
+        action = choose_action(state, call.server_config.linger_s, self._settle_s)
+        if action is CancellationAction.ABORT:
+            call.stop_waiting_for_server()
+            return
+        if action is CancellationAction.SEND:
+            call.session.send_cancellation(self.message)
+            self.is_sent = True
+            self._wait_started_s = loop.time()
+        self._timer = loop.call_later(_POLL_INTERVAL_S, self._poll, call)

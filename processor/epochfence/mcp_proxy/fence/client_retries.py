@@ -53,10 +53,10 @@ class DuplicateHandler:
         running: Mapping[TrackedOutcome, RunToCompletionCall],
         read_body: ReadBody,
     ) -> None:
-        self._deliveries = deliveries  # the undelivered outcomes, shared with other daemons through the log
-        self._reply_tracker = reply_tracker  # makes an outcome undelivered again if the client drops the reply
-        self._writes = writes  # tells whether another write came between two identical calls
-        self._running = running  # the calls running in this daemon
+        self._deliveries = deliveries
+        self._reply_tracker = reply_tracker
+        self._writes = writes
+        self._running = running  # the calls running in this daemon, kept up to date by `CallSupervisor`
         self._read_body = read_body
 
     async def reply_if_duplicate(self, call: RunToCompletionCall) -> None:
@@ -86,7 +86,7 @@ class DuplicateHandler:
                 await self._handle_duplicate(call, original)
 
     async def _handle_duplicate(self, duplicate: RunToCompletionCall, original: TrackedOutcome) -> None:
-        """Bring the original's status up to date, then act as the module's table says."""
+        """Bring the original's status up to date, then act as the table at the top says."""
         original_call = self._running.get(original)
         # Compare before waiting: a write made during the wait does not come between the two calls.
         comparison = self._compare_with_original(duplicate, original)

@@ -45,8 +45,6 @@ class ToolError(Exception):
 
 
 class ProxiedCall(ABC):
-    """A request to a fenced tool."""
-
     def __init__(
         self, session: Session, request: RpcMessage, raw_request: bytes, tool: ToolConfig, server: ServerConfig
     ) -> None:
@@ -68,25 +66,19 @@ class ProxiedCall(ABC):
         self.is_cancelled = False  # set by `cancel`
 
         # Set by `CallSubmitter`.
-        self.runtime_call: Call | None = None
-        """The runtime's handle on this request, which exists even while the request is queued."""
-        self.resources: list[str] = []
-        """Lock names for the data that the call changes."""
+        self.runtime_call: Call | None = None  # the runtime's handle, which exists even while the request is queued
+        self.resources: list[str] = []  # lock names for the data that the call changes
         self.undo_digests: list[bytes] = []
         """Hashes of the undo request. Calls that share one must not overlap: undoing one would undo both."""
-        self.logged_bodies: list[bytes] = []
-        """The arguments, then the old state (if any), encoded for the log."""
+        self.logged_bodies: list[bytes] = []  # the arguments, then the old state (if any), encoded for the log
 
         # Set by `read_old_state` and `execute`.
         self.is_reading_old_state = False
         self._old_state: CallValues = {}
-        self.execution: ToolExecution | None = None
-        """The logged call's id and deadline. None until the request is sent."""
+        self.execution: ToolExecution | None = None  # the logged call's id and deadline
         self.response: ServerResponse | None = None
-        self.encoded_result: bytes | None = None
-        """The result, or the error of a tool that did nothing, encoded for the log."""
-        self.has_tool_finished = False
-        """Whether the server has responded or exited. Still false if the proxy merely stopped waiting."""
+        self.encoded_result: bytes | None = None  # for the log: the result, or the error of a tool that did nothing
+        self.has_tool_finished = False  # the server responded or exited. Not set if the proxy merely stopped waiting
 
     @property
     def is_sent(self) -> bool:
@@ -123,7 +115,6 @@ class ProxiedCall(ABC):
         return not {*self.resources, *self.undo_digests}.isdisjoint([*other.resources, *other.undo_digests])
 
     async def read_old_state(self) -> CallValues:
-        """Read the data that this call will overwrite, using the configured `before` tool."""
         self.is_reading_old_state = True
         self._old_state = await fetch_old_state(self.session, self.tool_config, self.arguments, self.meta)
         self.is_reading_old_state = False

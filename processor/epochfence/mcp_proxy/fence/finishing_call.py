@@ -1,18 +1,8 @@
 """A proxied MCP tool call that runs to completion even if its client stops waiting.
 
-A client times out on `create_issue`, cancels it, and sends a duplicate. Forwarding both could create two issues, so:
-
-1. The call runtime logs the original and invokes its `execute`, which sends it.
-2. `cancel` holds the cancellation back, since a server sends no result for a cancelled request, even if it ran.
-3. The duplicate arrives, as a second instance. Before it is logged, the proxy makes it wait in `waiting_for_original`.
-4. The server responds, so the base class's `execute` calls the original's `stop_waiting_for_server`.
-5. The proxy stores the result in the original's `outcome`, and replies to the duplicate, whose `execute` never runs.
-
-If the original went through another proxy process, the duplicate may be detected only in its own `execute`. It then
-waits there, in `reply_if_duplicate_of_remote_call`.
-
-If no duplicate comes, `HeldCancellation` forwards the cancellation after a while, and later calls
-`stop_waiting_for_server` itself. It waits less if this call blocks another.
+A client times out on `create_issue`, cancels it, and sends a duplicate. Forwarding both could create two issues. So the
+original's `cancel` holds the cancellation back (see `cancellations`), and the duplicate, a second instance of this
+class, waits in `waiting_for_original` for the original's `outcome` (see `client_retries`).
 
 The runtime still keeps a deadline for the call, at first the tool's timeout. Passing it normally undoes nothing. It
 only tells the runtime until when a lost request may take effect, and whether reports should show a result as late.
@@ -28,13 +18,13 @@ from epochfence.calls.finishing.outcome_watcher import TrackedOutcome
 from epochfence.calls.run_state import ExecutionContext, ToolExecution
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
-from epochfence.mcp_proxy.fence import cancellations, server_errors
+from epochfence.mcp_proxy.fence import server_errors
 from epochfence.mcp_proxy.fence.accounts import scrypt_digest
 from epochfence.mcp_proxy.fence.bodies import BodyStore
 from epochfence.mcp_proxy.fence.call_order import SendTicket
 from epochfence.mcp_proxy.fence.call_replies import describe_not_started
+from epochfence.mcp_proxy.fence.cancellations import HeldCancellation, is_cancellation_ack
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall
-from epochfence.mcp_proxy.fence.held_cancellation import HeldCancellation
 from epochfence.mcp_proxy.fence.recipients import create_tracked_outcome
 from epochfence.mcp_proxy.fence.runtime_mapping import FINISH_TIMEOUT_S, get_max_effect_delay_s, hash_call
 from epochfence.mcp_proxy.transport.messages import RpcMessage, ServerResponse, is_valid_id, to_line
@@ -47,16 +37,8 @@ def has_fallen_back_to_undo(execution: ToolExecution) -> bool:
     return execution.tool.in_doubt != "finish"
 
 
-def _expire_deadline(execution: ToolExecution, remaining_s: float) -> None:
-    execution.deadline.extend(-remaining_s - 1)  # to one second ago
-
-
 class RunToCompletionCall(ProxiedCall):
-    """The base class holds the client's `request`, the server's `response`, and a future for the proxy's `reply`.
-
-    `needs_reply` holds until the first reply or a cancellation. `has_succeeded` goes by the server's response alone.
-    `runtime_call` controls the runtime's work on the request. Once that is sent, `execution` has its id and deadline.
-    """
+    """`ProxiedCall` describes the stages of a call, and the attributes that are set in each."""
 
     def __init__(
         self,
@@ -82,9 +64,7 @@ class RunToCompletionCall(ProxiedCall):
 
         self.reply_if_duplicate_of_remote_call: Callable[[str], Awaitable[None]] | None = None
         """Set by `CallSupervisor`. Given this call's id, looks for its original in other proxies, and may reply."""
-        self.was_reported_running = False
-        """Whether the model was told that the call started: by `CallSupervisor`, or by `DuplicateHandler` in reply to a
-        duplicate."""
+        self.was_reported_running = False  # the model knows that the call started, so must be told if it fails
 
     @cached_property
     def digests(self) -> list[str]:
@@ -127,10 +107,8 @@ class RunToCompletionCall(ProxiedCall):
         try:
             response = await self.session.request(self.request, self.raw_request)
         finally:
-            if (
-                is_valid_id(progress_token)
-                and self.session.on_progress.get(progress_token) == self._forward_progress_to_duplicates
-            ):
+            listener = self.session.on_progress.get(progress_token) if is_valid_id(progress_token) else None
+            if listener == self._forward_progress_to_duplicates:  # unless a later call has reused the token
                 del self.session.on_progress[progress_token]
         return await self._follow_task(response) if is_task_handle(response) else response
 
@@ -185,7 +163,7 @@ class RunToCompletionCall(ProxiedCall):
             timeout_s = self.tool_config.timeout_s
             self.execution.deadline.restart(timeout_s)  # a lost request may still be running, so allow a full timeout
             if is_late_success:  # the result is kept, but must miss the deadline to show as late in reports
-                _expire_deadline(self.execution, remaining_s=timeout_s)
+                self.execution.deadline.extend(-timeout_s - 1)  # to one second ago
         super().stop_waiting_for_server()
 
     def _has_client_stopped_waiting(self) -> bool:
@@ -197,7 +175,7 @@ class RunToCompletionCall(ProxiedCall):
         """Whether the response proves that the tool did nothing. After a cancellation or timeout, it may still run."""
         if self.response is None:
             return False
-        if cancellations.is_cancellation_ack(self.response) or server_errors.is_upstream_timeout(self.response):
+        if is_cancellation_ack(self.response) or server_errors.is_upstream_timeout(self.response):
             return False
         return super().had_no_effect
 

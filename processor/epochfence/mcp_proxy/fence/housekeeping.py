@@ -54,18 +54,14 @@ class Housekeeper:
         last_written = None
         while not stopping.is_set():
             rows = self._build_status_rows()
-            self._prune_resolved_undos()
+            for call_id in list(self._waiting_undos):
+                if not self._is_call_or_undo_open(call_id):  # an operator has resolved it
+                    del self._waiting_undos[call_id]
             if rows != last_written:
                 with suppress(OSError):
                     replace_file(path, json.dumps(rows))
                     last_written = rows
             await wait_for_event(stopping, _STATUS_INTERVAL_S)
-
-    def _prune_resolved_undos(self) -> None:
-        """Drop the waiting undos whose calls an operator has resolved."""
-        for call_id in list(self._waiting_undos):
-            if not self._is_call_or_undo_open(call_id):
-                del self._waiting_undos[call_id]
 
     def _build_status_rows(self) -> list[OutstandingCall]:
         """List open calls. New calls are omitted, so that fast ones cost no write."""
@@ -85,8 +81,7 @@ class Housekeeper:
         """Whether the daemon must stay alive for this call's undo.
 
         An undo that waits for a sign-in counts, since this daemon retries it. One that waits for a client does not,
-        since that client will start a new daemon. One that has been escalated to an operator counts only
-        for `_UNDO_RETRY_WINDOW_MS`.
+        since that client will start a new daemon. An escalated one counts only for `_UNDO_RETRY_WINDOW_MS`.
         """
         for call_id, undo in self._waiting_undos.items():
             if call.call_id in (call_id, to_undo_id(call_id)):

@@ -6,12 +6,9 @@ or KeyConflictError if its other arguments differ.
 Keys are scoped to the client's credentials, such as its `GITHUB_TOKEN`. That can go wrong in two ways, and both raise
 PerhapsRepeatedError instead of running the tool:
 
-1. One user looks like two, after a token rotation. So during `submit`, before the call is logged, `AccountKey` looks
-   for the same call under other credentials. If it finds one that may be this user's, it asks
-   `_are_credentials_in_use`. If they are, it only warns. If not, it assumes a rotation and raises.
-2. Two users look like one, if they differ only in, say, their working directory. So after `submit`, a duplicate is told
-   about the earlier call only if its environment (variables and directory) matches too. This check is skipped if the
-   config's `account` setting lists the variables that identify a user.
+1. One user looks like two, after a token rotation. `AccountKey` checks for that before the call is logged.
+2. Two users look like one, if they differ only in, say, their working directory. So a duplicate is told about the
+   earlier call only if its variables and directory match too, unless the config's `account` defines who a user is.
 """
 
 from collections.abc import Awaitable, Callable
@@ -37,7 +34,6 @@ from epochfence.wire.jsonl import canonical_json
 
 
 def find_key_problem(call: ProxiedCall) -> str | None:
-    """Return a message if the tool has a `key`, but the request has no valid value for it."""
     key = extract_key(call)
     if key is MISSING:
         return f"it needs {call.tool_config.key}, which tells it from others"
@@ -66,7 +62,7 @@ class KeyedCalls:
         server: ServerConfig,
         submit: Callable[[AccountKey], Awaitable[CallResult]],
     ) -> CallResult:
-        """Run `submit` with the scoped key, from which the call runtime derives the call's id."""
+        """Run `submit` with the key, scoped to the client's credentials."""
         self._last_session_by_credentials[call.session.account.credentials_digest] = call.session
         scoped_key = AccountKey(
             server=server,
@@ -81,20 +77,17 @@ class KeyedCalls:
         try:
             call_result = await submit(scoped_key)
         except KeyConflictError as error:
-            await self._keep_files_as_long_as(error.earlier, call)
-            await self._raise_if_other_environment(call, server, error.earlier)
+            await self._reuse_earlier_call(call, server, error.earlier)
             raise
         is_duplicate = call_result.run is None  # the tool did not run for this request
         if is_duplicate and isinstance(call_result.outcome, Committed):  # the earlier call succeeded
-            await self._keep_files_as_long_as(call_result.outcome, call)
-            await self._raise_if_other_environment(call, server, call_result.outcome)
+            await self._reuse_earlier_call(call, server, call_result.outcome)
         return call_result
 
-    async def _keep_files_as_long_as(self, earlier: CallState, duplicate: ProxiedCall) -> None:
-        """Large arguments are spilled to files, which expire with a logged call. A duplicate has none of its own."""
-        await self._body_store.add_references(earlier.call_id, *duplicate.logged_bodies)
-
-    async def _raise_if_other_environment(self, call: ProxiedCall, server: ServerConfig, earlier: CallState) -> None:
+    async def _reuse_earlier_call(self, call: ProxiedCall, server: ServerConfig, earlier: CallState) -> None:
+        """Attach a duplicate to the earlier call with its key. Raises PerhapsRepeatedError in case 2 above."""
+        # Large arguments are spilled to files, which expire with a logged call. The duplicate itself is not logged.
+        await self._body_store.add_references(earlier.call_id, *call.logged_bodies)
         account = call.session.account
         earlier_request = parse_json_object(await fetch_body(self._runtime.log, earlier))
         earlier_environment_digest = earlier_request.get("environment", account.account_digest)
@@ -110,9 +103,8 @@ class KeyedCalls:
         body = self._body_store.decode(stored)
         if "arguments" in body and body["arguments"] != call.masker.masked_arguments:
             listed_tool = call.session.tools.get(call.name)
-            body["arguments"] = SecretMasker(
-                call.server_config, call.tool_config, listed_tool, body["arguments"]
-            ).masked_arguments
+            masker = SecretMasker(call.server_config, call.tool_config, listed_tool, body["arguments"])
+            body["arguments"] = masker.masked_arguments
         return body
 
     async def _are_credentials_in_use(self, server: ServerConfig, credentials_digest: str) -> bool:
@@ -126,5 +118,4 @@ class KeyedCalls:
             response = await session.send_proxy_request("tools/list", {})
         except (SignInNeededError, ServerGoneError):
             return False
-        was_rejected = response.never_ran
-        return not was_rejected
+        return not response.never_ran

@@ -45,14 +45,12 @@ class LookupExchange(NamedTuple):
 
     @property
     def text(self) -> str:
-        """The error message, the result's text, or else its data as JSON."""
         result = self.response.result
         text = get_error_text(self.response) or get_result_text(result)
         return text or json.dumps(result.get("structuredContent") or _get_media_parts(result))
 
     @property
     def data(self) -> Any:
-        """The text parsed as a JSON object or array, or None."""
         try:
             parsed = json.loads(self.text)
         except (ValueError, RecursionError):
@@ -93,11 +91,9 @@ def classify_by_config(absent_pattern: str | None, lookup: LookupExchange) -> Ev
     if absent_pattern is None:
         return None
     text = get_error_text(response) or get_result_text(response.result)
-    matches_or_times_out = matches(absent_pattern, text, if_slow=True)
-    if not matches_or_times_out:
+    if not matches(absent_pattern, text, if_slow=True):  # certainly no match
         return Evidence.UNKNOWN if lookup.is_error else Evidence.PRESENT
-    matches_in_time = matches(absent_pattern, text)
-    if not matches_in_time:
+    if not matches(absent_pattern, text):  # the line above only hit the CPU limit
         return Evidence.UNKNOWN
     if lookup.is_error or matches(absent_pattern, text, fullmatch=True):
         return Evidence.ABSENT
@@ -107,10 +103,9 @@ def classify_by_config(absent_pattern: str | None, lookup: LookupExchange) -> Ev
 def classify_by_control(
     lookup: LookupExchange, control: LookupExchange | None, *, matches_absent_pattern: bool
 ) -> Evidence:
-    """Classify a response by comparing it with the response for a name that does not exist.
+    """Classify a response by comparing it with `control`, the response for a name that does not exist.
 
-    `control` is None if no argument can be randomized. `matches_absent_pattern` means that `classify_by_config` found
-    the user's pattern in part of the response.
+    `control` is None if no argument can be randomized. `matches_absent_pattern`: `lookup_absent` matches in part.
     """
     # A control that failed for another reason, such as a rate limit, does not show what "missing" looks like.
     if control is None or (control.is_error and not looks_like_not_found(control.text)):

@@ -78,8 +78,7 @@ def format_replay_notice(tool: str, *, is_same_client: bool) -> str:
 
 def format_ambiguous_duplicate(tool: str, age_s: float, outcome: str | None) -> str:
     """Reject a repeat that may be meant as a new call. The caller withholds `outcome` from other accounts."""
-    may_be_other_account = outcome is None
-    if may_be_other_account:
+    if outcome is None:
         detail = "by a client with another environment, which may be yours. It has left without the answer."
     else:
         detail = f"and another write has followed it. That call {outcome}"

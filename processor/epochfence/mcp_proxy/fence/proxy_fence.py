@@ -1,9 +1,5 @@
 """Logs each MCP tool call before it is sent, so that an effect after a timeout is not overlooked.
 
-Suppose a client stops waiting for `create_issue`, but the server creates the issue anyway. The tool's `in_doubt` mode
-says what follows. In "undo" mode the proxy removes the issue. In "finish" mode the issue stays, and the proxy delivers
-the result later: in reply to a duplicate of the call, or as a notice appended to another result.
-
 The daemon runs one `ProxyFence` per config, and `run` keeps it connected to the log. For each `tools/call`:
 
 1. The session passes the request to `call` if `should_intercept` says so.
@@ -33,9 +29,9 @@ from epochfence.mcp_proxy.config import Config
 from epochfence.mcp_proxy.fence import model_messages, takeover, unconfigured_tools
 from epochfence.mcp_proxy.fence.account_keys import PerhapsRepeatedError
 from epochfence.mcp_proxy.fence.bodies import BodyStore
-from epochfence.mcp_proxy.fence.call_opener import CallSubmitter
 from epochfence.mcp_proxy.fence.call_order import CallOrder
 from epochfence.mcp_proxy.fence.call_replies import build_reply, describe_not_started
+from epochfence.mcp_proxy.fence.call_submitter import CallSubmitter
 from epochfence.mcp_proxy.fence.call_supervisor import CallSupervisor
 from epochfence.mcp_proxy.fence.fenced_call import DECISION_TIMEOUT_S, ProxiedCall
 from epochfence.mcp_proxy.fence.finishing_call import RunToCompletionCall
@@ -87,8 +83,8 @@ class ProxyFence(SessionFence):
     # Replaced on each connection to the log, before `_ready` is set.
     _runtime: CallRuntime
     _submitter: CallSubmitter
-    _body_store: BodyStore  # encodes bodies (arguments and results) for the log, spilling large ones to files
-    _housekeeper: Housekeeper  # publishes the open calls' status and deletes expired files
+    _body_store: BodyStore
+    _housekeeper: Housekeeper
 
     def __init__(
         self,
@@ -108,10 +104,8 @@ class ProxyFence(SessionFence):
         self._ready = asyncio.Event()  # set while the log is connected and recovery is complete
         self._not_ready_reason = "it is being opened"
         self._tasks = RunningTasks()
-        self._awaiting_reply: dict[tuple[Session, object], ProxiedCall] = {}
-        """Keyed by session and JSON-RPC request id."""
-        self._in_flight: set[ProxiedCall] = set()
-        """Calls submitted to the runtime whose tools are running or may still start."""
+        self._awaiting_reply: dict[tuple[Session, object], ProxiedCall] = {}  # by session and JSON-RPC request id
+        self._in_flight: set[ProxiedCall] = set()  # submitted calls whose tools are running or may still start
 
         self._deliveries = DeliveryTracker()  # stores which outcomes are still owed to clients
         self._reply_tracker = ReplyTracker(self._deliveries, self._read_body)
@@ -233,12 +227,11 @@ class ProxyFence(SessionFence):
     # ---- SessionFence interface --------------------------------------------------------------------------------------
 
     def should_intercept(self, session: Session, tool: str) -> bool:
-        """Whether the session must pass calls of this tool to `call`, instead of straight to the server."""
         if tool in self.config.tools:
             return True
         if self._order.has_unsent_calls(session):
-            return True  # it must not overtake them
-        if not self.config.has_finish_mode_tools:  # only their duplicates are detected
+            return True  # an unlogged call must not overtake those that are still being logged
+        if not self.config.has_finish_mode_tools:  # all that follows serves to detect duplicates of such tools
             return False
         if session not in self._prepared_sessions:
             return True  # the first call runs `_prepare_session`
@@ -248,7 +241,6 @@ class ProxyFence(SessionFence):
         return unconfigured_tools.may_have_effect(session, tool)
 
     async def call(self, session: Session, request: RpcMessage, line: bytes) -> bytes | None:
-        """Run a call and return the encoded response. The call may keep running afterwards."""
         call = self._create_call(session, request, line)
         self._reply_tracker.record_new_request(session, request["id"])
         self._awaiting_reply[session, request["id"]] = call
@@ -262,10 +254,8 @@ class ProxyFence(SessionFence):
                 handler_task.cancel()
 
     def cancel(self, session: Session, request_id: object, cancellation: RpcMessage | None) -> None:
-        """Handle the client's cancellation message, or its disconnect if `cancellation` is None."""
         self._reply_tracker.on_stream_dropped(session, request_id)
-        # After a disconnect, the model sees no result of its current batch of calls, nor their notices.
-        if cancellation is None:
+        if cancellation is None:  # a disconnect: the model sees no result of its current calls, nor their notices
             self._reply_tracker.requeue_unconfirmed_notices(session)
         call = self._awaiting_reply.get((session, request_id))
         if call is not None:
@@ -274,18 +264,16 @@ class ProxyFence(SessionFence):
             self._supervisor.record_abandoned(call)
 
     def set_reading(self, session: Session, request_id: object, *, is_reading: bool) -> None:
-        """Record that the client resumed or dropped the HTTP stream that carries a response."""
         if is_reading:
             self._reply_tracker.on_stream_resumed(session, request_id)
         else:
             self._reply_tracker.on_stream_dropped(session, request_id)
 
     def add_notices(self, session: Session, request_id: object, line: bytes) -> bytes:
-        """Return the response line with notices about outcomes that the model has not seen."""
         return self._reply_tracker.add_notices(session, request_id, line)
 
     async def recover_mcp_task(self, session: Session, task_id: str) -> RecoveredTask | None:
-        """Find a polled MCP task from before a restart or a change of access token. None lets the server respond."""
+        """Answer polls for an MCP task from the log, after a restart or a change of access token."""
         if all(tool_config.in_doubt == "finish" for tool_config in self.config.tools.values()):
             return None  # nothing is undone on a timeout, so the server's own answer is right
         async with timeout(DECISION_TIMEOUT_S):
@@ -307,7 +295,6 @@ class ProxyFence(SessionFence):
         )
 
     async def _handle_call(self, call: ProxiedCall) -> None:
-        """Run a call and reply to its client, converting exceptions into messages for the model."""
         try:
             if self.config.has_finish_mode_tools:
                 await self._prepare_session(call.session, call.name)
@@ -354,7 +341,6 @@ class ProxyFence(SessionFence):
             self._prepared_sessions.add(session)
 
     def _record_write(self, call: ProxiedCall) -> None:
-        """Report a write to the detection of duplicates: in create, delete, create, the last call is a new request."""
         if call.name in self.config.tools or unconfigured_tools.may_have_effect(call.session, call.name):
             self._supervisor.record_write(call.session)
 
@@ -397,7 +383,7 @@ class ProxyFence(SessionFence):
             self._deliveries.watcher.resolve(call.outcome, call.status_proven_by_response, call.encoded_result)
 
     def _blocks_another_call(self, call: ProxiedCall) -> bool:
-        """Whether a local client is waiting for another call that cannot start until this one finishes."""
+        """Whether a call whose client is still waiting cannot start until this one finishes."""
         return any(not other.is_sent and other.conflicts_with(call) for other in self._awaiting_reply.values())
 
     def _read_body(self, body: bytes | None) -> dict[str, Any]:

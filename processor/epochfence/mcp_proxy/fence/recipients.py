@@ -41,8 +41,8 @@ def create_tracked_outcome(call: ProxiedCall, received_at_s: float, digest: str)
         f"{call.server_config.name}/{call.name}",
         received_at_s,
         digest=digest,  # of the tool and arguments
-        account_digest=call.session.account.account_digest,  # of the client's credentials and settings
-        identity_digest=call.session.account.identity_digest,  # of non-secret identifiers only, such as GITHUB_ORG
+        account_digest=call.session.account.account_digest,
+        identity_digest=call.session.account.identity_digest,
         timeout_ms=int(call.tool_config.timeout_s * 1000),
         client=ref(call.session),
     )
@@ -56,7 +56,9 @@ def may_be_same_client(session: Session, outcome: TrackedOutcome) -> bool:
         return False  # the proxy has rejected this call once as a possible duplicate, so the client means it
     if outcome.has_client:  # the original client is still connected
         return outcome.client() is session
-    return _is_same_account(session, outcome) or _may_have_rotated_token(session, outcome)
+    is_same_account = session.account.matches_digest(outcome.account_digest)
+    may_have_rotated_token = outcome.identity_digest in (session.account.identity_digest, None)  # 0.4.0 stored None
+    return is_same_account or may_have_rotated_token
 
 
 def _is_recipient(session: Session, outcome: TrackedOutcome) -> bool:
@@ -64,17 +66,7 @@ def _is_recipient(session: Session, outcome: TrackedOutcome) -> bool:
     if outcome.client() is session:
         return True
     may_have_reconnected = not outcome.has_client and session.started_at_s > outcome.requested_at_s
-    return may_have_reconnected and _is_same_account(session, outcome)
-
-
-def _is_same_account(session: Session, outcome: TrackedOutcome) -> bool:
-    """Compare a hash of the client's credentials and settings. A match is certain."""
-    return session.account.matches_digest(outcome.account_digest)
-
-
-def _may_have_rotated_token(session: Session, outcome: TrackedOutcome) -> bool:
-    """Compare by `identity_digest`, which omits secrets. Version 0.4.0 stored None."""
-    return outcome.identity_digest in (session.account.identity_digest, None)
+    return may_have_reconnected and session.account.matches_digest(outcome.account_digest)
 
 
 def describe_outcome(outcome: TrackedOutcome, session: Session, read_body: ReadBody) -> str:
@@ -99,8 +91,6 @@ class _UnconfirmedNotice:
 
 
 class ReplyTracker:
-    """One per daemon. `deliveries` stores which outcomes are undelivered."""
-
     def __init__(self, deliveries: DeliveryTracker, read_body: ReadBody) -> None:
         self._read_body = read_body
         self._deliveries = deliveries
@@ -112,7 +102,6 @@ class ReplyTracker:
         self._sent_as_notice: WeakSet[TrackedOutcome] = WeakSet()
 
     def add_notices(self, session: Session, request_id: object, line: bytes) -> bytes:
-        """Return a tool's response line with notices about the undelivered calls that have finished."""
         undelivered = self._deliveries.undelivered.values()
         if not undelivered or not session.has_client or not session.presence.is_response_stream_open(request_id):
             return line
@@ -129,7 +118,6 @@ class ReplyTracker:
         return to_line(result_notices.append_notices(response, notices))
 
     def _needs_notice(self, session: Session, outcome: TrackedOutcome) -> bool:
-        """Whether the call has ended, this session is its client, and no notice of this status is on its way."""
         notice = self._unconfirmed_notices.get(outcome)
         is_status_sent = notice is not None and notice.status is outcome.status
         return outcome.status is not EffectStatus.RUNNING and not is_status_sent and _is_recipient(session, outcome)
@@ -148,9 +136,6 @@ class ReplyTracker:
             asyncio.get_running_loop().call_later(TURN_WINDOW_S, self._mark_received_when_idle, outcome, notice)
         else:
             self._mark_received(outcome, session)
-        self._remember_response(outcome, session, request_id)
-
-    def _remember_response(self, outcome: TrackedOutcome, session: Session, request_id: object) -> None:
         key = session, normalize_id(request_id)
         if key not in self._recently_sent:
             sent = self._recently_sent[key] = []
@@ -214,8 +199,7 @@ class WriteHistory:
 
     def __init__(self, deliveries: DeliveryTracker) -> None:
         self._deliveries = deliveries
-        self._last_write: WeakKeyDictionary[Session, tuple[str, float]] = WeakKeyDictionary()
-        """The call digest and event loop time of each session's latest write."""
+        self._last_write: WeakKeyDictionary[Session, tuple[str, float]] = WeakKeyDictionary()  # (digest, loop time)
 
     def record_write(self, session: Session, digest: str, running: Iterable[TrackedOutcome]) -> None:
         """Record a write, so that in `set(1)`, `set(2)`, `set(1)` the third call is not taken for a retry."""

@@ -29,8 +29,7 @@ def compute_resource_names(server: str, account: str, tool: ToolConfig, request:
             identifiers += [{kind: value} for value in _expand_templates(templates, request)]
     else:
         identifiers += _expand_templates(tool.resource, request)
-    if not identifiers and tool.before is not None:
-        # `before` reads the data that the call overwrites.
+    if not identifiers and tool.before is not None:  # `before` reads the data that the call overwrites
         identifiers = [fill_template(tool.before_arguments, request)]
     return sorted({f"{server}/{hash_normalized([account, identifier]).hex()[:32]}" for identifier in identifiers})
 

@@ -31,7 +31,6 @@ _EXTENSION_FOR_INPUT_MS = USER_INPUT_TIMEOUT_S * 1000
 
 
 def build_tool_options(server: ServerConfig, tool: ToolConfig) -> dict[str, Any]:
-    """Return the keyword arguments for an `ExtendableTimeoutTool`."""
     max_extension_ms = _EXTENSION_TO_FINISH_MS if tool.in_doubt == "finish" else _EXTENSION_FOR_INPUT_MS
     max_running_ms = int((tool.max_timeout_s or tool.timeout_s) * 1000)  # progress reports renew `timeout_s` up to this
     return {
@@ -61,8 +60,7 @@ class ExtendableTimeoutTool(Tool):
     @property
     def timeout_in_log_ms(self) -> int:
         """When the log times the call out by itself, in case the proxy has died. A live proxy must get there first."""
-        max_wait_ms = self.quiet_ms + self.linger_ms
-        return max(self.longest_ms, max_wait_ms)
+        return max(self.longest_ms, self.quiet_ms + self.linger_ms)
 
     def timeouts_of(self, timeout_in_log_ms: int) -> tuple[int, int]:
         """Return (initial timeout, longest timeout) for a call that is recovered from the log."""

@@ -41,7 +41,6 @@ class SecretMasker:
         self.masked_arguments = self.mask(self.masked_arguments)
 
     def mask(self, value: Any) -> Any:
-        """Return a JSON value with every known secret replaced by the mask."""
         if not self._secret_strings:
             return value
         if isinstance(value, dict):

@@ -32,7 +32,6 @@ _EMPTY_EXCEPTION = re.compile(r"Error (executing|calling) tool \S+:\s*")
 
 
 def reports_timeout(error: str, arguments: Any = None) -> bool:
-    """Whether the error describes a timeout, ignoring text echoed from the request's `arguments`."""
     if _EMPTY_EXCEPTION.fullmatch(error):
         return True
     if not _mentions_timeout(_trim_middle(error)):

@@ -1,7 +1,7 @@
 """Rejects an MCP tool call that could not be sent to its server in time, and tells the model why.
 
 A second `write_file("a.txt")` waits until the first has ended, and every call waits for the log. Nothing else limits
-those waits. `handler_task` is the task that is trying to start the call.
+those waits. `handler_task` is the asyncio task that is trying to start the call.
 """
 
 import asyncio
@@ -30,8 +30,7 @@ class StartTimeouts:
     in_flight: Collection[ProxiedCall]
     get_runtime: Callable[[], CallRuntime]
     get_server_name: Callable[[], str]
-    get_not_ready_reason: Callable[[], str | None]
-    """Returns None while the log is available."""
+    get_not_ready_reason: Callable[[], str | None]  # returns None while the log is available
 
     def schedule(self, call: ProxiedCall, handler_task: asyncio.Task[None]) -> None:
         """Reject the call unless it is sent within `timeout_s`."""
@@ -81,15 +80,13 @@ class StartTimeouts:
 
     async def _find_possible_blockers(self, call: ProxiedCall) -> list[str]:
         """Return the ids of calls that share this call's deduplication key, resources (locks) or undo request."""
-        call_ids = [
-            other.execution.call_id for other in self._find_running_conflicts(call) if other.execution is not None
-        ]
+        conflicts = self._find_running_conflicts(call)
+        call_ids = [other.execution.call_id for other in conflicts if other.execution is not None]
         if call.runtime_call is not None and call.runtime_call.call_id is not None:
             call_ids.append(call.runtime_call.call_id)  # an earlier call with the same key has this id too
         call_ids += await resources.fetch_last_lock_holders(self.get_runtime(), call.resources)
         tool = self.tools.by_name[f"{self.get_server_name()}/{call.name}"]
-        # Calls with the same undo must not overlap, since undoing one would undo both. The runtime indexes them by
-        # target: the undo request or, failing that, the call itself.
+        # The runtime indexes unfinished calls by *target*: the digest of the undo request or else of the call itself.
         for target in [*call.undo_digests, tool.target(call.logged_arguments)]:
             if target is not None:
                 call_ids += self.get_runtime().unfinished.targets.find_possible_blockers(hash_target(tool, target))

@@ -58,13 +58,10 @@ async def record_task(call_log: CallLog, server: ServerConfig, run: ToolExecutio
 
 @dataclass(frozen=True, slots=True)
 class RecoveredTask:
-    """A task whose `state` was reconstructed from its call in the log."""
-
     state: RpcMessage
     abort: Callable[[], None]
 
     async def fetch_client_state(self) -> RpcMessage:
-        """Return the result for `tasks/get`."""
         return self.state | {"resultType": "complete"}
 
 
@@ -103,12 +100,10 @@ async def recover_task(
     task = {"taskId": task_id, **entry.task_state}
     call_state, undo_state = await runtime.log.fetch_with_undo(await runtime.log.fetch_state(call_id))
     # Once a call has expired, a new one may reuse its id. The incarnation tells the two apart.
-    has_expired = getattr(call_state, "incarnation", None) != incarnation
-    if has_expired:
+    if getattr(call_state, "incarnation", None) != incarnation:
         call_state = undo_state = None
 
-    is_running = isinstance(call_state, Running)
-    if is_running:
+    if isinstance(call_state, Running):
         running_task = server_task if server_task.get("status") in RUNNING_STATUSES else task | {"status": "working"}
         return RecoveredTask(running_task, abort=lambda: runtime.give_up(call_id))
     if isinstance(call_state, Committed) and undo_state is None:

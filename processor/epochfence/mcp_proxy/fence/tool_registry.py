@@ -6,12 +6,11 @@ restarted daemon knows the tool before any client calls it again.
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 from epochfence.calls.runtime import CallRuntime
 from epochfence.mcp_proxy.config import Config, ToolConfig
 from epochfence.mcp_proxy.fence import runtime_mapping, unconfigured_tools
-from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall
+from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall, ReadBody
 from epochfence.mcp_proxy.fence.runtime_mapping import ExtendableTimeoutTool
 from epochfence.mcp_proxy.fence.undo_tool_calls import McpUndoer
 from epochfence.mcp_proxy.state_directory import DaemonFiles
@@ -25,15 +24,14 @@ class ToolRegistry:
         files: DaemonFiles,
         get_runtime: Callable[[], CallRuntime],
         get_undoer: Callable[[], McpUndoer | None],
-        read_body: Callable[[bytes | None], dict[str, Any]],
+        read_body: ReadBody,
     ) -> None:
         self._files = files
         self._get_runtime = get_runtime
         self._get_undoer = get_undoer
         self._read_body = read_body
         self._unconfigured_tools = set(unconfigured_tools.load_names(files.other_tools))
-        self.by_name: dict[str, ExtendableTimeoutTool] = {}
-        """Keyed by `<server>/<tool>`."""
+        self.by_name: dict[str, ExtendableTimeoutTool] = {}  # by `<server>/<tool>`
 
     def update(self, config: Config) -> None:
         tool_configs = dict.fromkeys(self._unconfigured_tools, config.default_tool_config) | config.tools
@@ -62,8 +60,7 @@ class ToolRegistry:
         if call.name not in config.tools and call.name not in self._unconfigured_tools:
             unconfigured_tools.store_name(self._files.other_tools, call.name)
             self._unconfigured_tools.add(call.name)
-            # Drop any stale definition from a previous config.
-            self.by_name.pop(qualified_name, None)
+            self.by_name.pop(qualified_name, None)  # any stale definition from a previous config
         if qualified_name not in self.by_name:
             self.by_name[qualified_name] = self._build_tool(config, call.name, call.tool_config)
             self._get_runtime().register(self.by_name[qualified_name])

@@ -46,6 +46,5 @@ async def list_tools(session: Session) -> None:
 
 
 def may_have_effect(session: Session, name: str) -> bool:
-    """Whether an unconfigured tool may write, and so needs fencing."""
     listed_tool = session.tools.get(name) or ListedTool(name)
     return not listed_tool.is_safe_to_call and _STORABLE_NAME.fullmatch(name) is not None

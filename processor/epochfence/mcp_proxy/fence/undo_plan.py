@@ -1,4 +1,4 @@
-"""Build the MCP request that undoes a tool call, from the tool's table in the user's config (`ToolConfig`).
+"""Builds the MCP request that undoes a tool call, from the tool's table in the user's config (`ToolConfig`).
 
     [tools.write_file]
     before = "read_file"            # reads the old state
@@ -6,8 +6,7 @@
     undo_new = "delete_file"        # undoes the call if the file is new
     undo = "write_file"             # otherwise writes `$.before.text` back
 
-Each of these helper calls also has a template for its arguments. A wrong undo destroys data, so every doubtful case
-raises `NeedsPersonError`, which escalates to an operator.
+A wrong undo destroys data, so every doubtful case raises `NeedsPersonError`, which escalates to an operator.
 
 The proxy calls these in order. `mcp probe` shares them, so that it tests exactly the undo that the proxy would send.
 
@@ -85,7 +84,6 @@ def parse_before_response(response: ServerResponse) -> CallValues:
 
 
 def was_absent(tool: ToolConfig, values: CallValues) -> bool:
-    """Whether the `before` tool reported that the object did not exist."""
     if "before" in values:
         return matches(tool.before_absent, get_result_text(values["before"]), fullmatch=True)
     return "before_error" in values and matches(tool.before_absent, values["before_error"])
@@ -94,10 +92,10 @@ def was_absent(tool: ToolConfig, values: CallValues) -> bool:
 def build_undo_request(tool: ToolConfig, values: CallValues) -> ToolRequest | None:
     """Return the undo request, or None if the result shows that nothing was created. Raises NeedsPersonError."""
     undo_tool, template = select_undo(tool, values)
-    success_pattern = tool.needs_answer
-    has_required_result = "result" in values and matches(success_pattern, get_result_text(values["result"]))
-    if success_pattern is not None and not has_required_result:
-        raise NeedsPersonError(f"{undo_tool} may run only after a successful answer, and there is none")
+    if tool.needs_answer is not None:
+        has_succeeded = "result" in values and matches(tool.needs_answer, get_result_text(values["result"]))
+        if not has_succeeded:
+            raise NeedsPersonError(f"{undo_tool} may run only after a successful answer, and there is none")
     is_from_arguments_alone = tool.before is None and not tool.needs_result
     if is_from_arguments_alone and matches(_REFUSAL, get_result_text(values.get("result", {}))):
         raise NeedsPersonError(f"the answer reads like a refusal, so {undo_tool} could remove what was there before")
@@ -159,11 +157,9 @@ def get_undo_error(tool: ToolConfig, response: ServerResponse) -> str | None:
         return error
     if response.result.get("resultType") == "input_required":
         return "it asks for input, and no client is there to give it"
-    # `if_slow`: a pattern that hits the CPU limit counts as a match.
     if error is None and matches(tool.undo_failed or _FAILURE_PREFIX, get_result_text(response.result), if_slow=True):
         error = get_result_text(response.result)[:MAX_EXCERPT_CHARS]
-    nothing_to_undo_pattern = tool.absent
-    is_effect_gone = error is None or matches(nothing_to_undo_pattern, error)
+    is_effect_gone = error is None or matches(tool.absent, error)  # `absent` matches "nothing to undo"
     return None if is_effect_gone else error
 
 

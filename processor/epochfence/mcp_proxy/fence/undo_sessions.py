@@ -43,21 +43,13 @@ class _KnownClient(NamedTuple):
     original_session: Session
 
 
-def _is_anonymous(client: _KnownClient) -> bool:
-    return not client.handshake.user and client.handshake.forwarded_token is None
-
-
 class _UndoSession(NamedTuple):
-    """A session with a server of this pool, and what that server was started from."""
-
     session: Session
     config: ServerConfig
     handshake: Handshake
 
 
 class UndoSessionPool:
-    """The undo sessions for one configured server, by digest."""
-
     def __init__(self, server: ServerConfig) -> None:
         self._config = server
         self._client_by_digest: dict[str, _KnownClient] = {}
@@ -70,11 +62,10 @@ class UndoSessionPool:
     def register_client(self, server: ServerConfig, logged_digest: str, handshake: Handshake, session: Session) -> None:
         """Store the credentials under each digest that an undo may request."""
         self._config = server
-        legacy_digest = session.account.legacy_digest  # in calls logged by releases up to 0.4.0
-        exact_digest = session.account.exact_digest or None  # of all variables, for calls still in memory
-        for digest in (legacy_digest, exact_digest, logged_digest):
+        account = session.account
+        for digest in (account.legacy_digest, account.exact_digest or None, logged_digest):
             if digest is not None:
-                self._client_by_digest.pop(digest, None)
+                self._client_by_digest.pop(digest, None)  # so that the new entry is the newest
                 client = _KnownClient(handshake._replace(stderr=None, inherited_fds=()), session)
                 self._client_by_digest[digest] = client
         while len(self._client_by_digest) > _MAX_CLIENTS:
@@ -113,8 +104,11 @@ class UndoSessionPool:
         That setting declares that all clients share one account, so another client's credentials will do. Those of a
         signed-in user are personal, however, and are used only for that user's calls.
         """
-        newest_first = reversed(self._client_by_digest.items())
-        return next((digest for digest, client in newest_first if digest == call_digest or _is_anonymous(client)), None)
+        for digest, client in reversed(self._client_by_digest.items()):
+            is_anonymous = not client.handshake.user and client.handshake.forwarded_token is None
+            if digest == call_digest or is_anonymous:
+                return digest
+        return None
 
     def _is_reusable(self, cached: _UndoSession, client: _KnownClient) -> bool:
         return cached.session.is_server_alive and cached.config == self._config and cached.handshake == client.handshake

@@ -1,18 +1,15 @@
 """Undoes an aborted MCP tool call by calling another tool of the same server.
 
-    [tools.create_issue]
-    undo = "delete_issue"
-    lookup = "get_issue"
-
-If `create_issue` times out, the call runtime passes that call, as an `Effect`, to these methods of `McpUndoer`:
+Suppose that `create_issue` has `undo = "delete_issue"` and `lookup = "get_issue"`. If it times out, the call runtime
+passes that call, as an `Effect`, to these methods of `McpUndoer`:
 
 - `poll_undo_readiness`: can the undo be sent yet? It needs the credentials of the account that made the call. They are
   never logged, so a restarted proxy process (daemon) may have to wait for a client of that account to connect.
 - `look_up_effect`: the call has no result, so does `get_issue` find the issue?
 - `undo`: call `delete_issue`. This can be repeated, since a slow request may take effect after the first undo.
 
-The runtime retries after `NotCompensated` (also from a lookup), waits after `CannotUndoNow`, and asks a person after
-`PersonNeeded`.
+The runtime retries after `NotCompensated` (also from a lookup), waits after `CannotUndoNow`, and escalates to an
+operator after `PersonNeeded`.
 """
 
 import asyncio
@@ -23,7 +20,6 @@ from typing import Any, NamedTuple
 from epochfence.calls import Effect, PersonNeeded
 from epochfence.calls.runtime import CallRuntime
 from epochfence.calls.tools import CannotUndoNow
-from epochfence.calls.unfinished_call import UnfinishedCall
 from epochfence.clients import NotCompensated
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.client_environment import MASK
@@ -78,11 +74,9 @@ class LocalRequestState:
     session: Session
     is_sent: bool = False
     awaits_response: bool = False
-    has_final_error: bool = False
-    """The tool returned an error that rules out later effects, so one undo is enough."""
+    has_final_error: bool = False  # the tool returned an error that rules out later effects, so one undo is enough
     is_undone: bool = False
-    mask: Callable[[Any], Any] = lambda value: value
-    """Masks the call's secrets in undo and lookup responses."""
+    mask: Callable[[Any], Any] = lambda value: value  # hides the call's secrets in undo and lookup responses
 
 
 def build_sender_fields(daemon_name: str, tracking_id: str, account: Account) -> CallValues:
@@ -96,21 +90,12 @@ def build_sender_fields(daemon_name: str, tracking_id: str, account: Account) ->
 
 
 class _LoggedCall(NamedTuple):
-    """The call to undo, decoded from the log."""
-
     effect: Effect
     values: CallValues
-    """What the config's templates can refer to, as in `$.arguments.title` or `$.result.id`."""
     daemon_name: str
-    tracking_id: str
+    tracking_id: str  # the key in `McpUndoer.request_states`
     account_digest: str | None
-    """A hash of the client's credentials and settings."""
     is_from_older_release: bool
-
-
-def _may_take_over(call: UnfinishedCall, now_ms: int) -> bool:
-    """The daemon that made a call goes first, until the logged timeout: the data may be local to its machine."""
-    return now_ms >= (call.opened_at_ms or call.aborted_at_ms or 0) + call.timeout_in_log_ms
 
 
 class McpUndoer:
@@ -126,8 +111,7 @@ class McpUndoer:
         self._legacy_journal = legacy_journal
         self._get_undo_session = get_undo_session
         self.request_states: BoundedDict[str, LocalRequestState] = BoundedDict(_MAX_TRACKED_REQUESTS)
-        self.awaiting_credentials: dict[str, WaitingUndo] = {}
-        """Keyed by the id of the call to undo."""
+        self.awaiting_credentials: dict[str, WaitingUndo] = {}  # by the id of the call to undo
 
     async def undo(self, tool: ToolConfig, effect: Effect) -> None:
         """Remove the call's effect. Raises PersonNeeded, NotCompensated and the errors of `_call_tool`."""
@@ -146,14 +130,13 @@ class McpUndoer:
         verification = undo_plan.build_verification_request(tool, call.values)
         if verification is not None:
             was_restored = undo_plan.is_restored(tool, call.values, await self._call_tool(call, verification))
-            if was_restored:
-                # The observed state overrides the undo's own error.
+            if was_restored:  # the observed state overrides the undo's own error
                 failure = None
             elif was_restored is not None:  # None: inconclusive
                 failure = failure or f"it is done, but {verification.tool} still shows the change"
         if failure is not None:
             raise NotCompensated(f"{request.tool} said: {failure}")
-        if (state := self._find_request_state(call)) is not None:
+        if (state := self.request_states.get(call.tracking_id)) is not None:
             state.is_undone = True
 
     async def _refuse_to_restore_not_found_text(self, tool: ToolConfig, call: _LoggedCall) -> None:
@@ -183,7 +166,7 @@ class McpUndoer:
         """
         assert tool.lookup is not None
         call = self._decode_call(effect)
-        state = self._find_request_state(call)
+        state = self.request_states.get(call.tracking_id)
         if self._needs_no_undo(call):  # never sent, or already undone
             return None
         if tool.in_doubt == "finish" and state is not None and state.awaits_response:
@@ -211,11 +194,7 @@ class McpUndoer:
         return body
 
     async def _classify_lookup(self, tool: ToolConfig, call: _LoggedCall, lookup: LookupExchange) -> Evidence:
-        """Decide whether the lookup found the effect.
-
-        If the config's not-found pattern (`lookup_absent`) does not settle it, run a control experiment: look up a
-        random name, to see how this server says "not found".
-        """
+        """Decide whether the lookup found the effect, in the two steps that `lookups` describes."""
         assert tool.lookup is not None
         if (evidence := classify_by_config(tool.lookup_absent, lookup)) is not None:
             return evidence
@@ -240,9 +219,11 @@ class McpUndoer:
         call = self._decode_call(effect)
         open_call = runtime.unfinished.calls[open_call_id]
         now_ms = runtime.log.now_ms()
-        is_from_other_daemon = call.daemon_name != self._daemon_name
-        if is_from_other_daemon and not _may_take_over(open_call, now_ms):
-            return False
+        if call.daemon_name != self._daemon_name:
+            # The daemon that made the call goes first, until the logged timeout: the data may be local to its machine.
+            started_at_ms = open_call.opened_at_ms or open_call.aborted_at_ms or 0
+            if now_ms < started_at_ms + open_call.timeout_in_log_ms:
+                return False
         self._require_same_backend(server, call)
         waited_ms = now_ms - (open_call.aborted_at_ms or now_ms)
         should_escalate = not open_call.is_escalated and waited_ms >= _ESCALATE_AFTER_MS
@@ -252,7 +233,7 @@ class McpUndoer:
         return problem is None
 
     async def _check_credentials(self, call: _LoggedCall) -> str | None:
-        """Return why the undo must wait for credentials, or None if it need not."""
+        """Return why the undo must wait for credentials, if it must."""
         waiting = self.awaiting_credentials.get(call.effect.call_id)
         if waiting is not None and asyncio.get_running_loop().time() < waiting.retry_at_s:
             # Backing off after a rejected token. Skip the test below, which some servers pass without a token.
@@ -283,15 +264,15 @@ class McpUndoer:
             is_from_older_release="environment" not in values,
         )
 
-    def _find_request_state(self, call: _LoggedCall) -> LocalRequestState | None:
-        return self.request_states.get(call.tracking_id)
-
     def _needs_no_undo(self, call: _LoggedCall) -> bool:
         """Whether this daemon knows that the call was never sent, or is already permanently undone."""
-        state = self._find_request_state(call)
+        state = self.request_states.get(call.tracking_id)
         if state is not None:
             return not state.is_sent or (state.has_final_error and state.is_undone)
-        return self._legacy_needs_no_undo(call)
+        # Release 0.2.0 kept the same facts in a journal. They do not apply to a successful call that is rolled back.
+        is_own_legacy_call = call.is_from_older_release and call.daemon_name == self._daemon_name
+        is_rollback = is_undo(call.effect.run.idempotency_key)
+        return is_own_legacy_call and not is_rollback and not self._legacy_journal.needs_undo(call.effect.call_id)
 
     def _require_same_backend(self, server: ServerConfig, call: _LoggedCall) -> None:
         """Raise NotCompensated for another host's call, unless the config shows that both hosts reach the same data."""
@@ -313,7 +294,7 @@ class McpUndoer:
 
     async def _get_session(self, call: _LoggedCall) -> Session:
         """Prefer the call's original session. If it closed or its token was rejected, use the latest credentials."""
-        state = self._find_request_state(call)
+        state = self.request_states.get(call.tracking_id)
         if state is not None and state.session.is_server_alive and call.effect.call_id not in self.awaiting_credentials:
             return state.session
         # If known, prefer a client with exactly the same environment variables to any other client of the account.
@@ -324,8 +305,8 @@ class McpUndoer:
     async def _call_tool(self, call: _LoggedCall, request: ToolRequest, *, is_write: bool = False) -> ServerResponse:
         """Call a tool with the credentials of the effect's account.
 
-        Raises CannotUndoNow if a client or sign-in is needed, NotCompensated if the request was not sent, and
-        NoReplyError if it got no response.
+        Raises CannotUndoNow if a client or sign-in is needed, PersonNeeded if an argument was masked, NotCompensated
+        if the request was not sent for another reason, and NoReplyError if it got no response.
         """
         has_secrets = MASK in call.values.get("arguments", {}).values()
         if has_secrets and MASK in str(request.arguments):
@@ -344,13 +325,7 @@ class McpUndoer:
             raise NoReplyError(f"{request.tool} did not answer") from None
         except EpochfenceError as error:
             raise NotCompensated(f"{request.tool} could not be called: {error}") from None
-        state = self._find_request_state(call) or LocalRequestState(session)
+        state = self.request_states.get(call.tracking_id) or LocalRequestState(session)
         if self.awaiting_credentials.pop(call.effect.call_id, None) is not None:
             state.session = session  # the call's own session has ended, or its token was rejected
         return ServerResponse(state.mask(response.message), line=b"")
-
-    def _legacy_needs_no_undo(self, call: _LoggedCall) -> bool:
-        """For an aborted call that this daemon made under an older release, consult that release's journal."""
-        is_legacy_call = call.is_from_older_release and call.daemon_name == self._daemon_name
-        is_rollback = is_undo(call.effect.run.idempotency_key)  # the call succeeded, and is being undone on request
-        return is_legacy_call and not is_rollback and not self._legacy_journal.needs_undo(call.effect.call_id)

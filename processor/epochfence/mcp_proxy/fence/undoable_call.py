@@ -49,10 +49,8 @@ class UndoableCall(ProxiedCall):
     ) -> None:
         super().__init__(session, request, raw_request, tool, server)
         self._get_runtime = get_runtime
-        self._server_task: ServerTask | None = None
-        """The task that the client polls, once `_follow_task` has given it the handle."""
-        self._is_outcome_reported = False
-        """Not the same as `reply.done()`, which is also true after a task handle or a cancellation."""
+        self._server_task: ServerTask | None = None  # set once the client has the handle of an MCP task to poll
+        self._is_outcome_reported = False  # unlike `reply.done()`, not set by a task handle or a cancellation
         self._input_timer: asyncio.TimerHandle | None = None
         self._decision_timer: asyncio.TimerHandle | None = None
 
@@ -75,9 +73,8 @@ class UndoableCall(ProxiedCall):
         if execution.is_aborted:
             return
         loop = asyncio.get_running_loop()
-        if self.session.is_waiting_for_client or (
-            self._server_task is not None and self._server_task.is_waiting_for_input
-        ):
+        task_needs_input = self._server_task is not None and self._server_task.is_waiting_for_input
+        if self.session.is_waiting_for_client or task_needs_input:
             paused_s = min(loop.time() - last_poll_s, budget_s)
             execution.deadline.extend(paused_s)
             budget_s -= paused_s

@@ -8,8 +8,7 @@ first:
    reads the old state (here, the file's content), that is logged too.
 3. The runtime calls `_execute`, which forwards the call to the server.
 
-A tool's `in_doubt` setting says whether to "undo" or "finish" a call whose outcome is unknown. A log that has not been
-upgraded rejects step 2 if it needs newer features. `_submit_to_old_log` then resubmits the call, always in "undo" mode.
+A log that has not been upgraded rejects step 2 if the call needs newer features. See `_submit_to_old_log`.
 """
 
 import asyncio
@@ -37,7 +36,7 @@ from epochfence.mcp_proxy.fence.undo_tool_calls import McpUndoer, build_sender_f
 from epochfence.system.tasks import RunningTasks, wait_for_first
 
 _OLD_STATE_EXPANSION_FACTOR = 6
-"""The old state is logged inside JSON, where escaping can turn one character into six bytes."""
+"""Headroom under the log's size limit: the old state is nested in JSON, where one byte can grow to six."""
 
 
 class CallSubmitter:
@@ -62,15 +61,13 @@ class CallSubmitter:
         self._tracking_ids = (f"{process_name}-{number}" for number in itertools.count())
 
     async def run(self, call: ProxiedCall, runtime_tool: Tool, server: ServerConfig) -> CallResult:
-        """Run a call and return its result. `runtime_tool` is the runtime's definition of its tool.
-
-        The call id is random, unless the config names a deduplication key, such as the `order_id` argument. Then
-        `submit_deduplicated` passes `submit` an id source based on the key, so a duplicate gets the first result.
-        """
+        """Run a call and return its result. Its id is random, or derived from its deduplication key if it has one."""
         tracking_id = next(self._tracking_ids)
         body = build_request_values(call.tool_config, call.masker.masked_arguments, call.meta)
         body |= build_sender_fields(self._daemon_name, tracking_id, call.session.account)
-        self._register_with_undoer(call, tracking_id)
+        if call.tool_config.unlogged:  # the responses to an undo or lookup could echo these secret arguments
+            call.request_state.mask = call.masker.mask
+        self._undoer.request_states[tracking_id] = call.request_state  # an undo finds this id in the logged body
         values = {"arguments": call.arguments, "meta": call.meta}
         call.resources = compute_resource_names(
             server.name, call.session.account.credentials_digest, call.tool_config, values
@@ -81,13 +78,6 @@ class CallSubmitter:
         if deduplication_key is None:
             return await submit(call.random_id_source)
         return await self._keyed_calls.submit_deduplicated(call, deduplication_key, runtime_tool.name, server, submit)
-
-    def _register_with_undoer(self, call: ProxiedCall, tracking_id: str) -> None:
-        """Let an undo, which finds the id in the logged body, look up whether the call was sent or answered."""
-        secret_arguments = call.tool_config.unlogged
-        if secret_arguments:  # the responses to an undo or lookup could echo them
-            call.request_state.mask = call.masker.mask
-        self._undoer.request_states[tracking_id] = call.request_state
 
     async def _submit(self, call: ProxiedCall, runtime_tool: Tool, body: CallValues, id_source: Identity) -> CallResult:
         request = await self._prepare_request(call, runtime_tool, body, id_source)
@@ -102,12 +92,11 @@ class CallSubmitter:
         self, call: ProxiedCall, runtime_tool: Tool, body: CallValues, id_source: Identity
     ) -> Request:
         undo_digest = runtime_mapping.compute_undo_digest(call.tool_config, body)
-        legacy_body = body | {"account": None}  # as 0.2.0 logged it
-        legacy_digest = runtime_mapping.compute_undo_digest(call.tool_config, legacy_body)
+        # Release 0.2.0 logged no account, so the calls that it left open have another digest for the same undo.
+        legacy_digest = runtime_mapping.compute_undo_digest(call.tool_config, body | {"account": None})
         request = Request(runtime_tool, await self._encode_body(call, body), partial(self._execute, call), id_source)
         request.resources = call.resources
-        # Calls with the same undo must not overlap: undoing one would remove the other's effect. There is no digest
-        # if the tool has no undo, or the undo's arguments depend on the result.
+        # Wait for unfinished calls with the same undo: undoing one would remove the other's effect.
         request.alone_on = [digest for digest in (undo_digest, legacy_digest) if digest is not None]
         call.undo_digests = [] if undo_digest is None else [undo_digest]  # for `call.conflicts_with`
         if call.tool_config.before is not None:
@@ -138,8 +127,8 @@ class CallSubmitter:
     async def _execute(self, call: ProxiedCall, context: ExecutionContext) -> bytes:
         """Run the tool, and return its result encoded for the log.
 
-        In "finish" mode, a server may never respond to a request that the client has cancelled. So a timer, started by
-        `call.cancel`, can resolve `server_wait_ended` while the tool is still running.
+        In "finish" mode, a server may never respond to a request that the client has cancelled. So the wait after a
+        cancellation is limited: `HeldCancellation` then resolves `server_wait_ended` while the tool is still running.
         """
         if call.tool_config.in_doubt == "undo":
             return await self._run_tool(call, context)
@@ -151,11 +140,10 @@ class CallSubmitter:
 
     async def _abandon_cancelled_call(self, context: ExecutionContext, tool_task: asyncio.Task[bytes]) -> bytes:
         """Report an unknown outcome now, and log any late response in the background. On an old log, undo instead."""
-        execution = context.run
-        if has_fallen_back_to_undo(execution):  # `_submit_to_old_log` overrode the configured "finish"
+        if has_fallen_back_to_undo(context.run):
             self._runtime.give_up(context.call_id)  # triggers the undo
             return await tool_task  # the server may still act, and the undo must learn of its late result
-        self._late_outcome_tasks.spawn(report_late_outcome(self._runtime.log, execution, tool_task))
+        self._late_outcome_tasks.spawn(report_late_outcome(self._runtime.log, context.run, tool_task))
         raise ToolError  # tells the runtime that the outcome is unknown
 
     async def _run_tool(self, call: ProxiedCall, context: ExecutionContext) -> bytes:
@@ -172,10 +160,10 @@ class CallSubmitter:
     async def _submit_to_old_log(
         self, call: ProxiedCall, request: Request, runtime_tool: Tool, body: CallValues
     ) -> CallResult:
-        """Until its upgrade is complete, a log supports no locks, no separate old state, and only the "undo" mode."""
+        """Until it is upgraded, a log stores no `resources` and no separate old state, and knows only "undo" mode."""
         request.tool = replace(runtime_tool, in_doubt="undo")
         request.resources = call.resources = []
         request.before = None
-        # Once nothing blocks the call, the runtime rebuilds the body with the old state in it.
+        # The runtime calls this once nothing blocks the call, and logs its result in place of `request.arguments`.
         request.last_arguments = partial(self._encode_with_old_state, call, body, expansion_factor=1)
         return await self._run_when_free(call, request)
