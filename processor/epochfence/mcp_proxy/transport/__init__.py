@@ -9,4 +9,4 @@ Two protocol generations are supported. Up to MCP 2025-11-25, a session starts w
 
 from epochfence.compat.former_modules import make_forwarding_getattr
 
-__getattr__ = make_forwarding_getattr(__name__, "messages")
+__getattr__ = make_forwarding_getattr(__name__, "messages")  # for imports from when this package was one module

@@ -10,24 +10,21 @@ from typing import NamedTuple
 class Account(NamedTuple):
     """The digests of one client, from loose to strict:
 
-    | digest      | covers                   | such as      | conclusion about two clients                     |
-    |-------------|--------------------------|--------------|--------------------------------------------------|
-    | identity    | non-secret identifiers   | GITHUB_ORG   | equal: perhaps one account, with a rotated token |
-    | credentials | also secrets             | GITHUB_TOKEN | different: two accounts                          |
-    | account     | also whatever may matter | PWD, TZ      | equal: one account, so results may be shared     |
-    | exact       | also terminal details    | SHLVL        | equal: the same environment, best for an undo    |
+    | digest      | covers                   | such as      | use                                                  |
+    |-------------|--------------------------|--------------|------------------------------------------------------|
+    | identity    | non-secret identifiers   | GITHUB_ORG   | if equal, perhaps one account with a rotated token   |
+    | credentials | also secrets             | GITHUB_TOKEN | scopes call ids, and so deduplication                |
+    | account     | also whatever may matter | PWD, TZ      | if equal, one account, so results may be shared      |
+    | exact       | also terminal details    | SHLVL        | if equal, the same environment: the best for an undo |
 
-    A digest is empty if the client has none of the values that it covers.
+    `fence.accounts` computes them. A digest is empty if the client has none of the values that it covers.
     """
 
     credentials_digest: str = ""
     account_digest: str = ""
     identity_digest: str = ""
-    exact_digest: str = ""
-    """Set only if the proxy has to guess which variables matter. Never stored."""
-    legacy_digest: str | None = None
-    """The `account_digest` that releases up to 0.4.0 stored for this client."""
+    exact_digest: str = ""  # never stored, and set only if the proxy has to guess which variables matter
+    legacy_digest: str | None = None  # the `account_digest` that releases up to 0.4.0 stored for this client
 
     def matches_digest(self, account_digest: str) -> bool:
-        """Return whether a call stored with this digest belongs to this account."""
         return account_digest in (self.account_digest, self.legacy_digest)

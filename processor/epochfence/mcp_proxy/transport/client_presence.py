@@ -19,25 +19,20 @@ TURN_WINDOW_S: Final = 1.0
 
 
 def build_stream_notification(request_id: object, *, is_open: bool) -> RpcMessage:
-    """Build the notification that a request's response stream was dropped or resumed."""
     return build_notification(STREAM_METHOD, {"requestId": request_id, "is_open": is_open})
 
 
 def build_presence_notification(*, is_disconnected: bool) -> RpcMessage:
-    """Build the notification that a client appears to have disconnected, or has reconnected."""
     return build_notification(PRESENCE_METHOD, {"is_away": is_disconnected})
 
 
 class ClientPresence:
-    """The connection state of one session's client."""
-
     def __init__(self) -> None:
         self.is_disconnected = False
         """Whether the client appears to have left without closing its session. It may return in a new session."""
         self._abandoned_ids: set[str] = set()
 
     def is_response_stream_open(self, request_id: object) -> bool:
-        """Return whether the client is expected to read the response to this request."""
         return not self._abandoned_ids or normalize_id(request_id) not in self._abandoned_ids
 
     def set_reading(self, request_id: object, *, is_reading: bool) -> None:

@@ -32,7 +32,6 @@ async def initialize_session(session: Session, client_session: Session | None = 
 
 
 async def _try_sessionless_protocol(session: Session) -> bool:
-    """Switch to MCP 2026-07-28 if the server supports it, and return whether it does."""
     session.sender_meta = dict(rpc.PROXY_SENDER_META)
     with suppress(TimeoutError, ServerGoneError):
         async with timeout(_DISCOVER_TIMEOUT_S):

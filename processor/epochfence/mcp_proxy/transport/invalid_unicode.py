@@ -27,11 +27,7 @@ def mask_surrogates(data: bytes) -> bytes:
         data = data.decode("utf-8", "replace").encode()
     if b"\\ud" not in data and b"\\uD" not in data:
         return data
-    return _ESCAPES.sub(_mask_if_lone_surrogate, data)
-
-
-def _mask_if_lone_surrogate(escape: re.Match[bytes]) -> bytes:
-    return escape[0] if escape["half"] is None else _MASK_PREFIX + escape["half"]
+    return _ESCAPES.sub(lambda escape: _MASK_PREFIX + escape["half"] if escape["half"] else escape[0], data)
 
 
 def unmask_surrogates(data: bytes) -> bytes:

@@ -69,8 +69,7 @@ class ListenerApp:
         self._config_path = config_path
         self._host = host
         self._public_url = public_url
-        # Treat an empty environment variable as unset.
-        self._token = token or None
+        self._token = token or None  # an empty environment variable counts as unset
         self._security = _build_security_middleware(host, public_url, origins, has_token=self._token is not None)
         connect = partial(open_daemon_connection, config_path, observe=observe)
         self._sessions = HttpSessionManager(connect)
@@ -91,8 +90,7 @@ class ListenerApp:
             stat = self._config_path.stat()
             version: object = (stat.st_mtime_ns, stat.st_size, stat.st_ino)
         except OSError:
-            # Force a reload, so that `read_config` reports the error.
-            version = object()
+            version = object()  # forces a reload, so that `read_config` reports the error
         if version != self._config_version:
             server = read_config(self._config_path).server
             if server.url is None or has_authorization_header(server):
@@ -134,10 +132,11 @@ class ListenerApp:
             return rejection
         if request.url.path.rstrip("/") != MCP_PATH and not _is_metadata_request(request):
             return Response("the protocol is spoken at /mcp\n", 404)
+        if self._token is None or _is_metadata_request(request):
+            return None
         scheme, _, client_token = request.headers.get("authorization", "").rpartition(" ")
-        is_same_token = hmac.compare_digest(client_token.encode(), (self._token or "").encode())
-        is_authorized = is_same_token and scheme.lower() in ("bearer", "")
-        if self._token is not None and not is_authorized and not _is_metadata_request(request):
+        is_same_token = hmac.compare_digest(client_token.encode(), self._token.encode())
+        if not is_same_token or scheme.lower() not in ("bearer", ""):
             return Response("the token is missing or wrong\n", 401, {"WWW-Authenticate": "Bearer"})
         return None
 
@@ -240,7 +239,6 @@ async def _read_body(request: Request) -> tuple[bytes, RpcMessage] | Response:
 
 
 def _replay_body(body: bytes, receive: Receive) -> Receive:
-    """Wrap an ASGI `receive` so that it yields the already consumed body again."""
     unread = [{"type": "http.request", "body": body, "more_body": False}]
 
     async def receive_with_replay() -> Any:
@@ -276,7 +274,6 @@ def serve(
             # uvicorn has already logged the cause, and its exit code means something else in this CLI.
             raise UsageError(f"cannot listen at {address}: pass --listen a local host and a free port") from None
         finally:
-            # Close while the event loop is still running.
-            app.close()
+            app.close()  # while the event loop is still running
 
     asyncio.run(run())

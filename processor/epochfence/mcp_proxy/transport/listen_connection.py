@@ -1,7 +1,7 @@
 """The HTTP listener's connection to the proxy daemon, and helpers for building HTTP responses.
 
-The listener (`--listen`) is a separate process that talks to the daemon over the socket protocol described in `pipe`.
-Used by both `listen_sessions` and `listen_sessionless`. Requires `epochfence[mcp-http]`.
+The listener (`--listen`) is a separate process. It talks to the daemon over the socket protocol described in `pipe`.
+Requires `epochfence[mcp-http]`.
 """
 
 import asyncio
@@ -44,8 +44,7 @@ class DaemonConnection:
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
         self._writer = writer
-        self.close_reason = "the server has ended"
-        """The error message for requests still pending when the connection closes."""
+        self.close_reason = "the server has ended"  # the error for requests still open when the connection closes
 
     async def send(self, message: RpcMessage) -> None:
         with suppress(ConnectionError):
@@ -55,8 +54,10 @@ class DaemonConnection:
     async def messages(self) -> AsyncIterator[RpcMessage]:
         """Yield the server's messages until it exits. Lone surrogates are masked, because the SDK rejects them."""
         with suppress(ConnectionError):
-            async for received in rpc.read_lines(self._reader):
-                line = _replace_oversized_line(received)
+            async for line in rpc.read_lines(self._reader):
+                if isinstance(line, OversizedLine):
+                    _, error_for_client = line.build_errors("server")
+                    line = error_for_client or b""  # only a response is replaced. Anything else is dropped
                 if line.startswith(END_MARKER):
                     # The reason follows the marker byte and the one-digit exit code.
                     self.close_reason = line[2:].decode("utf-8", "replace").strip() or self.close_reason
@@ -68,14 +69,6 @@ class DaemonConnection:
     def close(self) -> None:
         """Close the connection, which tells the daemon that the client has left."""
         self._writer.close()
-
-
-def _replace_oversized_line(received: bytes | OversizedLine) -> bytes:
-    """Return a normal line unchanged, an error for an oversized response, or `b""` for any other oversized line."""
-    if isinstance(received, OversizedLine):
-        _, error_for_client = received.build_errors("server")
-        return error_for_client or b""
-    return received
 
 
 DaemonConnector = Callable[[HttpUser | None], Awaitable[DaemonConnection]]
@@ -118,9 +111,9 @@ def to_upstream_http_error(response: RpcMessage, rewrite_challenge: ChallengeRew
     """
     data = get_object(get_object(response, "error"), "data")
     status = data.get("status")
-    headers = {}
     if rpc.get_transport_fault(response) is None or not isinstance(status, int) or status not in _HTTP_ERROR_STATUSES:
         return None
+    headers = {}
     if "challenge" in data:
         if rewrite_challenge is None:
             return None

@@ -13,7 +13,7 @@ with extra("mcp-http"):
 
 
 def wrap_send_with_unmasking(send: Send) -> Send:
-    """Wrap an ASGI `send` to restore the lone surrogates that were masked for the SDK (see `invalid_unicode`)."""
+    """Restore the lone surrogates that were masked for the SDK (see `invalid_unicode`)."""
 
     async def send_unmasked(event: Any) -> None:
         if event["type"] == "http.response.body" and event.get("more_body"):

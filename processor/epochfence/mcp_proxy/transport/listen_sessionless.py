@@ -96,7 +96,6 @@ class _SharedConnection:
 
     @property
     def idle_s(self) -> float:
-        """Seconds since the last request completed, or 0 while in use."""
         return 0 if self._open_requests or self._connect_lock.locked() else time.monotonic() - self._last_active_s
 
     async def _ensure_connected(self) -> DaemonConnection:
@@ -173,8 +172,7 @@ class _SharedConnection:
         params = request["params"]
         name = params.get("name")
         arguments = get_object(params, "arguments")
-        if request["method"] == "tools/list":
-            # Invalidate the cache, since the client may be about to see newer schemas.
+        if request["method"] == "tools/list":  # the client may be about to see newer schemas than the cached ones
             self._schemas_fetched_s = None
         has_header = any(header.startswith(MCP_PARAM_HEADER_PREFIX.lower()) for header in headers)
         if request["method"] != "tools/call" or not isinstance(name, str) or not (arguments or has_header):
@@ -196,8 +194,7 @@ class _SharedConnection:
         for _ in range(MAX_TOOL_PAGES):
             request = rpc.build_request(0, "tools/list", params)
             received = [message async for message in self.stream_request(request)]
-            # The last message is the response.
-            result = get_object(received[-1] or {}, "result")
+            result = get_object(received[-1] or {}, "result")  # the last message is the response
             if isinstance(result.get("tools"), list):
                 tools = [tool for tool in result["tools"] if isinstance(tool, dict)]
                 schemas |= {str(tool.get("name")): tool.get("inputSchema") for tool in tools}
@@ -213,8 +210,6 @@ class _SharedConnection:
 
 
 class SessionlessHandler:
-    """Handles a listener's sessionless requests, keeping one daemon connection per token."""
-
     def __init__(self, connect: DaemonConnector) -> None:
         self._connect = connect
         self._connection_by_user: dict[HttpUser | None, _SharedConnection] = {}

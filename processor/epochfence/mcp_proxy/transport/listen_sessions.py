@@ -11,6 +11,13 @@ own upstream server. When a client POSTs request 7:
 
 A call keeps running when its stream drops. Dropped and resumed streams are reported to the daemon, which needs to know
 whether a result reached the model.
+
+Each session occupies a server, and many clients leave without a DELETE. So `may_have_left` is a guess, from the last
+thing that the client did. It decides when an idle session is terminated:
+
+    last action                                         may_have_left  terminated when idle for
+    sent `initialize`, or closed a GET stream           True           60 s (5 s if 4 such sessions are fresher)
+    sent another message, or fetched a missed response  False          30 min (60 s if 16 such sessions are fresher)
 """
 
 import asyncio
@@ -103,7 +110,6 @@ class _StreamBuffer:
 
     @property
     def is_finished(self) -> bool:
-        """Whether the stream contains its request's response, which is always the last event."""
         return bool(self.events) and self.events[-1].is_response
 
 
@@ -168,22 +174,19 @@ class _HttpSession:
         )
         self.user = user  # None unless clients' tokens are forwarded upstream
         self.ready = asyncio.Event()
-        self.close_reason: str | None = None
-        """Set once the session has failed to start or its server has exited."""
+        self.close_reason: str | None = None  # set once the session has failed to start or its server has exited
         self._daemon: DaemonConnection | None = None
         self._initialize_request: RpcMessage = {}
         self._token_lock = asyncio.Lock()
 
         self._open_requests: OpenRequests[RemappedRequest] = OpenRequests()
-        """By remapped id: some clients always use id 1, so a new request could get an earlier one's response."""
+        """By the id sent upstream. Some clients always use id 1, so a request could get an earlier one's response."""
         self._completed_requests: deque[RemappedRequest] = deque(maxlen=_MAX_COMPLETED_REQUESTS)
         self._request_count = 0
         self._active_posts: dict[str, asyncio.Future[RpcMessage]] = {}
-        """The stream ids whose POST is being served, each with a future for the server's first message about it."""
+        """An entry locks its stream id while the POST is served. The future gets the server's first message for it."""
         self._post_finished = asyncio.Condition()
 
-        # A client need not keep an HTTP connection open, so its presence is a guess. It may have left if the last thing
-        # that it did was to send `initialize` or to close a GET stream.
         self.may_have_left = True
         self._http_connection_count = 0
         self._reader_counts: Counter[str] = Counter()  # HTTP connections by stream id
@@ -192,20 +195,22 @@ class _HttpSession:
 
     @property
     def idle_s(self) -> float:
-        """Seconds since the last activity, or 0 while the client is connected or has a call running."""
-        is_running = self._open_requests and time.monotonic() - self._last_active_s < IDLE_TIMEOUT_S
-        return 0 if self._http_connection_count or is_running else time.monotonic() - self._last_active_s
+        """Seconds since the last activity, or 0 while connected. An open request keeps it 0 for `IDLE_TIMEOUT_S`."""
+        silent_s = time.monotonic() - self._last_active_s
+        is_running = self._open_requests and silent_s < IDLE_TIMEOUT_S
+        return 0 if self._http_connection_count or is_running else silent_s
 
     async def accept_token(self, user: HttpUser | None) -> bool:
         """Switch to the request's token if it has changed. Return False if its user may not use this session."""
-        if user is None or self.user is None:
-            return user is None and self.user is None  # tokens are not forwarded
+        if user is None or self.user is None:  # tokens are not forwarded, or a config change has switched that
+            return user is None and self.user is None
         async with self._token_lock:
             if user.authorization == self.user.authorization:
                 return True
             is_signed_in = self.user.authorization is not None
             # Only a trusted JWT names its user. A change between two opaque tokens has to count as a refresh.
-            is_other_user = is_signed_in and (user.is_named or self.user.is_named) and user.user != self.user.user
+            has_trusted_name = user.is_named or self.user.is_named
+            is_other_user = is_signed_in and has_trusted_name and user.user != self.user.user
             if self._daemon is None or is_other_user:
                 return False
             if is_signed_in:  # a token refresh
@@ -221,23 +226,24 @@ class _HttpSession:
 
         Some servers require a token only once a tool is called, and a daemon connection is bound to one user.
         """
-        to_close: DaemonConnection | None = None  # the new connection on failure, the old one on success
-        has_reconnected = False
+        connection: DaemonConnection | None = None
         with suppress(TimeoutError, EpochfenceError):
             async with timeout(_INITIALIZE_TIMEOUT_S):
                 while self._open_requests:
                     await asyncio.sleep(_POLL_INTERVAL_S)
-                connection = to_close = await self._connect(user)
+                connection = await self._connect(user)
                 await connection.send(self._initialize_request)
                 responses = (message async for message in connection.messages() if _is_response(message))
                 response: RpcMessage = await anext(responses, {})
                 if "result" in response and self.close_reason is None and not self.transport.is_terminated:
                     await connection.send(rpc.build_notification("notifications/initialized"))
-                    to_close, self._daemon = self._daemon, connection
-                    has_reconnected = True
-        if to_close is not None:
-            to_close.close()
-        return has_reconnected
+                    anonymous, self._daemon = self._daemon, connection
+                    assert anonymous is not None, "the session runs"
+                    anonymous.close()  # makes `_relay_to_client` move on to the new connection
+                    return True
+        if connection is not None:
+            connection.close()
+        return False
 
     async def handle(
         self, request: Request, send: Send, body: RpcMessage, rewrite_challenge: ChallengeRewriter | None
@@ -249,7 +255,7 @@ class _HttpSession:
             if self.close_reason is not None:
                 response = error_response(200, TRANSPORT_ERROR, self.close_reason, body.get("id"))
                 await response(request.scope, request.receive, send)
-            elif _is_request(body):
+            elif "method" in body and "id" in body:  # a JSON-RPC request
                 self.may_have_left = body["method"] == "initialize"
                 await self._serve_request(request, send, str(body["id"]), rewrite_challenge)
             elif request.method == "GET" and "last-event-id" in request.headers:
@@ -266,8 +272,8 @@ class _HttpSession:
 
     async def _report_presence(self) -> None:
         """Tell the daemon when the client leaves or returns. Having no connection between two requests is normal."""
-        is_between_requests = not self.may_have_left and not self._open_requests
-        is_disconnected = not self._http_connection_count and not is_between_requests
+        expects_connection = self.may_have_left or bool(self._open_requests)
+        is_disconnected = expects_connection and not self._http_connection_count
         if is_disconnected != self._reported_disconnected and self._daemon is not None:
             self._reported_disconnected = is_disconnected
             await self._daemon.send(build_presence_notification(is_disconnected=is_disconnected))
@@ -300,10 +306,10 @@ class _HttpSession:
             await self._post_finished.wait_for(lambda: stream_id not in self._active_posts)
             first_message = self._active_posts[stream_id] = asyncio.get_running_loop().create_future()
         try:
-            # Discard the events of any earlier request with the same id.
-            self._event_store.evict(stream_id)
+            self._event_store.evict(stream_id)  # the events of any earlier request with the same id
             if rewrite_challenge is not None:
-                max_delay_s = _HEADER_DELAY_S if self._initialize_request else _INITIALIZE_TIMEOUT_S
+                is_server_started = bool(self._initialize_request)
+                max_delay_s = _HEADER_DELAY_S if is_server_started else _INITIALIZE_TIMEOUT_S
                 send = wrap_send_with_header_delay(request, send, first_message, rewrite_challenge, max_delay_s)
             async with self._track_reader(stream_id):
                 await self.transport.handle_request(request.scope, request.receive, send)
@@ -313,7 +319,6 @@ class _HttpSession:
                 self._post_finished.notify_all()
 
     async def _resume_stream(self, request: Request, send: Send) -> None:
-        """Serve a GET with `Last-Event-ID`: replay the missed events, then continue streaming."""
         stream = self._event_store.find_stream(request.headers["last-event-id"])
         if stream is None:
             response = error_response(400, rpc.INVALID_REQUEST, "the stream of this Last-Event-ID is not kept any more")
@@ -403,7 +408,7 @@ class _HttpSession:
         return None
 
     async def _relay_to_client(self, outgoing: Any) -> None:
-        """Forward the server's messages until it exits, then fail all pending requests."""
+        """Forward the server's messages until it exits, then fail the open requests while any POST is still served."""
         connection = None
         # `_reconnect_as` replaces the connection when the client signs in.
         while connection is not self._daemon:
@@ -469,10 +474,6 @@ class _HttpSession:
         return candidates[-1] if candidates and (is_request_or_log or len(self._open_requests) == 1) else None
 
 
-def _is_request(message: RpcMessage) -> bool:
-    return "method" in message and "id" in message
-
-
 def _is_response(message: RpcMessage) -> bool:
     return "method" not in message
 
@@ -483,7 +484,7 @@ async def _send_error(outgoing: Any, request_id: Any, code: int, message: str) -
 
 
 def _select_stale(sessions: list[_HttpSession], grace_s: float, expiry_s: float, max_idle: int) -> list[_HttpSession]:
-    """Select all sessions idle beyond `expiry_s`, and all but the `max_idle` freshest of those beyond `grace_s`."""
+    """Select the sessions idle beyond `expiry_s`. Of those idle beyond `grace_s`, spare only the newest `max_idle`."""
     freshest_first = sorted(sessions, key=lambda session: session.idle_s)
     past_grace = [session for session in freshest_first if session.idle_s > grace_s]
     expired = [session for session in freshest_first if session.idle_s > expiry_s]
@@ -535,16 +536,14 @@ class HttpSessionManager:
         await session.handle(request, send, body, rewrite_challenge)
 
     def _find_sessions_to_terminate(self) -> set[_HttpSession]:
-        """Each session occupies a server, and many clients leave without a DELETE."""
+        """Apply the table at the top of this module."""
         ready = [session for session in self._sessions.values() if session.ready.is_set()]
-        departed = [session for session in ready if session.may_have_left]
+        left = [session for session in ready if session.may_have_left]
         present = [session for session in ready if not session.may_have_left]
-        stale_departed = _select_stale(
-            departed, grace_s=_RECONNECT_GRACE_S, expiry_s=DISCONNECTED_TIMEOUT_S, max_idle=MAX_DISCONNECTED_SESSIONS
-        )
-        grace_s = DISCONNECTED_TIMEOUT_S  # a present client is safe for as long as a departed one could last
-        stale_present = _select_stale(present, grace_s=grace_s, expiry_s=IDLE_TIMEOUT_S, max_idle=MAX_IDLE_SESSIONS)
-        return {*stale_departed, *stale_present}
+        return {
+            *_select_stale(left, _RECONNECT_GRACE_S, DISCONNECTED_TIMEOUT_S, MAX_DISCONNECTED_SESSIONS),
+            *_select_stale(present, DISCONNECTED_TIMEOUT_S, IDLE_TIMEOUT_S, MAX_IDLE_SESSIONS),
+        }
 
     def _start_session(self, user: HttpUser | None) -> _HttpSession:
         """Create a session and run it in the background. Its `ready` event is set once it has started or failed."""

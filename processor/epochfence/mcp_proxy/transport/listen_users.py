@@ -137,14 +137,12 @@ class UpstreamAuthenticator:
         """Return the server's Protected Resource Metadata (RFC 9728), with the proxy's URL as the resource."""
         origin = _get_origin(self.url)
         if self._metadata_url is None:
-            # Provoke a 401 to discover the metadata URL.
-            await self.probe_requires_token()
+            await self.probe_requires_token()  # a 401 names the metadata URL
         well_known_urls = [f"{origin}{METADATA_PATH}{urlsplit(self.url).path.rstrip('/')}", f"{origin}{METADATA_PATH}"]
         async with _create_http_client(headers={}) as http:
             for url in filter(None, [self._metadata_url, *well_known_urls]):
                 if "authorization_servers" in (document := await _fetch_json_object(http, url)):
-                    # The signed copy still contains the upstream URL.
-                    document.pop("signed_metadata", None)
+                    document.pop("signed_metadata", None)  # it still contains the upstream URL
                     return json_response(document | {"resource": proxy_url})
             if "issuer" in await _fetch_json_object(http, f"{origin}/.well-known/oauth-authorization-server"):
                 # MCP 2025-03-26 has no resource metadata: the server's origin is its authorization server.

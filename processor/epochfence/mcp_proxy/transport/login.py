@@ -51,7 +51,11 @@ async def sign_in(server: ServerConfig) -> str:
     auth = _create_auth_from_environment(server)
     try:
         login.directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-        challenge = _build_scope_challenge(server, login.pending_scopes)
+        challenge = None
+        if (scopes := login.pending_scopes) and server.url is not None:
+            # This makes the SDK request these scopes on top of the existing ones.
+            params = {"error": "insufficient_scope", "scope": " ".join(scopes)}
+            challenge = Challenge(server_url=server.url, params=params)
         # Clear these first, so that a scope the provider rejects cannot break every later login.
         login.clear_pending_scopes()
         await authorize_in_browser(auth, challenge)
@@ -71,13 +75,6 @@ async def sign_in(server: ServerConfig) -> str:
     except OSError as error:
         raise UsageError(f"the tokens cannot be stored in {login.directory}: {error.strerror}") from None
     return user
-
-
-def _build_scope_challenge(server: ServerConfig, scopes: list[str]) -> Challenge | None:
-    """Build an `insufficient_scope` challenge, which makes the SDK request these scopes on top of the existing ones."""
-    if not scopes or server.url is None:
-        return None
-    return Challenge(server_url=server.url, params={"error": "insufficient_scope", "scope": " ".join(scopes)})
 
 
 async def sign_out(server: ServerConfig) -> bool | None:

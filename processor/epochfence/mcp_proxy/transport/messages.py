@@ -63,12 +63,9 @@ class UpstreamServer(Protocol):
 class TransportFault(StrEnum):
     """Why a request got no response from the server."""
 
-    SIGN_IN = "sign-in"
-    """The token is missing or was rejected. The request did not run."""
-    REFUSED = "refused"
-    """The request did not run."""
-    LOST = "lost"
-    """The request may have run."""
+    SIGN_IN = "sign-in"  # it did not run: the token is missing or was rejected
+    REFUSED = "refused"  # it did not run
+    LOST = "lost"  # it may have run
 
 
 def build_request(request_id: object, method: str, params: dict[str, Any]) -> RpcMessage:
@@ -103,7 +100,6 @@ class ServerResponse(NamedTuple):
 
     @property
     def result(self) -> dict[str, Any]:
-        """The result object. Empty for an error response."""
         return get_object(self.message, "result")
 
     @property
@@ -113,7 +109,6 @@ class ServerResponse(NamedTuple):
 
     @property
     def is_lost(self) -> bool:
-        """Whether this is a synthesized error for a lost response. The request may have run."""
         return get_transport_fault(self.message) is TransportFault.LOST
 
 
@@ -146,15 +141,14 @@ def parse_line(line: bytes) -> Any:
 
 
 def _parse_int(digits: str) -> float:
-    """Parse a JSON integer, falling back to float if it exceeds Python's digit limit."""
     try:
         return int(digits)
-    except ValueError:
+    except ValueError:  # beyond Python's limit on digits
         return float(digits)
 
 
 def is_valid_id(value: object) -> bool:
-    """Return whether a value is usable as a request id or progress token."""
+    """Whether a value is usable as a request id or progress token."""
     return isinstance(value, str | int | float)
 
 

@@ -31,10 +31,7 @@ DEFAULT_REDIRECT_URI: Final = "http://127.0.0.1:8766/callback"
 
 
 def create_user_auth(server: ServerConfig, client_secret: str | None) -> UserAuth:
-    """Create the SDK auth handler that sends and refreshes the stored token.
-
-    It never opens a browser. Raises UsageError if the URL or OAuth settings are invalid.
-    """
+    """Create the SDK's handler that sends and refreshes the token. It never opens a browser. Raises UsageError."""
     assert server.url is not None, "only a server behind a URL has a login"
     oauth = server.oauth
     client = None

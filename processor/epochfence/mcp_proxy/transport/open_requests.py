@@ -71,7 +71,6 @@ class OpenRequests(Generic[RequestT]):
         return len(self._by_id)
 
     def add(self, request: RequestT) -> None:
-        """Add a request as the newest entry, replacing any with the same id."""
         self.pop(request.request_id)
         self._by_id[rpc.normalize_id(request.request_id)] = request
 

@@ -31,10 +31,8 @@ class Handshake(NamedTuple):
     """Holds a PID file per server, so that the next daemon can stop the servers if this one is killed."""
     user: str = ""
     """A non-secret name for the owner of the token sent to an HTTP server. Empty if there is no token."""
-    forwarded_token: ForwardedToken | None = None
-    """Set if an HTTP client's own token is forwarded to the server."""
-    over_http: bool = False
-    """Whether the client connected through the HTTP listener (`--listen`)."""
+    forwarded_token: ForwardedToken | None = None  # an HTTP client's own token, if that is passed on to the server
+    over_http: bool = False  # the client connected through the HTTP listener (`--listen`)
     inherited_fds: tuple[tuple[int, int], ...] = ()
     """Descriptors for the server to inherit, as `(fd in the client, fd in the daemon)` pairs."""
 
@@ -44,7 +42,6 @@ class ServerNotStartedError(EpochfenceError):
 
 
 def create_server(config: ServerConfig, handshake: Handshake) -> UpstreamServer:
-    """Create the configured server without starting it."""
     if config.command is not None:
         command = [_expand_home(argument, handshake) for argument in config.command]
         return ServerProcess(command, handshake._replace(environment=resolve_environment(config, handshake)))
@@ -81,7 +78,6 @@ def _expand_home(argument: str, handshake: Handshake) -> str:
 
 
 def resolve_client_secret(config: ServerConfig, handshake: Handshake) -> str | None:
-    """Return the OAuth client secret, or None if there is none or the client brings its own token."""
     secret = config.oauth.client_secret
     if secret is None or handshake.forwarded_token is not None:
         return None
@@ -111,8 +107,6 @@ def _expand_variables(value: str, handshake: Handshake, location: str) -> str:
 
 
 class ServerProcess:
-    """An `UpstreamServer` that runs as a subprocess and communicates over stdio."""
-
     def __init__(self, command: list[str], handshake: Handshake) -> None:
         self._command = command
         self._handshake = handshake
@@ -142,14 +136,12 @@ class ServerProcess:
         self.pid = self._process.pid
 
     async def send(self, line: bytes) -> None:
-        """Write a line to stdin, or drop it if the server has exited."""
         assert self._process.stdin is not None
         with suppress(ConnectionError, RuntimeError):
             self._process.stdin.write(line)
             await self._process.stdin.drain()
 
     async def lines(self) -> AsyncIterator[bytes]:
-        """Yield lines from stdout, replacing oversized messages with errors."""
         assert self._process.stdout is not None
         async for line in read_lines(self._process.stdout):
             if isinstance(line, bytes):
@@ -170,12 +162,11 @@ class ServerProcess:
     async def close(self) -> None:
         """Close stdin, then escalate to SIGTERM and SIGKILL until the process group exits."""
         self.close_input()
-        output = self._process.stdout
-        assert output is not None
-        # Also wait for EOF: a launcher such as npx may exit while the server it spawned still holds stdout.
-        await stop_group(self.pid, lambda: self._process.returncode is not None and output.at_eof())
-        stdin = self._process.stdin
+        stdin, stdout = self._process.stdin, self._process.stdout
         assert stdin is not None
+        assert stdout is not None
+        # Also wait for EOF: a launcher such as npx may exit while the server it spawned still holds stdout.
+        await stop_group(self.pid, lambda: self._process.returncode is not None and stdout.at_eof())
         # Retrieve a failed write's error, or Python 3.11.2 prints its traceback. Unsent data could block the wait.
         if not stdin.transport.get_write_buffer_size():
             with suppress(OSError):

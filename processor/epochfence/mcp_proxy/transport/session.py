@@ -1,8 +1,8 @@
 """Routes JSON-RPC messages between one MCP client and its upstream server.
 
-If `book_room` times out, the server may still make the booking. The proxy guards against that for the tools that are
-configured as *fenced*: the client gets an error at once, while a `SessionFence` (the *fence*) waits for the late result
-in order to undo the booking. All other traffic passes through. The proxy's daemon drives one `Session` per client:
+If `book_room` times out, the server may still make the booking. So calls to *fenced* tools are diverted to a
+`SessionFence` (the *fence*), which can give the client an error at once, and wait for the late result in order to undo
+the booking. All other traffic passes through. The proxy's daemon drives one `Session` per client:
 
 1. It passes each line from the client to `handle_client_line`, which forwards it or starts `_handle_fenced_call`.
 2. The fence logs the call, sends it to the server with `request`, and decides what the client receives.
@@ -105,10 +105,7 @@ PassThrough = SessionFence  # the name to use when the base class itself is inst
 
 
 class Session:
-    """The connection between one client and its upstream server.
-
-    `write_to_client` is None for a session that the proxy opens for itself, for example to run undos.
-    """
+    """One client and its server. `write_to_client` is None if the proxy opens the session for itself, as for undos."""
 
     def __init__(
         self, server: UpstreamServer, fence: SessionFence, write_to_client: Callable[[bytes], Awaitable[None]] | None
@@ -120,19 +117,16 @@ class Session:
         # Work in progress.
         self._requests_to_server: OpenRequests[SentRequest] = OpenRequests()
         """Requests awaiting the server's response. Of the pass-through requests, only `_TOOL_METHODS` are tracked."""
-        self._fence_handlers: dict[object, asyncio.Task[None]] = {}
-        """The handler of each client request that was diverted to the fence, by request id."""
+        self._fence_handlers: dict[object, asyncio.Task[None]] = {}  # for diverted client requests, by request id
         self._requests_from_server = ServerInitiatedRequests(USER_INPUT_TIMEOUT_S)
         self._proxy_request_count = 0
         self._background = RunningTasks()
 
         # Activity of the two peers. Times are those of the event loop.
         self.started_at_s = asyncio.get_running_loop().time()
-        self.last_call_s = 0.0
-        """When the client's most recent fenced call arrived."""
+        self.last_call_s = 0.0  # when the client's most recent fenced call arrived
         self._last_call_end_s = 0.0
         self.presence = ClientPresence()
-        """Whether the client appears to be connected, and which responses it is still reading."""
         self.is_server_alive = True
 
         # Learned from the messages that pass through.
@@ -145,23 +139,19 @@ class Session:
 
         # Filled by the fence while it runs calls.
         self.mcp_tasks = TaskRegistry()
-        self.on_progress: dict[object, Callable[[RpcMessage], None]] = {}
-        """Progress callbacks of fenced calls, by progress token."""
+        self.on_progress: dict[object, Callable[[RpcMessage], None]] = {}  # by progress token
 
         # Set by the daemon before the first message.
         self.is_over_http = False
         self.account = Account()
-        """Whose credentials the client uses."""
         self.on_tools: Callable[[dict[str, ListedTool]], None] = lambda _: None
         """Called with `tools` when the client receives the last page of `tools/list`."""
         self.on_unfenced_response: Callable[[str, float, ServerResponse], None] = lambda *_: None
         """Called with the tool name, duration in seconds and response of each pass-through call."""
-        self.warn: Callable[[str], None] = lambda _: None
-        """Shows the user a warning, e.g. that a call may take effect twice."""
+        self.warn: Callable[[str], None] = lambda _: None  # tells the user that a call may take effect twice
 
     @property
     def has_client(self) -> bool:
-        """Whether the session is still serving a client."""
         return self.is_server_alive and self._write_to_client is not None
 
     @property
@@ -175,7 +165,6 @@ class Session:
 
     @property
     def idle_s(self) -> float:
-        """Seconds since the client's last tool call completed, or 0 while one is open."""
         return 0 if self._get_open_call_ids() else asyncio.get_running_loop().time() - self._last_call_end_s
 
     def _get_open_call_ids(self) -> list[object]:
@@ -193,7 +182,6 @@ class Session:
 
     @property
     def is_waiting_for_client(self) -> bool:
-        """Whether the server is waiting for input from the client, its model or its user."""
         return bool(self._requests_from_server)
 
     # ---- from the client ------------------------------------------------------------------------------------------
@@ -206,8 +194,7 @@ class Session:
             await self._send_error(None, rpc.PARSE_ERROR, "the message is nested too deep")
             return
         except ValueError:
-            # Let the server report the syntax error.
-            parsed = None
+            parsed = None  # let the server report the syntax error
         if isinstance(parsed, list):
             await self._handle_batch(parsed, line)
         elif isinstance(parsed, dict) and parsed.get("method") in (STREAM_METHOD, PRESENCE_METHOD):
@@ -456,7 +443,9 @@ class Session:
                 sent.response_future.set_result(response)
             return None
         if sent.method == "tools/call":
-            return self._complete_passthrough_call(sent, response)
+            self._record_call_end()
+            self.on_unfenced_response(sent.tool, asyncio.get_running_loop().time() - sent.sent_at_s, response)
+            return self._fence.add_notices(self, sent.request_id, response.line)
         return response.line
 
     def _record_listed_tools(self, sent: SentRequest, response: ServerResponse) -> None:
@@ -464,11 +453,6 @@ class Session:
             self.tools |= {str(tool.get("name")): parse_tool(tool) for tool in definitions if isinstance(tool, dict)}
             if sent.is_passthrough and not response.result.get("nextCursor"):
                 self.on_tools(self.tools)
-
-    def _complete_passthrough_call(self, sent: SentRequest, response: ServerResponse) -> bytes:
-        self._record_call_end()
-        self.on_unfenced_response(sent.tool, asyncio.get_running_loop().time() - sent.sent_at_s, response)
-        return self._fence.add_notices(self, sent.request_id, response.line)
 
     def _handle_server_request(self, request: RpcMessage) -> None:
         request_id = request["id"]
@@ -481,7 +465,6 @@ class Session:
             self._background.spawn(self._server.send(to_line(error)))
 
     def _handle_notification(self, notification: RpcMessage, line: bytes) -> bytes | None:
-        """Return the line, or None to withhold it from the client."""
         method = notification["method"]
         params = get_object(notification, "params")
         if method == "notifications/progress" and rpc.is_valid_id(token := params.get("progressToken")):
@@ -526,10 +509,8 @@ class Session:
         self._drop_request(request.request_id)
         self._requests_to_server.add(request)
         if len(self._requests_to_server) > _MAX_OPEN_REQUESTS:
-            evictable = (
-                sent.request_id for sent in self._requests_to_server if sent.is_passthrough or sent.is_cancelled
-            )
-            self._drop_request(next(evictable, None))
+            evictable = (sent for sent in self._requests_to_server if sent.is_passthrough or sent.is_cancelled)
+            self._drop_request(next((sent.request_id for sent in evictable), None))
 
     def _drop_request(self, request_id: object) -> None:
         sent = self._requests_to_server.pop(request_id)
@@ -578,7 +559,6 @@ class Session:
         )
 
     async def call_tool(self, name: str, arguments: dict[str, Any]) -> ServerResponse:
-        """Call a tool on the proxy's own behalf, to read data or undo a call."""
         return await self.send_proxy_request("tools/call", {"name": name, "arguments": arguments})
 
     async def send_proxy_request(self, method: str, params: dict[str, Any]) -> ServerResponse:

@@ -16,8 +16,6 @@ _MAX_PASSTHROUGH_TASKS = 1_000
 
 
 class FencedTask(Protocol):
-    """An MCP task that belongs to a fenced call."""
-
     @property
     def abort(self) -> Callable[[], None]:
         """The callback that handles the client's `tasks/cancel`."""
@@ -36,13 +34,10 @@ class TrackedTask(FencedTask, Protocol):
 
 
 class TaskRegistry:
-    """The MCP tasks known to one client session."""
-
     def __init__(self) -> None:
         self.fenced_by_id: dict[str, TrackedTask] = {}
         """A client may poll after reconnecting, so the proxy shares this dict among the sessions of one account."""
-        self.running: set[TrackedTask] = set()
-        """The fenced tasks that are still running on this session's server."""
+        self.running: set[TrackedTask] = set()  # the fenced tasks still running on this session's server
         self.passthrough_ids: deque[str] = deque(maxlen=_MAX_PASSTHROUGH_TASKS)
         """Takes precedence over `fenced_by_id`, because a restarted server may reuse the id of a fenced task."""
 

@@ -43,16 +43,12 @@ async def call_tool_and_wait(session: Session, name: str, arguments: dict[str, A
 
 
 class ServerTask:
-    """A task on the upstream server, and the view of it that the client gets."""
-
     def __init__(self, session: Session, handle: ServerResponse, abort: Callable[[], None] = lambda: None) -> None:
         self.session = session
         self.abort = abort
         self.task_id = str(handle.result.get("taskId"))
-        self.state = handle.result
-        """The latest state reported by the server."""
-        self.finished = asyncio.Event()
-        """Set when polling stops."""
+        self.state = handle.result  # the latest that the server reported
+        self.finished = asyncio.Event()  # set when polling stops
         self._final_state: RpcMessage | None = None
         self._withheld_notification: RpcMessage | None = None
         self._is_client_notified = False
@@ -89,7 +85,6 @@ class ServerTask:
         return response.result or {**self.state, "status": "unknown"}
 
     async def _wait_for_next_poll(self) -> None:
-        """Wait for the server's suggested interval (clamped), or until an immediate poll is requested."""
         interval_ms = self.state.get("pollIntervalMs")
         interval_s = interval_ms / 1000 if isinstance(interval_ms, int | float) else _DEFAULT_POLL_S
         await wait_for_event(self._poll_requested, min(max(interval_s, _MIN_POLL_S), _MAX_POLL_S))
@@ -110,8 +105,9 @@ class ServerTask:
     def retention_ms(self) -> int:
         """How long the proxy serves requests about this task: the server's TTL, clamped."""
         ttl_ms = self.state.get("ttlMs")
-        is_below_max = isinstance(ttl_ms, int | float) and ttl_ms < _MAX_RETENTION_MS
-        return int(max(self.state["ttlMs"], _MIN_RETENTION_MS)) if is_below_max else _MAX_RETENTION_MS
+        if isinstance(ttl_ms, int | float) and ttl_ms < _MAX_RETENTION_MS:
+            return int(max(ttl_ms, _MIN_RETENTION_MS))
+        return _MAX_RETENTION_MS
 
     @property
     def is_waiting_for_input(self) -> bool:

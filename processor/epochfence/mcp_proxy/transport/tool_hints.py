@@ -63,7 +63,6 @@ class ListedTool:
 
     @property
     def has_effect(self) -> bool:
-        """Whether the tool probably has side effects, judging by `readOnlyHint` or else its name."""
         if self.is_read_only is not None:
             return not self.is_read_only
         starts_with_read_verb = bool(_READ_VERBS.intersection(self.name_words[:1]))

@@ -61,11 +61,6 @@ class HttpExchange(OpenRequest):
         self.headers: Mapping[str, str] = {}
         self.is_oversized = False
 
-    @property
-    def is_proxy_request(self) -> bool:
-        """Whether the request originated in the proxy rather than a client."""
-        return str(self.request.id).startswith(rpc.PROXY_ID_PREFIX)
-
 
 CURRENT_EXCHANGE: Final[ContextVar[HttpExchange | None]] = ContextVar("exchange", default=None)
 """Links httpx hooks and incoming messages to their request. The SDK propagates the sender's context to both."""
@@ -148,7 +143,7 @@ class HttpCredentials:
 
 @cache
 def get_ssl_context() -> SSLContext:
-    """Return a shared SSL context. Loading the CA certificates takes longer than a tool call."""
+    """Shared, because loading the CA certificates takes longer than a tool call."""
     context: SSLContext = httpx2.create_ssl_context()
     return context
 
@@ -184,14 +179,13 @@ class _ForwardedTokenAuth(httpx2.Auth):
         exchange = CURRENT_EXCHANGE.get()
         latest_token = self._token.latest_for_user
         # Without an exchange, this is a notification or session teardown, which changes no data.
-        can_switch_token = exchange is None or exchange.is_proxy_request
-        if response.status_code == 401 and can_switch_token and latest_token is not None and latest_token != sent_token:
+        can_switch_token = exchange is None or str(exchange.request.id).startswith(rpc.PROXY_ID_PREFIX)
+        if response.status_code == 401 and can_switch_token and latest_token not in (None, sent_token):
             request.headers["Authorization"] = latest_token
             yield request
 
 
 def parse_missing_scopes(challenge: str) -> list[str]:
-    """Return the scopes in a `WWW-Authenticate` header that reports `insufficient_scope`."""
     match = _SCOPE_PARAMETER.search(challenge)
     return [] if match is None or "insufficient_scope" not in challenge else (match[1] or match[2] or "").split()
 
@@ -199,10 +193,7 @@ def parse_missing_scopes(challenge: str) -> list[str]:
 def classify_sdk_error(
     exchange: HttpExchange, sdk_error: JSONRPCError, cause: Exception | None, credentials: HttpCredentials
 ) -> RpcMessage | None:
-    """Return an error response tagged with a `TransportFault`, or None if `sdk_error` came from the server itself.
-
-    `cause` is the exception that the SDK caught, if any.
-    """
+    """Return an error with a `TransportFault`, or None if the server sent `sdk_error`. The SDK caught `cause`."""
     build_error = partial(rpc.build_fault_error, exchange.request.id)
     status = exchange.status
     text = sdk_error.error.message
@@ -229,8 +220,7 @@ def classify_sdk_error(
     if status is None:
         return build_error(TransportFault.LOST, "the connection to the server broke before its answer")
     has_server_message = cause is None and text not in _SDK_BARE_STATUS_MESSAGES
-    # MCP uses these statuses for ordinary JSON-RPC errors.
-    if has_server_message and status in (400, 404):
+    if has_server_message and status in (400, 404):  # MCP uses these statuses for ordinary JSON-RPC errors
         return None
     data: dict[str, Any] = {}
     if retry_after := exchange.headers.get("retry-after"):

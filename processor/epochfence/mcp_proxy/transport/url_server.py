@@ -67,19 +67,15 @@ _INITIALIZED_NOTIFICATION: Final = rpc.build_notification("notifications/initial
 class _Received(NamedTuple):
     session: "_UrlSession"
     message: SessionMessage
-    exchange: HttpExchange | None = None
-    """The request whose response stream carried the message."""
+    exchange: HttpExchange | None = None  # the request whose response stream carried the message
 
 
 class _SessionClosed(NamedTuple):
     session: "_UrlSession"
 
 
-class _Shutdown:
-    pass
-
-
-_IncomingItem = _Received | _SessionClosed | _Shutdown
+_IncomingItem = _Received | _SessionClosed | None
+"""None makes `UrlServer.lines` stop."""
 
 
 class _UrlSession:
@@ -177,10 +173,8 @@ class UrlServer:
         """From the response to `initialize`. It stays None in MCP 2026-07-28, which is sessionless."""
         self._initialize_request: JSONRPCRequest | None = None
         self._parameter_headers: dict[str, dict[tuple[str, ...], str]] = {}
-        self._is_session_valid = True
-        """False from the time the server reports an unknown session until it has been renewed."""
-        self._queued_messages: list[Any] = []
-        """Client messages waiting for the session to be renewed."""
+        self._is_session_valid = True  # False from a "session not found" error until the session is renewed
+        self._queued_messages: list[Any] = []  # client messages that wait for the renewal
         self._retried_ids: set[str] = set()
         self._calls_awaiting_schemas: list[JSONRPCRequest] = []
         self._tool_page_count = 0
@@ -189,11 +183,9 @@ class UrlServer:
 
     async def start(self) -> None:
         """Create the first session. An unreachable server is reported later, as an error for each request."""
-        self._sessions = [_UrlSession(self._url, self._credentials, self._incoming)]
-        """The last session is the current one. Earlier ones are draining."""
+        self._sessions = [_UrlSession(self._url, self._credentials, self._incoming)]  # all but the last are draining
 
     async def send(self, line: bytes) -> None:
-        """Send a message, or queue it while the session is being renewed."""
         try:
             message = jsonrpc_message_adapter.validate_json(mask_surrogates(line), by_name=False)
         except ValidationError:
@@ -220,11 +212,7 @@ class UrlServer:
             await self._renew_session()
 
     async def _handle_batch_or_invalid_line(self, line: bytes) -> None:
-        """Handle a line that the SDK cannot parse as a single message.
-
-        Split a batch, since MCP dropped batching after 2025-03-26. Reject anything else, echoing the request id if
-        there is one so that the client does not hang.
-        """
+        """Split a batch, which the SDK cannot parse. Reject anything else, with its id so that no client hangs."""
         try:
             parsed = rpc.parse_line(mask_surrogates(line))
         except (ValueError, RecursionError):
@@ -289,7 +277,7 @@ class UrlServer:
     ) -> list[Any]:
         """Return the messages to send to the client: none if the request will be retried or was internal."""
         message = received.message
-        if not isinstance(message, JSONRPCResponse | JSONRPCError):
+        if not isinstance(message, _Response):
             if self._tag_log_messages and related_exchange is not None and message.method == "notifications/message":
                 params = message.params or {}
                 meta = get_object(params, "_meta") | {rpc.RELATED_REQUEST_KEY: related_exchange.request.id}
@@ -359,10 +347,8 @@ class UrlServer:
             await self._send(request.model_copy(update={"params": params}))
             return
         if result.get("nextCursor"):
-            pages = self._tool_page_count
-            log.warning("the list of tools is too long: calls of later tools lack their headers", pages=pages)
-        queued = self._calls_awaiting_schemas
-        self._calls_awaiting_schemas = []
+            log.warning("the list of tools is too long: calls of later tools lack their headers", pages=MAX_TOOL_PAGES)
+        queued, self._calls_awaiting_schemas = self._calls_awaiting_schemas, []
         for call in queued:
             await self._send(call)
 
@@ -420,13 +406,12 @@ class UrlServer:
             self._close_tasks.spawn(session.close())
 
     def close_input(self) -> None:
-        """Make `lines` stop once all requests have completed."""
         self._is_input_closed = True
         if not self._has_open_requests:
-            self._incoming.put_nowait(_Shutdown())
+            self._incoming.put_nowait(None)
 
     async def close(self) -> None:
-        self._incoming.put_nowait(_Shutdown())
+        self._incoming.put_nowait(None)
         await asyncio.gather(*(session.close() for session in self._sessions), *self._close_tasks)
 
 
@@ -466,11 +451,10 @@ def _build_not_sent_error(request: JSONRPCRequest, renewal_error: JSONRPCError) 
 
 
 def _encode_line(message: Any) -> bytes:
-    """Serialize a message, replacing an oversized response with a LOST transport fault."""
     if isinstance(message, dict):
         return to_line(message)
     line: bytes = message.model_dump_json(by_alias=True, exclude_unset=True).encode() + b"\n"
-    if len(line) > rpc.MESSAGE_MAX_BYTES and isinstance(message, JSONRPCResponse | JSONRPCError):
+    if len(line) > rpc.MESSAGE_MAX_BYTES and isinstance(message, _Response):
         reason = rpc.format_size_error("the answer of the server")
         return to_line(build_fault_error(message.id, TransportFault.LOST, reason))
     return line
