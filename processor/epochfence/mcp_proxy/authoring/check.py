@@ -3,9 +3,9 @@
 If a server has `create_issue` and `delete_issue`, the second probably undoes the first:
 
     [tools.create_issue]
-    resource = ["$.arguments.title"]         # calls on the same resource run one at a time
+    resource = ["$.arguments.title"]
     undo = "delete_issue"
-    undo_arguments = { id = "$.result.id" }  # a path's root is `arguments`, `result` or `before` (the old value)
+    undo_arguments = { id = "$.result.json.id" }
 
 But a wrong undo destroys data, so the guess is only a comment until the user has proven it with real calls
 (`mcp probe`). Meanwhile the table gets `in_doubt = "finish"`: a call that times out may finish, and is not undone.
@@ -24,17 +24,11 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from epochfence.errors import EpochfenceError, UsageError
-from epochfence.mcp_proxy.authoring import (
-    config_mistakes,
-    drafts,
-    proofs,
-    resource_guessing,
-    suspect_arguments,
-    suspect_commands,
-    suspect_values,
-)
+from epochfence.mcp_proxy.authoring import config_mistakes, drafts, proofs, resource_guessing, suspect_arguments
 from epochfence.mcp_proxy.authoring.drafts import ToolTable
 from epochfence.mcp_proxy.authoring.observed import load_observations
+from epochfence.mcp_proxy.authoring.suspect_commands import explain_failed_command
+from epochfence.mcp_proxy.authoring.suspect_values import find_suspect_values
 from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess, guess_undo
 from epochfence.mcp_proxy.config import Config, ToolConfig, parse_config, read_config
 from epochfence.mcp_proxy.json_paths import uses_root
@@ -78,7 +72,7 @@ async def open_session(
     advice = "Check that its URL is an MCP endpoint"
     if config.server.command:  # its arguments may hold secrets
         advice = f"Run its command ({config.server.command[0]} ...) by hand, and check that it serves MCP on stdio"
-        if hint := suspect_commands.explain_failed_command(config.server.command):
+        if hint := explain_failed_command(config.server.command):
             advice += f". {hint}"
     try:
         async with timeout(_STARTUP_TIMEOUT_S):
@@ -109,8 +103,7 @@ class ToolAssessment(NamedTuple):
     warnings: list[str]
     new_keys: ToolTable
     comment_lines: list[str]
-    is_fenced_by_default: bool = False
-    """Whether the tool has no table, and is fenced by `other_tools = "finish"`."""
+    is_fenced_by_default: bool = False  # it has no table, and is fenced by `other_tools = "finish"`
 
     @property
     def new_lines(self) -> list[str]:
@@ -143,13 +136,12 @@ class ToolAssessment(NamedTuple):
         return f"{on_timeout}; perhaps {method}, if a probe shows it"
 
     def as_json(self) -> dict[str, Any]:
-        is_active = self.adds_undo
         return {
             "tool": self.tool.name,
             "has_effect": self.tool.has_effect,
             "fenced": self.existing_table is not None,
             "undone": self.undo_summary,
-            "draft": None if self.guess is None else {**self.guess._asdict(), "active": is_active},
+            "draft": None if self.guess is None else {**self.guess._asdict(), "active": self.adds_undo},
             "warnings": self.warnings,
         }
 
@@ -158,8 +150,7 @@ def _describe_undo(name: str, table: ToolConfig) -> str:
     undo = table.undo or table.undo_new  # the latter applies only if the call created its object
     if config_mistakes.is_write_back(name, undo, table.undo_arguments):
         return "written back"  # the same tool is called again with the old value
-    needs_result = uses_root(table.templates, "result")
-    source = "answer" if needs_result else "arguments"
+    source = "answer" if uses_root(table.templates, "result") else "arguments"
     return f"by {undo}, from its {source}"
 
 
@@ -170,7 +161,7 @@ async def assess_tools(path: Path, config_text: str = "") -> list[ToolAssessment
     """
     config_text = config_text or read_file(path)
     config = parse_config(config_text, path)
-    _print_hints(str(path), suspect_values.find_suspect_values(config, Path(os.path.realpath(path)).parent))
+    _print_hints(str(path), find_suspect_values(config, Path(os.path.realpath(path)).parent))
     async with open_session(config) as session:
         tools = await fetch_tools(session, path)
     for name, table in config.tools.items():
@@ -228,7 +219,6 @@ def _assess_tool(
     guess = guess_undo(tool, tools) if tool.name in tools and _needs_undo(tool, table) else None
     # The TOML keys that configure the guessed undo, once `mcp probe` has proven it.
     proven_keys = None if guess is None else proofs.load_proven_keys(path, config.server, tool.name, guess)
-    has_proof = proven_keys is not None
     warnings = [] if table is None else _find_warnings(tool, table, tools)
     new_keys: ToolTable = {}
     comment: list[str] = []
@@ -237,10 +227,11 @@ def _assess_tool(
         new_keys = {key: value for key, value in proven_keys.items() if key not in user_keys}
     elif table is None:
         comment = drafts.format_guess_comment(path, tool, guess)
-    elif not has_proof and not drafts.has_generated_comment(config_text, tool.name):
+    elif proven_keys is None and not drafts.has_generated_comment(config_text, tool.name):
         guess = None  # users opt out of unproven guesses by deleting the generated comment
     elif guess is not None:
-        comment = _format_comment_if_new(path, config_text, tool, guess)
+        lines = drafts.format_guess_comment(path, tool, guess)
+        comment = [] if lines[-1] in config_text else lines
     is_fenced_by_default = table is None and config.server.other_tools == "finish" and not tool.is_safe_to_call
     return ToolAssessment(tool, table, guess, warnings, new_keys, comment, is_fenced_by_default)
 
@@ -257,11 +248,6 @@ def _find_warnings(tool: ListedTool, table: ToolConfig, tools: Mapping[str, List
     return [*mismatches, *(mistakes or config_mistakes.find_risks(tool, table))]
 
 
-def _format_comment_if_new(path: Path, config_text: str, tool: ListedTool, guess: UndoGuess) -> list[str]:
-    lines = drafts.format_guess_comment(path, tool, guess)
-    return [] if lines[-1] in config_text else lines
-
-
 def format_new_tables(assessments: list[ToolAssessment]) -> str:
     """Return TOML for the unconfigured tools that have an effect, or "" if there are none."""
     tables = []
@@ -273,7 +259,6 @@ def format_new_tables(assessments: list[ToolAssessment]) -> str:
 
 
 def format_table_additions(assessments: list[ToolAssessment]) -> str:
-    """Return the lines to add to existing tables, each under its table header."""
     return "".join(_format_table(assessment, []) for assessment in assessments if assessment.extends_table)
 
 
@@ -293,8 +278,9 @@ def apply_draft(path: Path, server_toml: str, assessments: list[ToolAssessment])
             has_undo = assessment.adds_undo
             keep_comment = not assessment.comment_lines and not has_undo
             text = drafts.insert_into_table(text, name, lines, keep_comment=keep_comment, has_undo=has_undo)
-    if server_toml or format_table_additions(assessments) or format_new_tables(assessments):
-        drafts.write_config(path, text + format_new_tables(assessments))
+    new_tables = format_new_tables(assessments)
+    if server_toml or new_tables or any(assessment.extends_table for assessment in assessments):
+        drafts.write_config(path, text + new_tables)
 
 
 def require_same_server(path: Path, server_toml: str) -> None:

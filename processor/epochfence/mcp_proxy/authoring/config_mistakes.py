@@ -1,8 +1,6 @@
 """Lints a `[tools.NAME]` table for mistakes that pass validation. `mcp check` and `mcp serve` print the warnings.
 
-A table's argument *templates* contain JSON paths into the call's `$.arguments`, its `$.result`, or `$.before` (the
-result of the tool that reads the old state). A typical mistake is `$.result.id` for `$.result.json.id`.
-`table.helper_calls` maps each helper's config key, such as "undo", to its (tool name, arguments template).
+A typical mistake is the path `$.result.id` for `$.result.json.id` (see `json_paths`).
 """
 
 import re
@@ -112,7 +110,6 @@ def _has_unbound_item(template: Any) -> bool:
 
 
 def find_server_mismatches(name: str, table: ToolConfig, tools: Mapping[str, ListedTool]) -> Iterator[str]:
-    """Yield warnings where the table disagrees with the server's tools and schemas."""
     tool = tools.get(name)
     if tool is None:
         fix = _WILDCARD_FIX if re.search(r"[*,|]", name) else suggest_name(name, tools)
@@ -130,8 +127,8 @@ def find_server_mismatches(name: str, table: ToolConfig, tools: Mapping[str, Lis
     expiry = find_expiry_name(tools)
     if expiry and expiry not in table.undo_arguments and is_write_back(name, table.undo, table.undo_arguments):
         yield f"the server has {expiry!r}, and the undo writes an old value back without its expiry"
+    before_tool = tools.get(table.before or "")
     for path in dict.fromkeys(iter_paths(table.templates)):
-        before_tool = tools.get(table.before or "")
         if warning := _check_path_in_schema(path, tool, before_tool):
             yield warning
     for path in dict.fromkeys(iter_paths([arguments for _, arguments in table.helper_calls.values()])):
@@ -195,7 +192,6 @@ def find_dropped_options(
 
 
 def _requires_optional_argument(path: str, tool: ListedTool) -> bool:
-    """Whether a path refers to an optional argument without being marked optional by a trailing `?`."""
     root, *segments = parse_path(path)
     is_argument = root == "arguments" and segments and segments[0] in tool.parameters
     return bool(is_argument) and segments[0] not in tool.required and not is_optional(path)

@@ -50,7 +50,6 @@ _GENERATED_COMMENT = re.compile(
 
 
 def format_new_config(path: Path, command: list[str]) -> str:
-    """Return the `[server]` table for a command line or URL."""
     name = re.sub(r"[^\w.-]+", "-", path.stem)[:64] or "server"
     return "\n".join([*format_server_table(name, command), _OTHER_TOOLS_LINE, _DOUBTFUL_COMMENT, ""])
 

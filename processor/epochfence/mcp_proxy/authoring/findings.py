@@ -25,10 +25,8 @@ class ProbeRecorder:
         self.exercised: set[ProbeCheck] = set()
         """The checks in which an undo was really sent after a visible effect. No other check can pass."""
         self.skip_reasons: dict[ProbeCheck, str] = {}
-        self.calls_not_undone: list[str] = []
-        """The calls that were sent, and are not yet known to be undone."""
-        self.writing_reads: list[str] = []
-        """Each `--read` after which the state differed."""
+        self.calls_not_undone: list[str] = []  # sent, and not yet known to be undone
+        self.writing_reads: list[str] = []  # each `--read` after which the state differed
         self._failure_type = failure_type
         self._last_recorded_error: Exception | None = None
 

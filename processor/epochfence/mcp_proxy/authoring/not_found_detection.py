@@ -16,10 +16,8 @@ from epochfence.mcp_proxy.transport.session import Session
 
 
 class NotFoundFormat(NamedTuple):
-    pattern: str
-    """A regex that matches each of the server's messages."""
-    samples: list[CallValues]
-    """One parsed response per message."""
+    pattern: str  # a regex that matches each of the server's messages
+    samples: list[CallValues]  # one parsed response per message
 
 
 class _Sample(NamedTuple):
@@ -51,11 +49,11 @@ async def _read_nonexistent(session: Session, read_request: ToolRequest, paramet
         return None
     response = await call_tool(session, ToolRequest(read_request.tool, fake_arguments))
     text = server_state.get_response_text(response)
-    if get_error_text(response) is not None:
-        # The next sentence often lists the existing objects, and so varies.
-        text = text.partition(". ")[0]
-    is_error = get_error_text(response) is not None or text.lower().startswith("error")
-    if not text.strip() or (is_error and not looks_like_not_found(text)):
+    is_error = get_error_text(response) is not None
+    if is_error:
+        text = text.partition(". ")[0]  # the next sentence often lists the existing objects, and so varies
+    looks_like_error = is_error or text.lower().startswith("error")
+    if not text.strip() or (looks_like_error and not looks_like_not_found(text)):
         return None
     pattern = build_message_pattern(text, fake_arguments, any_number=False)
     return _Sample(pattern, undo_plan.parse_before_response(response))

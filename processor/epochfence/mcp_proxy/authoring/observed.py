@@ -19,7 +19,6 @@ _MAX_PATHS = 60
 
 
 def record_observation(path: Path, tool: str, duration_s: float, response: ServerResponse) -> None:
-    """Merge a successful call's duration and result paths into the file."""
     if not response.result or response.result.get("isError"):
         return
     observations = load_observations(path)

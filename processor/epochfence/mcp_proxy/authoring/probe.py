@@ -86,8 +86,7 @@ class DelayingServer:
         self.before_call: Callable[[str], Awaitable[None]] | None = None
         """Awaited with the tool's name before a reported call is forwarded, except the held one."""
         self._held_id: object = None
-        self.forwarded_tools: list[str] = []
-        """One tool name for each reported call that reached the server."""
+        self.forwarded_tools: list[str] = []  # one name for each reported call that reached the server
         self._tool_by_request_id: dict[str, str] = {}
 
     async def start(self) -> None:
@@ -95,18 +94,19 @@ class DelayingServer:
 
     async def send(self, line: bytes) -> None:
         message = json.loads(line)
-        if message.get("method") != "tools/call" or message["params"]["name"] in self.unreported_tools:
+        is_call = message.get("method") == "tools/call"
+        name = message["params"]["name"] if is_call else ""
+        # Compare the arguments too, since a tool such as `run_sql` both reads and writes.
+        if not is_call or name in self.unreported_tools or (name, message["params"].get("arguments")) in self.reads:
             await self._server.send(line)
-        elif (message["params"]["name"], message["params"].get("arguments")) in self.reads:
-            await self._server.send(line)  # a tool such as `run_sql` both reads and writes
-        elif message["params"]["name"] == self._tool and self.should_hold_next:
+        elif name == self._tool and self.should_hold_next:
             self._held_id = message["id"]
             self.should_hold_next = False
             self._held_line = line
             self._report_step("network", f"{self._tool} is held up")
         else:
             if self.before_call is not None:
-                await self.before_call(message["params"]["name"])
+                await self.before_call(name)
             await self._forward(message, line)
 
     async def _forward(self, message: RpcMessage, line: bytes) -> None:
@@ -142,11 +142,7 @@ class DelayingServer:
 
 
 class McpProbe:
-    """Probes one tool. Call `run_unfenced`, then `run_fenced`.
-
-    `extra_reads` are additional requests that read the state (`--read`). `ignored_tools` are read tools to skip
-    (`--ignore`).
-    """
+    """Probes one tool. Call `run_unfenced`, then `run_fenced`. `extra_reads` is --read, `ignored_tools` is --ignore."""
 
     _trial: UndoTrial  # created by `run_unfenced`
 
@@ -183,7 +179,6 @@ class McpProbe:
         """None if no undo is configured, in which case the probe tests a guess."""
 
     def describe_undo(self) -> str:
-        """Name the tools that the probe may call as an undo."""
         config = self._tool_config
         if config.undo_new not in (None, self.undo_tool):
             return f"{config.undo}, or by {config.undo_new} if the object is new"

@@ -36,7 +36,6 @@ def load_proven_keys(config_path: Path, server: ServerConfig, tool: str, guess: 
 
 
 def is_proven(config_path: Path, server: ServerConfig, tool: str, tool_config: ToolConfig) -> bool:
-    """Whether the configured undo has been verified on this server."""
     proof = _load_proofs(config_path).get(tool, {})
     if proof.get("server") != _fingerprint(server, None):
         return False

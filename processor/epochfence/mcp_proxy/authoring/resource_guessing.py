@@ -24,10 +24,6 @@ _FILE_WORDS: Final = frozenset(["dir", "directory", "file", "filename", "filepat
 
 
 def guess_undo_resources(tool: ListedTool, guess: UndoGuess) -> list[str]:
-    """Return the resources that the guessed undo would change.
-
-    The undo's arguments are paths into the call's `$.arguments`, its `$.result`, or the old state, `$.before`.
-    """
     if guess.uses_result:
         return _find_created_item_paths(tool, guess)
     # A tool that undoes itself without the old state is a move, which changes both source and destination.

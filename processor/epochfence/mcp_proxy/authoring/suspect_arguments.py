@@ -1,17 +1,7 @@
 """Hints from comparing a tool's config with the schemas that the server lists. None fails `mcp check`.
 
-    [tools.write_file]
-    resource = "$.arguments.path"         # what a call locks; "$." starts a path into the call's data
-    before = "read_file"                  # reads the old value
-    before_arguments = { path = "path" }  # suspect: the author meant "$.arguments.path"
-    before_absent = "No such file"        # recognizes that there is no old value
-    undo = "write_file"                   # writes the old value back
-    undo_new = "delete_file"              # the undo if the file was new
-    lookup = "stat_file"                  # finds the effect if the result is lost
-    undo_covers = ["path", "content"]     # a call with any other argument is not undone
-    undo_only_if = { "append?" = false }  # nor is one with another value; "?" lets the call omit the argument
-
-`before`, `undo`, `undo_new` and `lookup` are the roles of helper tools. Each has its `<role>_arguments`.
+For example, `before_arguments = { path = "path" }` is valid, but its author probably meant "$.arguments.path".
+A *helper* is a tool that the config names in one of the *roles* `before`, `undo`, `undo_new` and `lookup`.
 """
 
 import json
@@ -37,7 +27,7 @@ _SYNTAX_BY_JSON_TYPE = {
 
 
 def find_suspect_names(config: ToolConfig, tool: ListedTool) -> Iterator[str]:
-    """Yield a warning where names and paths of arguments seem confused. Each of these can be intended."""
+    """Yield a warning where names and paths of arguments seem confused."""
     yield from find_placeholders(config, tool)
     for key in ("undo_covers", "undo_only_if"):
         for name in getattr(config, key) or ():
@@ -54,11 +44,8 @@ def find_suspect_names(config: ToolConfig, tool: ListedTool) -> Iterator[str]:
     for key, name in literals:
         if name in tool.parameters:
             yield f'`{key}`: {name!r} is the same text for every call. For the argument, write "$.arguments.{name}"'
-    if (
-        config.before == tool.name
-        and not tool.is_read_only
-        and config.before_arguments.keys() >= tool.parameters.keys()
-    ):
+    forwards_all_arguments = config.before_arguments.keys() >= tool.parameters.keys()
+    if config.before == tool.name and forwards_all_arguments and not tool.is_read_only:
         yield "`before` calls this tool a second time. Name a tool that reads the old value"
 
 
@@ -85,7 +72,6 @@ def check_value(value: Any, schema: Schema) -> str | None:
 
 def _check_template(template: Any, schema: Schema, fenced_tool: ListedTool) -> str | None:
     """Like `check_value`, for a value that may be computed. Servers often convert scalars, but not lists."""
-    # { "$each" = PATH, ... } maps over a list, and { "$in" = PATH, ... } extracts part of a string.
     if isinstance(template, dict) and (EACH in template or IN in template):
         syntax = check_value([], schema) if EACH in template else None
         return syntax and f"{syntax}: `{EACH}` gives a list"
@@ -101,7 +87,6 @@ def _check_template(template: Any, schema: Schema, fenced_tool: ListedTool) -> s
 
 
 def _find_ignored_arguments(config: ToolConfig, tool: ListedTool) -> Iterator[str]:
-    """Yield a warning where the config overlooks an argument that every call has."""
     # If the schema requires nothing, `tool.required` falls back to all parameters.
     required = tool.required if tool.input_schema.get("required") else []
     # `undo_covers` need not list an argument that is false or null, so skip the types that allow those.
@@ -143,9 +128,6 @@ def _find_swapped_helpers(
         return set(tool.required) <= arguments_by_role[role].keys() <= tool.parameters.keys()
 
     for (role, tool), (other_role, other) in combinations(helpers.items(), 2):
-        if (
-            accepts(tool, other_role)
-            and accepts(other, role)
-            and not (accepts(tool, role) or accepts(other, other_role))
-        ):
+        fits_own_role = accepts(tool, role) or accepts(other, other_role)
+        if accepts(tool, other_role) and accepts(other, role) and not fits_own_role:
             yield f'two tools seem swapped. The arguments fit {role} = "{other.name}" and {other_role} = "{tool.name}"'

@@ -1,20 +1,6 @@
 """Hints for config values that are valid, but probably not read as their author meant. None fails `mcp check`.
 
-[server]
-name = "hotel"
-command = ["hotel-server"]
-env = { TOKEN = "$TOKEN" }  # suspect: only ${TOKEN} is expanded
-on_attention = "./page.sh"  # the alert command, for calls that need an operator
-all_clear = true            # also run it when they no longer do
-
-[tools.book_room]
-undo = "cancel_booking"
-# The rest are regular expressions, which recognize:
-harmless = "invalid date"   # an error after which nothing was booked
-doubtful = "timed out"      # an error after which the room may be booked
-refused = "already taken"   # a "success" that booked nothing
-needs_answer = "booked"     # the result without which the undo must not run
-absent = "no booking*"      # the undo's error if there is nothing to undo; suspect: * is not a wildcard
+In `env = { TOKEN = "$TOKEN" }` nothing is expanded, and in the regex `absent = "no booking*"` the * is no wildcard.
 """
 
 import re
@@ -82,9 +68,8 @@ def _find_suspect_times_and_patterns(
         if key.endswith("_s") and value and (warning := suspect_milliseconds(key, value)):
             yield warning
         if key in PATTERN_KEYS and value and value != inherited.get(key):
-            yield from (
-                f"`{key}` {fix}" for mistake, fix in _FIX_BY_SUSPECT_PATTERN.items() if re.search(mistake, value)
-            )
+            fixes = (fix for mistake, fix in _FIX_BY_SUSPECT_PATTERN.items() if re.search(mistake, value))
+            yield from (f"`{key}` {fix}" for fix in fixes)
         if key in _CLASSIFYING_PATTERN_KEYS and value == "":
             yield f"`{key}` is empty, so it matches any text. Remove the key, or write a pattern"
 
@@ -105,14 +90,12 @@ def _find_ignored_keys(tool: ToolConfig) -> Iterator[str]:
         yield f'`needs_answer` is a pattern, not a switch. Write ".*" for any answer, or "({word})" to match this word'
     if isinstance(tool.resource, dict) and any(map(is_path, tool.resource)):
         yield f"`resource` reads paths only to the right of =. {format_example('tools.NAME', 'resource')}"
-    # An operator takes exactly one companion key, as in { "$each" = PATH, "$make" = TEMPLATE }.
     for node in json_paths.iter_nodes(tool.templates):
         for operator, companion in ((EACH, MAKE), (IN, MATCH)):
             if isinstance(node, dict) and operator in node:
-                ignored = (key for key in node if key not in (operator, companion))
-                yield from (
-                    f"`{key}` is ignored beside `{operator}`. Write only `{companion}` there" for key in ignored
-                )
+                for key in node:
+                    if key not in (operator, companion):
+                        yield f"`{key}` is ignored beside `{operator}`. Write only `{companion}` there"
 
 
 def _find_ineffective_settings(server: ServerConfig) -> Iterator[str]:

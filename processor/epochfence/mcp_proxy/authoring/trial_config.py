@@ -1,15 +1,8 @@
 """The undo config that `mcp probe` tests on a real MCP server, and how a guessed one is refined during that trial.
 
-A config is a TOML table. For `write_file`, it might have these keys:
-
-    before         read_file, which runs first and fetches the old content
-    before_absent  a regex for its "no such file" response
-    undo_new       delete_file, used if that regex matched
-    undo           otherwise write_file with the old content (a *write-back*)
-    *_arguments    the arguments of those tools, as JSON paths from the root `$.arguments`, `$.before` or `$.result`
-
-If the user configured no undo, `learned_keys` starts as a `guess`. The trial reports what it observes to the methods
-below, which add, correct or drop learned keys. Without a guess, `learned_keys` stays empty.
+If the user configured no undo, `learned_keys` starts as a `guess`, such as `undo_new = "delete_file"` for `write_file`.
+The trial reports what it observes to the methods below, which add, correct or drop learned keys. Without a guess,
+`learned_keys` stays empty. A *write-back* is an undo that calls the same tool again with the old value.
 """
 
 from collections.abc import Callable, Collection, Mapping

@@ -6,13 +6,8 @@
 2. Moving back: `move_file` with source and destination swapped.
 3. Writing back: `write_file` with the content that `read_file` returned before the call.
 
-The undo's arguments are a *template* of JSON paths, such as `{"issue_id": "$.result.json.id"}`. `mcp check` suggests
-the guess, and `mcp probe` tests it. Template syntax:
-
-    $.arguments, $.result, $.before   the *roots*: the call's arguments, its result, and a read made before it
-    $.result.json.rows[*].id          the id of every row
-    $.arguments.branch?               optional: omitted if it has no value
-    {"$each": PATH, "$make": {...}}   one object for each element of a list, which is bound to `$.item`
+The undo's arguments are a *template* (see `json_paths`), such as `{"issue_id": "$.result.json.id"}`. A guess may well
+be wrong, so `mcp check` only suggests it until `mcp probe` has tested it.
 """
 
 import re
@@ -83,29 +78,20 @@ _SOURCE_DESTINATION_PAIRS: Final = (
 
 
 class UndoGuess(NamedTuple):
-    """A possible undo. The field names appear in the JSON output of `mcp check`.
-
-    - `arguments`: None if they depend on a result whose shape is unknown.
-    - `before`: the tool that reads the old state.
-    - `remove`: the tool and arguments that undo a write if there was no old value.
-    """
+    """A possible undo. The field names appear in the JSON output of `mcp check`."""
 
     tool: str
-    arguments: dict[str, Any] | None
-    before: str | None = None
+    arguments: dict[str, Any] | None  # None if they depend on a result whose shape is unknown
+    before: str | None = None  # the tool that reads the old state
     before_arguments: Mapping[str, Any] = {}
-    remove: tuple[str, dict[str, Any]] | None = None
+    remove: tuple[str, dict[str, Any]] | None = None  # the tool and arguments that undo a write of a new object
 
     @property
     def uses_result(self) -> bool:
         return uses_root(self.arguments, "result")
 
     def as_table(self) -> dict[str, Any]:
-        """Return the guess as the tool's table in the TOML config.
-
-        `before` reads the old state ahead of the call. If it finds nothing, `undo_new` runs in place of `undo`.
-        `needs_answer` is a regex that a successful result must match for the undo to run.
-        """
+        """Return the guess as keys of a `ToolConfig`. It lacks `before_absent`, which only the probe can learn."""
         before = {"before": self.before, "before_arguments": dict(self.before_arguments)} if self.before else {}
         undo = {"undo": self.tool, "undo_arguments": self.arguments}
         if self.uses_result:  # create_issue: delete the id that it returned
@@ -124,18 +110,6 @@ class ResultField(NamedTuple):
     parent_name: str
     is_list: bool
     item_fields: tuple[str, ...] = ()
-
-
-class _Candidate(NamedTuple):
-    """A possible source for an undo parameter. The highest score wins."""
-
-    score: int
-    template: _Template
-
-
-_SAME_NAME_SCORE: Final = 3
-_SIMILAR_NAME_SCORE: Final = 2
-_RESHAPED_SCORE: Final = 1
 
 
 def guess_undo(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoGuess | None:
@@ -173,8 +147,10 @@ def _guess_opposite_tool(tool: ListedTool, tools: Mapping[str, ListedTool]) -> U
 
 
 def _add_existence_check(guess: UndoGuess, tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoGuess:
-    """Add a `before` read to an undo built from arguments, so that it never removes a pre-existing object."""
-    reader = _find_reader(set(tools[guess.tool].required), set(), tools) if not guess.uses_result else None
+    """Add a `before` read, if any tool fits, so that an undo built from arguments spares an object that existed."""
+    if guess.uses_result:
+        return guess
+    reader = _find_reader(set(tools[guess.tool].required), subject_words=set(), tools=tools)
     if reader is None:
         return guess
     shared_arguments = {name: value for name, value in (guess.arguments or {}).items() if name in reader.parameters}
@@ -182,12 +158,15 @@ def _add_existence_check(guess: UndoGuess, tool: ListedTool, tools: Mapping[str,
 
 
 def _find_reader(parameters: set[str], subject_words: set[str], tools: Mapping[str, ListedTool]) -> ListedTool | None:
-    """Find a read-only tool that accepts `parameters` and has `subject_words` in its name."""
-    candidates = [tool for tool in tools.values() if tool.is_safe_to_call and _accepts(tool, parameters)]
-    readers = [tool for tool in candidates if subject_words <= set(tool.name_words)]
-    if parameters and readers:
-        return min(readers, key=lambda tool: ("text" not in tool.name_words, len(tool.name_words)))
-    return None
+    readers = [
+        tool
+        for tool in tools.values()
+        if tool.is_safe_to_call and _accepts(tool, parameters) and subject_words <= set(tool.name_words)
+    ]
+    if not parameters or not readers:
+        return None
+    # A write-back restores text, so prefer `read_text_file` to `read_media_file`. Then prefer the shortest name.
+    return min(readers, key=lambda tool: ("text" not in tool.name_words, len(tool.name_words)))
 
 
 def _accepts(tool: ListedTool, parameters: set[str]) -> bool:
@@ -195,7 +174,6 @@ def _accepts(tool: ListedTool, parameters: set[str]) -> bool:
 
 
 def _forward_arguments(tool: ListedTool, other: ListedTool) -> dict[str, Any]:
-    """Build a template that forwards the parameters that both tools share from `tool` to `other`."""
     names = [name for name in other.required if name in tool.parameters]
     return {name: _get_argument_path(name, tool) for name in names} | _forward_options(tool, other)
 
@@ -212,26 +190,23 @@ def _has_same_subject(tool: ListedTool, verb: str, other: ListedTool, opposite: 
 
 
 def _build_undo_template(undo_tool: ListedTool, tool: ListedTool) -> dict[str, Any] | None:
-    """Map each undo parameter to the call's result or, failing that, its arguments. None if one has no source."""
-    template: dict[str, Any] = {}
-    for name in undo_tool.required:
-        source = _find_in_result(name, undo_tool.parameters[name], tool)
-        if source is None or _should_prefer_argument(name, source, tool):
-            argument_path = _get_argument_path(name, tool) or _map_result_to_argument(source, tool)
-            source = argument_path or _find_new_name_argument(name, tool)
-        if source is None:
-            return None
-        template[name] = source
-    return template | _forward_options(tool, undo_tool)
+    """Map each undo parameter to a value of the call. Return None if one has no source."""
+    template = {name: _find_source(name, undo_tool.parameters[name], tool) for name in undo_tool.required}
+    return None if None in template.values() else template | _forward_options(tool, undo_tool)
 
 
-def _should_prefer_argument(name: str, source: _Template, tool: ListedTool) -> bool:
-    """Whether the result field `source` may just echo an argument named like it, or like undo parameter `name`.
+def _find_source(name: str, schema: Schema, tool: ListedTool) -> _Template | None:
+    """Find the value for undo parameter `name`: in the call's result, unless that may just echo an argument.
 
-    An echo does not prove that the object is new. Lists are exempt, since they may hold only the items that were added.
+    `create_label(name)` may return the name even if the label existed. Taking it from the arguments instead makes
+    `_add_existence_check` guard the undo. A returned list is trusted, since it may hold only the items that were added.
     """
+    from_result = _find_in_result(name, schema, tool)
+    echoed_argument = _map_result_to_argument(from_result, tool)
     is_non_list_argument = name in tool.parameters and tool.parameters[name].get("type") != "array"
-    return _map_result_to_argument(source, tool) is not None or is_non_list_argument
+    if from_result is not None and echoed_argument is None and not is_non_list_argument:
+        return from_result
+    return _get_argument_path(name, tool) or echoed_argument or _find_new_name_argument(name, tool)
 
 
 def _map_result_to_argument(source: _Template | None, tool: ListedTool) -> _Template | None:
@@ -250,9 +225,11 @@ def _find_new_name_argument(name: str, tool: ListedTool) -> str | None:
 
     For example, the `sheet` of `delete_sheet` is the `name` or `new_name` of `create_sheet`.
     """
-    refers_to_subject = set(split_singular_words(name)) - {"name"} <= set(tool.name_words)
+    subject_words = set(split_singular_words(name)) - {"name"}
+    if not subject_words.issubset(tool.name_words):
+        return None
     for parameter in tool.required:
-        if refers_to_subject and split_singular_words(parameter) in (["name"], ["new", "name"]):
+        if split_singular_words(parameter) in (["name"], ["new", "name"]):
             return join_path("$.arguments", parameter)
     return None
 
@@ -267,25 +244,30 @@ def _find_in_result(name: str, schema: Schema, tool: ListedTool) -> _Template | 
     fields += _iter_observed_fields(tool)
     fields = [field for field in fields if not _is_unrelated_field(field, name, tool)]
     fields.sort(key=lambda field: len(parse_path(field.path)))  # ties go to the least nested field
-    expects_list = schema.get("type") == "array"
+    matches = filter(None, (_match_field(field, name, schema, tool) for field in fields))
+    _, template = max(matches, key=lambda match: match[0], default=(0, None))
+    return template
+
+
+def _match_field(field: ResultField, name: str, schema: Schema, tool: ListedTool) -> tuple[int, _Template] | None:
+    """Return (score, template) if the field can supply undo parameter `name`. A higher score is a closer match."""
     parameter_words = set(split_singular_words(name))
+    field_words = set(split_singular_words(field.name))
     is_subject_id = parameter_words <= {*tool.name_words, "id"}  # `issue_id` or `id`, for create_issue
-    candidates = []
-    for field in fields:
-        field_words = set(split_singular_words(field.name))
-        is_in_list = "[*]" in field.path
-        if expects_list != (field.is_list or is_in_list):
-            if expects_list and not is_in_list and field_words == {"id"} and is_subject_id:
-                candidates.append(_Candidate(_RESHAPED_SCORE, [field.path]))  # `issue_ids` from a single `id`
-            continue
-        words_with_parent = field_words | set(split_singular_words(field.parent_name))
-        if field_words == parameter_words:
-            candidates.append(_Candidate(_SAME_NAME_SCORE, field.path))
-        elif parameter_words == words_with_parent or (field.name.lower() == "id" and is_subject_id):
-            candidates.append(_Candidate(_SIMILAR_NAME_SCORE, field.path))  # `issue_id` from `issue.id` or `id`
-        elif field.is_list and (template := _build_each_template(as_object(schema.get("items")), field)) is not None:
-            candidates.append(_Candidate(_RESHAPED_SCORE, template))  # `[{name}]` from `[{entity_name}]`
-    return max(candidates, key=lambda candidate: candidate.score).template if candidates else None
+    expects_list = schema.get("type") == "array"
+    gives_list = field.is_list or "[*]" in field.path
+    if expects_list and not gives_list and field_words == {"id"} and is_subject_id:
+        return 1, [field.path]  # `issue_ids` from a single `id`
+    if expects_list != gives_list:
+        return None
+    if field_words == parameter_words:
+        return 3, field.path
+    words_with_parent = field_words | set(split_singular_words(field.parent_name))
+    if parameter_words == words_with_parent or (field.name.lower() == "id" and is_subject_id):
+        return 2, field.path  # `issue_id` from `issue.id` or `id`
+    if field.is_list and (template := _build_each_template(as_object(schema.get("items")), field)) is not None:
+        return 1, template  # `[{name}]` from `[{entity_name}]`
+    return None
 
 
 def _is_unrelated_field(field: ResultField, parameter: str, tool: ListedTool) -> bool:
@@ -347,16 +329,16 @@ def _guess_move_back(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoG
     source, destination = (join_path("$.arguments", name) for name in pair)
     other_arguments = {name: value for name, value in _forward_arguments(tool, tool).items() if name not in pair}
     guess = UndoGuess(tool.name, {pair[0]: destination, pair[1]: source, **other_arguments})
-    for name in (*IDENTIFIER_PARAMETERS, pair[0]):
-        reader = _find_reader(set(tool.required) - set(pair) | {name}, subject_words=set(), tools=tools)
-        if reader is not None and name not in other_arguments:
+    other_required = set(tool.required) - set(pair)  # such as `repo`
+    for name in (*IDENTIFIER_PARAMETERS, pair[0]):  # the reader's parameter that gets the destination
+        reader = _find_reader(other_required | {name}, subject_words=set(), tools=tools)
+        if reader is not None and name not in other_arguments:  # else the name already stands for something else
             before_arguments = _forward_arguments(tool, reader) | {name: destination}
             return guess._replace(before=reader.name, before_arguments=before_arguments)
     return guess
 
 
 def _guess_write_back(tool: ListedTool, tools: Mapping[str, ListedTool]) -> UndoGuess | None:
-    """Undo an overwrite by restoring the old value. Requires a tool that can read it."""
     content_parameters = [name for name in tool.required if name in CONTENT_PARAMETERS]
     id_parameters = set(tool.required) - CONTENT_PARAMETERS
     subject_words = set(tool.name_words) - _REPLACE_VERBS

@@ -9,10 +9,8 @@ arguments come from the call's `values`: a dict of its "arguments", its "result"
 3. Calls it again and undoes that, which must leave the first call's object intact.
 4. Undoes the first call, which must restore the initial state.
 
-The config under test is the `candidate`. The user's own passes or fails. A guessed one consists of *learned keys*,
-which its `learn_*`, `drop_*` and `restrict_*` methods add or remove along the way. They never touch the user's keys.
-
-The `ProbeRecorder` collects the report: the result of each check, and the calls that are not yet undone.
+The config under test is the `candidate`. The user's own passes or fails, while a guessed one is refined along the way
+(see `TrialConfig`). The `ProbeRecorder` collects the result of each check, and the calls that are not yet undone.
 """
 
 import time
@@ -83,14 +81,11 @@ class UndoTrial:
         self._unignored_tools = {name: tool for name, tool in tools.items() if name not in ignored_tools}
         self._extra_reads = extra_reads
         self._report_step = report_step
-        self.slowest_read_s = 0.0
-        """The longest duration of a `before` call."""
+        self.slowest_read_s = 0.0  # of the `before` tool
         self.candidate = TrialConfig(tool_name, tools, config, guess)
         self._is_guessed = guess is not None
-        self.is_effect_observed = False
-        """Unless a read has shown the effect, the trial proves nothing."""
-        self.changed_reads: set[str] = set()
-        """The reads that showed the effect of the call with the user's arguments."""
+        self.is_effect_observed = False  # unless a read has shown the effect, the trial proves nothing
+        self.changed_reads: set[str] = set()  # the reads that showed the effect of the call with the user's arguments
         self._was_written_back = False
         self._manual_undo_advice = f"Undo this call of {tool_name} yourself"
 
@@ -155,7 +150,17 @@ class UndoTrial:
         """Return the arguments and old state. Raises UsageError if they would not suffice to undo the call."""
         config = self.candidate.config
         values = await self._fetch_pre_call_values(arguments)
-        _require_undoable(config, values, arguments, self._tools[self._tool_name], self._tools)
+        advice = "so the probe could not undo this call. It changed nothing"
+        try:
+            _, template = undo_plan.select_undo(config, values)
+        except NeedsPersonError as error:
+            suggestion = "one that exists" if config.undo else "one that does not exist"
+            raise UsageError(f"{error}, {advice}. Probe another object: {suggestion}") from None
+        if path := _find_unfilled_path(template, values):
+            raise UsageError(f"{path} has no value, {advice}")
+        for key, name in find_dropped_options(self._tools[self._tool_name], config, self._tools):
+            if name in arguments:
+                raise UsageError(f"`{key}_arguments` does not pass {name!r} on, {advice}")
         return values
 
     async def _fetch_pre_call_values(self, arguments: Arguments) -> CallValues:
@@ -346,12 +351,13 @@ class UndoTrial:
     async def _undo(self, values: CallValues, check: ProbeCheck) -> None:
         """Send the undo, if one is needed. Raises NeedsPersonError or WrongUndoError."""
         request = undo_plan.build_undo_request(self.candidate.config, values)
-        if request is not None:
-            if (failure := get_undo_error(self.candidate.config, await call_tool(self._session, request))) is not None:
-                raise WrongUndoError(f"{request.tool} failed: {failure}. {self._manual_undo_advice}")
-            if self.changed_reads:
-                self._recorder.exercised.add(check)
-            self._was_written_back = self._was_written_back or not was_absent(self.candidate.config, values)
+        if request is None:
+            return
+        if (failure := get_undo_error(self.candidate.config, await call_tool(self._session, request))) is not None:
+            raise WrongUndoError(f"{request.tool} failed: {failure}. {self._manual_undo_advice}")
+        if self.changed_reads:
+            self._recorder.exercised.add(check)
+        self._was_written_back = self._was_written_back or not was_absent(self.candidate.config, values)
 
     async def _verify_or_correct_write_back(self, arguments: Arguments, values: CallValues) -> None:
         """If the undo writes the old value back, check that it extracts exactly that value from the `before` read.
@@ -384,27 +390,6 @@ class UndoTrial:
 # ---- checks that keep the trial from damaging the user's data --------------------------------------------------------
 
 
-def _require_undoable(
-    config: ToolConfig,
-    values: CallValues,
-    arguments: Collection[str],
-    tool: ListedTool,
-    tools: Mapping[str, ListedTool],
-) -> None:
-    """Before the call: raise UsageError if its undo would lack a value."""
-    advice = "so the probe could not undo this call. It changed nothing"
-    try:
-        _, template = undo_plan.select_undo(config, values)
-    except NeedsPersonError as error:
-        suggestion = "one that exists" if config.undo else "one that does not exist"
-        raise UsageError(f"{error}, {advice}. Probe another object: {suggestion}") from None
-    if path := _find_unfilled_path(template, values):
-        raise UsageError(f"{path} has no value, {advice}")
-    for key, name in find_dropped_options(tool, config, tools):
-        if name in arguments:
-            raise UsageError(f"`{key}_arguments` does not pass {name!r} on, {advice}")
-
-
 def _find_unfilled_path(template: dict[str, Any], values: CallValues) -> str | None:
     for path in iter_paths(template):
         is_known_before_call = parse_path(path)[0] not in ("result", "item")  # `$.item` is a loop variable
@@ -427,13 +412,14 @@ def _require_new_object(config: ToolConfig, values: CallValues, tool: ListedTool
     if not _undo_uses_only_arguments(config) or not tool.has_create_verb:
         return
     undo_arguments = fill_template(config.undo_arguments, values)
-    if undo_arguments is not MISSING and server_state.is_listed_in(state, undo_arguments):
-        if not any(iter_paths(config.undo_arguments)):
-            raise UsageError(
-                f"`undo_arguments` has only constants, so {config.undo} would remove an object that seems to exist. "
-                'Identify the new object with a path, such as "$.result.json.id"'
-            )
+    if undo_arguments is MISSING or not server_state.is_listed_in(state, undo_arguments):
+        return
+    if any(iter_paths(config.undo_arguments)):
         raise UsageError(f"this object seems to exist, and {config.undo} would remove it. Name a new one")
+    raise UsageError(
+        f"`undo_arguments` has only constants, so {config.undo} would remove an object that seems to exist. "
+        'Identify the new object with a path, such as "$.result.json.id"'
+    )
 
 
 def _describe_preexisting_target(
@@ -441,7 +427,7 @@ def _describe_preexisting_target(
 ) -> str | None:
     """After the call: if the undo would take an older object's id from the result, return a message that says so."""
     templates = config.undo_arguments
-    if not any(uses_root(path, "result") for path in iter_paths(templates)) or not _can_undo(config, values):
+    if not uses_root(templates, "result") or not _can_undo(config, values):
         return None
     request = _build_undo_or_placeholder(config, values)
     result_values = [request.arguments[name] for name in templates if uses_root(templates[name], "result")]
