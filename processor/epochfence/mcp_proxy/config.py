@@ -6,9 +6,9 @@ For example:
     undo = "cancel_booking"
     undo_arguments = { id = "$.result.json.id" }
 
-A string starting with `$.` is a *path* into the call's arguments or result (see `json_paths`). A tool's *answer* is its
-result. A call is *in doubt* when it has no result but may have taken effect, and *escalated* when it is handed to an
-operator. The full reference is docs/reference/mcp-config.md.
+A string starting with `$.` is a *path* into the call's data (see `json_paths`). A tool's *answer* is its result. A call
+is *in doubt* when it has no result but may have taken effect, and *escalated* when it is handed to an operator. The
+full reference is docs/reference/mcp-config.md.
 """
 
 import json
@@ -111,39 +111,44 @@ class ToolConfig(_TomlTable):
     """What happens once the client stops waiting for a call. "undo": undo it, or escalate if the tool has no undo.
     "finish": let it complete, keep its effect, and notify the model."""
     timeout_s: float = Field(default=30, gt=0, le=86_400)
-    """The call is undone after this timeout. With `in_doubt = "finish"`, it limits only the wait to start the call."""
+    """Limits the wait to start a call. In "undo" mode, a call that then runs for this long is undone."""
     max_timeout_s: float | None = Field(default=None, gt=0, le=7 * 86_400)
-    """Progress notifications restart `timeout_s`, up to this total. With `in_doubt = "finish"`, this is when the client
-    is told that the call is still running."""
+    """In "undo" mode, progress notifications restart `timeout_s`, up to this total.
+    In "finish" mode, the client is told after this long that the call is still running."""
     settle_s: float | None = Field(default=None, ge=0, le=86_400)
     """How long a call without a result may still take effect. Defaults to the server's `settle_s`."""
     resource: Annotated[
         list[str] | dict[str, list[str]], BeforeValidator(_normalize_resources), AfterValidator(_validate_template)
     ] = []
-    """Names or paths for what a call changes. Calls that share a value run one at a time. In table form, such as
-    `{ file = "$.arguments.path" }`, the key must match too."""
+    """Names or paths for what a call changes. Calls that share a value run one at a time. A table groups the values by
+    kind, as in `{ issue = "$.arguments.id" }`, so that issue 7 does not block user 7."""
     undo: str | None = Field(default=None, min_length=1)
     """The tool that removes the effect."""
     undo_arguments: ArgumentsTemplate = {}
     undo_covers: list[str] | None = None
     """The arguments whose effects `undo` reverses. A call with any other, such as `overwrite`, is escalated instead."""
     undo_only_if: dict[str, Any] = {}
-    """Argument values required for `undo` and `undo_new` to apply. A name ending in `?` may also be omitted."""
+    """The arguments that a call must have to be undone. With `"force?" = false`, the call may also omit `force`."""
     undo_new: str | None = Field(default=None, min_length=1)
     """Replaces `undo` if `before` found nothing, meaning that the call created the data."""
     undo_new_arguments: ArgumentsTemplate = {}
+
+    # Regular expressions that classify a response:
+    #
+    #     key           matches                 and means
+    #     needs_answer  the call's result       it may be undone. If set, any other call is escalated instead
+    #     refused       the call's result       despite the success, it had no effect
+    #     doubtful      the call's error        it may have had an effect. Overrides `harmless`
+    #     harmless      the call's error        it had no effect. Default: all but timeouts and transport errors
+    #     undo_failed   the undo's result       despite the success, the effect remains. Default: "Error …"
+    #     absent        the undo's error        there was nothing to undo
     needs_answer: Pattern | None = None
-    """If set, the undo runs only after a successful result that matches. Otherwise the call is escalated."""
     absent: Pattern | None = None
-    """Matches errors from the undo tool that mean there is nothing to undo."""
     undo_failed: Pattern | None = None
-    """Matches nominally successful undo results that mean the effect remains. Default: "Error …"."""
     harmless: Pattern | None = None
-    """Matches errors that mean the call had no effect. Any other error then leaves the call in doubt."""
     refused: Pattern | None = None
-    """Matches nominally successful results that mean the call had no effect."""
     doubtful: Pattern | None = None
-    """Matches errors that leave the call in doubt, so that it is undone."""
+
     key: Annotated[str, AfterValidator(_validate_path)] | None = None
     """The idempotency key. A second call with the same key gets the result of the first."""
     before: str | None = Field(default=None, min_length=1)
@@ -157,7 +162,7 @@ class ToolConfig(_TomlTable):
     lookup_absent: Pattern | None = None
     """Matches an error or result from `lookup` that means "not found". See `fence.lookups` for the default."""
     unlogged: list[str] | None = None
-    """Arguments to mask in all stored data. `[]` also disables automatic masking by name and schema."""
+    """Arguments to mask in all stored data. Only `[]` turns off the automatic masking (see `fence.secret_masking`)."""
 
     @model_validator(mode="after")
     def _reject_paths_to_unlogged_arguments(self) -> "ToolConfig":
@@ -215,7 +220,6 @@ class ToolConfig(_TomlTable):
 
     @cached_property
     def needs_result(self) -> bool:
-        """Whether the undo depends on the tool's result."""
         return self.needs_answer is not None or uses_root([self.undo_arguments, self.undo_new_arguments], "result")
 
     @property
@@ -300,8 +304,7 @@ class ServerConfig(_TomlTable):
         if self.env and self.command is None:
             raise ValueError("`env` works only with `command`. With `url`, use `headers`")
         try:
-            # `urlsplit` validates the port only on access.
-            _ = urlsplit(self.url or "").port
+            _ = urlsplit(self.url or "").port  # validated only on access
         except ValueError:
             raise ValueError("`url` has no valid host and port. Write it as https://mcp.example.com/mcp") from None
         if self.oauth != OAuth() and self.url is None:
@@ -317,7 +320,6 @@ class Config(_TomlTable):
 
     @cached_property
     def has_finish_mode_tools(self) -> bool:
-        """Whether any tool runs its in-doubt calls to completion instead of undoing them."""
         return self.server.other_tools == "finish" or any(tool.in_doubt == "finish" for tool in self.tools.values())
 
     @cached_property

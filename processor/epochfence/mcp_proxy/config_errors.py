@@ -32,7 +32,6 @@ def format_syntax_error(message: str, text: str) -> str:
 
 
 def format_validation_error(detail: Mapping[str, Any]) -> str:
-    """Describe one pydantic error."""
     location = [format_toml_key(step) for step in detail["loc"] if isinstance(step, str)]  # without list indexes
     if detail["type"] == "extra_forbidden":
         header, key = ".".join(location[:-1]), location[-1]

@@ -7,12 +7,9 @@ from epochfence.text.names import split_words
 
 
 class KeyHelp(NamedTuple):
-    expected: str
-    """Completes the sentence "The value must be ..."."""
-    example: str
-    """A valid value, as TOML."""
-    synonyms: str = ""
-    """Words that other programs use in the name of such a setting."""
+    expected: str  # completes the sentence "The value must be ..."
+    example: str  # a valid value, as TOML
+    synonyms: str = ""  # words that other programs use in the name of such a setting
 
 
 _SECONDS = "a number of seconds without a unit"

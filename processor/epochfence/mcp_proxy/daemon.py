@@ -86,7 +86,7 @@ class Daemon:
         log.info("the daemon ends, because there is no work")
 
     async def _load_fence(self) -> "ProxyFence":
-        """Create the fence. Import it in a thread, because the import takes longer than starting a server."""
+        """Import the fence in a thread, because that takes longer than starting a server."""
         module = await run_in_thread(import_module, "epochfence.mcp_proxy.fence.proxy_fence")
         fence: ProxyFence = module.ProxyFence(self._config, self._files, self._undo_sessions.get_session)
         self._fence.set_result(fence)
@@ -119,13 +119,11 @@ class Daemon:
         loop = asyncio.get_running_loop()
         try:
             stderr_fd, *inherited_fds = await loop.run_in_executor(None, _receive_fds, client_socket)
-        except ConnectionError:
-            # The connection was only a liveness probe.
+        except ConnectionError:  # the connection was only a liveness probe
             client_socket.close()
             return
         reader, writer = await asyncio.open_unix_connection(sock=client_socket, limit=MESSAGE_MAX_BYTES)
-        # The exit code for the pipe process, optionally followed by a reason.
-        exit_status = b"1"
+        exit_status = b"1"  # the pipe's exit code, optionally followed by a reason
         wants_exit_reason = False
         try:
             payload = json.loads(await reader.readline())
@@ -174,7 +172,6 @@ class Daemon:
         config = read_config(self._config_path)  # the file may have changed
         warnings = ConfigWarnings(self._config_path, config, self._files, warn)
         warnings.report_static_mistakes()
-        # An account is derived from the client's credentials. Results and undos never cross accounts.
         account = await asyncio.get_running_loop().run_in_executor(None, identify_account, config.server, handshake)
         server = create_server(config.server, handshake)
         await self._lingering_servers.wait_for_closing(account)
@@ -261,8 +258,7 @@ def _receive_fds(client_socket: socket.socket) -> list[int]:
 
 def main() -> None:
     """Run with the arguments `CONFIG STATUS_FD [STATE_DIR]`. Writes `ready` or a startup error to STATUS_FD."""
-    if os.fork():
-        # Detach from the client's process tree.
+    if os.fork():  # detach from the client's process tree
         os._exit(0)
     os.setsid()
     config_path = Path(sys.argv[1])
@@ -279,8 +275,7 @@ def main() -> None:
         status = str(error)
     try:
         os.write(status_fd, status.encode())
-    except BrokenPipeError:
-        # The client was killed and may already be starting another daemon.
+    except BrokenPipeError:  # the client was killed, and may already be starting another daemon
         return
     os.close(status_fd)
     if status == "ready":

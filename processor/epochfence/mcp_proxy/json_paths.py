@@ -70,7 +70,6 @@ def parse_path(path: str) -> tuple[str, ...]:
 
 
 def iter_nodes(template: Any) -> Iterator[Any]:
-    """Yield the template and all values nested in it, depth first."""
     yield template
     if isinstance(template, dict | list):
         for value in template.values() if isinstance(template, dict) else template:

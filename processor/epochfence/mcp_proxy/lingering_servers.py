@@ -19,7 +19,6 @@ class LingeringServers:
         self._closing: dict[Session, asyncio.Task[None]] = {}
 
     async def close(self, session: Session) -> None:
-        """Shut down the session's server."""
         close_task = asyncio.create_task(session.close())
         if self.pids.pop(session, None) is not None:
             self._closing[session] = close_task
@@ -28,11 +27,8 @@ class LingeringServers:
 
     async def wait_for_closing(self, account: Account) -> None:
         """Wait for this account's servers that are shutting down. This takes a few seconds at most."""
-        tasks = [
-            task
-            for session, task in self._closing.items()
-            if session.account.identity_digest == account.identity_digest
-        ]
+        identity = account.identity_digest
+        tasks = [task for session, task in self._closing.items() if session.account.identity_digest == identity]
         if tasks:
             await asyncio.wait(tasks)
 

@@ -42,8 +42,7 @@ def run_pipe(config_path: Path, *, observe: bool = False) -> int:
     daemon_socket = connect_to_daemon(config_path, files, observe=observe)
     threading.Thread(target=_forward_stdin, args=[daemon_socket], daemon=True).start()
     threading.Thread(target=_exit_when_stdout_closes, daemon=True).start()
-    # END_MARKER and the exit code, which may arrive in separate chunks.
-    trailer = b""
+    trailer = b""  # END_MARKER and the exit code, which may arrive in separate chunks
     with suppress(ConnectionError):
         while chunk := daemon_socket.recv(_CHUNK_BYTES):
             output, marker, exit_code = (trailer + chunk).partition(END_MARKER)
@@ -93,8 +92,7 @@ def _write_stdout(chunk: bytes) -> None:
     while chunk:
         try:
             chunk = chunk[os.write(1, chunk) :]
-        except BrokenPipeError:
-            # The client stopped reading. Exit, as a server would on SIGPIPE.
+        except BrokenPipeError:  # the client stopped reading, so exit as a server would on SIGPIPE
             os._exit(0)
 
 
@@ -140,8 +138,7 @@ def _start_daemon(config_path: Path, files: DaemonFiles, environment: dict[str, 
     arguments = [str(config_path.resolve()), str(write_end), str(files.directory.absolute())]
     with files.log.open("ab") as log:
         launcher = start_module(_DAEMON, arguments, pass_fds=[write_end], stdout=log, stderr=log, env=environment)
-    # The launcher exits right after forking the daemon.
-    launcher.wait()
+    launcher.wait()  # it exits right after forking the daemon
     os.close(write_end)
     with os.fdopen(read_end, "rb") as status_pipe:
         status = status_pipe.read()

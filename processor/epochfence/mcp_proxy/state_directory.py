@@ -21,8 +21,8 @@ from epochfence.system.files import replace_file
 from epochfence.text.input import expand_home
 
 _SOCKET_PATH_MAX_BYTES = 100
-_TEMP_DIR_PREFIX = "epochfence-"
 """Unix socket paths have a length limit. A socket that would exceed it goes in a temporary directory instead."""
+_TEMP_DIR_PREFIX = "epochfence-"
 
 
 class DaemonInfo(NamedTuple):
@@ -46,8 +46,7 @@ class DaemonFiles:
         self.start_lock = self.shared_directory / "start.lock"
         """Held by a client while it finds or starts a daemon, and by a daemon while it shuts down."""
         self.log = directory / "keeper.log"
-        self.bodies = directory / "bodies"
-        """Arguments and results too large for the event log."""
+        self.bodies = directory / "bodies"  # arguments and results too large for the event log
         self.server_pids = directory / "servers"
         self.observed_calls = self.shared_directory / "observed.json"  # durations and result shapes, for `mcp check`
         self.verified_undos = self.shared_directory / "proven.json"  # undos that passed `mcp probe`
@@ -70,7 +69,6 @@ class DaemonFiles:
         return self
 
     def list_with_siblings(self) -> "list[DaemonFiles]":
-        """Return the directories of all daemons for this config, including this one."""
         first = self.shared_directory
         siblings = sorted(first.parent.glob(f"{first.name}.*"))
         return [DaemonFiles(directory) for directory in (first, *siblings)]
@@ -110,7 +108,6 @@ class DaemonFiles:
             return None
 
     def open_socket(self, config_path: Path) -> socket.socket:
-        """Remove any stale socket, start listening, and publish the address for clients."""
         if (previous := self.read_info()) is not None and not previous.is_alive:
             self.remove_socket(Path(previous.socket))
         address = self.directory / "door"
@@ -122,7 +119,7 @@ class DaemonFiles:
         listener.bind(str(address))
         listener.listen(128)
         listener.setblocking(False)
-        self.write_info(DaemonInfo(str(config_path), os.getpid(), str(address)))
+        replace_file(self._info_file, json.dumps(DaemonInfo(str(config_path), os.getpid(), str(address))._asdict()))
         return listener
 
     def remove_socket(self, address: Path) -> None:
@@ -131,9 +128,6 @@ class DaemonFiles:
                 address.unlink()
             if address.parent.name.startswith(_TEMP_DIR_PREFIX):
                 address.parent.rmdir()
-
-    def write_info(self, info: DaemonInfo) -> None:
-        replace_file(self._info_file, json.dumps(info._asdict()))
 
     def get_or_create_name(self) -> str:
         """Return the daemon's name in the event log, `<hostname>-<random>`, which is stable across restarts."""
@@ -159,7 +153,6 @@ def iter_daemon_files() -> Iterator[DaemonFiles]:
 
 
 def get_logins_directory() -> Path:
-    """Return the directory where `epochfence mcp login` stores tokens."""
     return _get_state_root().with_name("mcp-logins")
 
 

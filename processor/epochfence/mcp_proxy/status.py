@@ -42,17 +42,14 @@ class OpenCallStatus(NamedTuple):
     since_ms: int
     by: str
     state: str
-    waits: str | None = None
-    """What its undo is blocked on: a daemon, a client with the same account, or a sign-in."""
+    waits: str | None = None  # what its undo is blocked on: a daemon, a client with the same account, or a sign-in
 
 
 class ConfigStatus(NamedTuple):
     config: str
-    keeper_runs: bool
-    """Whether a daemon is running."""
+    keeper_runs: bool  # a daemon is running
     calls: list[OpenCallStatus]
-    why: str | None
-    """The error message, if the config or the event log could not be read."""
+    why: str | None  # the error message, if the config or the event log could not be read
 
 
 async def fetch_statuses(config_path: Path | None) -> list[ConfigStatus]:

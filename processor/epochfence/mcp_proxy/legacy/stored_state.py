@@ -74,6 +74,5 @@ class LegacyCallJournal:
 def _read_json_lines(path: Path) -> Iterator[dict[str, Any]]:
     with suppress(FileNotFoundError):
         for line in path.read_bytes().splitlines():
-            # A killed daemon may have left a partial last line.
-            with suppress(ValueError):
+            with suppress(ValueError):  # a killed daemon may have left a partial last line
                 yield json.loads(line)
