@@ -430,7 +430,7 @@ def _describe_preexisting_target(
     if not uses_root(templates, "result") or not _can_undo(config, values):
         return None
     request = _build_undo_or_placeholder(config, values)
-    result_values = [request.arguments[name] for name in templates if uses_root(templates[name], "result")]
+    result_values = [value for name, value in request.arguments.items() if uses_root(templates.get(name), "result")]
     argument_values = server_state.collect_scalars(values["arguments"])
     for value in server_state.collect_scalars(result_values):
         if server_state.is_preexisting_id(value, argument_values, old_state, new_state):
