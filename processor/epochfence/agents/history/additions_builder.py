@@ -7,8 +7,8 @@ these forms that is possible:
 2. The model could have made the call itself: insert both call and result (`calls`).
 3. Otherwise, tell the model in a one-line *note*, ending in a mark for the call: "book() was done (call 1a2b3c4d)".
 
-A call made in a turn earlier than the latest user message is inserted before that message. If the application has
-already closed the call with a result of its own, such as "Stopped", a note links that to the inserted copy.
+A call that `is_earlier` than the latest user message is inserted before that message. A call `is_closed` if the
+application has given it a result of its own, such as "Stopped". A note then links that result to the inserted copy.
 
 A call that the model has seen may also get an *update*: it has since succeeded (form 2 or 3), or was undone (form 3).
 
@@ -71,10 +71,9 @@ class AdditionsBuilder:
     def _add_missed_call(self, call: MissedCall) -> None:
         if self._is_in_history_text(call.note):
             return
-        has_result_in_history = call.is_closed
-        if has_result_in_history and self.has_success(call):
+        if call.is_closed and self.has_success(call):
             return
-        existing_id = call.tool_call_id if has_result_in_history else None
+        existing_id = call.tool_call_id if call.is_closed else None
         unanswered = next((candidate for candidate in self.unanswered_calls if is_same_call(candidate, call)), None)
         is_any_generated_id_used = not self._used_ids.isdisjoint(restored_ids.list_restored_ids(call.call_id))
         if unanswered is not None and self._can_show_as_tool_call(call):
@@ -96,23 +95,22 @@ class AdditionsBuilder:
             self._notes.append(_Note(update.note, existing_id))
             return
         success_id = restored_ids.make_success_id(update.call_id)
-        is_success_id_used = not self._used_ids.isdisjoint([success_id, restored_ids.to_earlier_turn_id(success_id)])
-        if not is_success_id_used and not self.has_success(succeeded_call):
+        is_id_free = self._used_ids.isdisjoint([success_id, restored_ids.to_earlier_turn_id(success_id)])
+        if is_id_free and not self.has_success(succeeded_call):
             self._add_call_or_note(succeeded_call, success_id, existing_id)
 
     def _add_call_or_note(self, call: MissedCall, new_id: str, existing_id: str | None) -> None:
-        is_from_earlier_turn, has_result_in_history = call.is_earlier, call.is_closed
         note = _format_note(call)
-        if not self._can_show_as_tool_call(call) or (is_from_earlier_turn and not self.can_insert_into_earlier_turns):
+        if not self._can_show_as_tool_call(call) or (call.is_earlier and not self.can_insert_into_earlier_turns):
             self._notes.append(_Note(note, existing_id))
             return
-        if is_from_earlier_turn:
+        if call.is_earlier:
             new_id = restored_ids.to_earlier_turn_id(new_id)
         self._used_ids.add(new_id)
         self.calls.append(replace(call, tool_call_id=new_id, note=note))
-        if has_result_in_history:
+        if call.is_closed:
             self._notes.append(_Note(note, existing_id))
-        elif is_from_earlier_turn:  # it goes before the user's message, where trimming may drop it
+        elif call.is_earlier:  # it goes before the user's message, where trimming may drop it
             self._notes.append(_Note(note))
 
     def format_notes(self, list_history_calls: Callable[[], Sequence[tuple[str, str]]]) -> list[str]:
@@ -162,7 +160,6 @@ class AdditionsBuilder:
         return note in self.history_text or format_earlier_turn_line(note) in self.history_text
 
     def _is_relevant(self, update: PendingUpdate, *, has_call: bool) -> bool:
-        """An update is for EVERY history, for one with a note on the call (HAS_NOTE), or with either note or call."""
         if update.audience is Audience.EVERY:
             return True
         has_note = update.mark in self.history_text

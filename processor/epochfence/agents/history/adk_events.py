@@ -1,15 +1,13 @@
 """Read the events of a Google ADK session.
 
-A session's events are more than what the model sees. They include events that a rewind has discarded, those of other
-agents, and placeholder results. They also include what the adapter has added: calls *restored* from the log after a
-crash, and *notes*, which are texts for the model such as "book(seat=12) was undone".
+They are more than the model sees: also events that a rewind has discarded, those of other agents, and placeholder
+results. The adapter adds calls *restored* from the log, and *notes* for the model such as "book(seat=12) was undone".
 """
 
 from collections.abc import Collection, Sequence
 from typing import Any
 
-from epochfence.agents.history import restored_ids
-from epochfence.agents.history import rules as history_rules
+from epochfence.agents.history import restored_ids, rules
 from epochfence.agents.history.rules import ContentReader, Message, MessageKind, ModelToolCall
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
 from epochfence.agents.scope.adk_exclusive_runs import find_exclusive_run
@@ -49,7 +47,7 @@ def list_results(events: Sequence[Event]) -> list[FunctionResponse]:
     """Return the tool results, excluding placeholders for aborted or interrupted calls."""
     real_events = [event for event in events if event.error_code != _ABORTED_ERROR_CODE]
     results = [result for event in real_events for result in event.get_function_responses()]
-    return [result for result in results if result.response != {"error": history_rules.get_placeholder_result()}]
+    return [result for result in results if result.response != {"error": rules.PLACEHOLDER_RESULT}]
 
 
 def find_unanswered_calls(events: Sequence[Event], context: Context) -> list[ModelToolCall]:
@@ -118,7 +116,7 @@ def to_message(content: Content, notes: Collection[str]) -> Message[Content]:
     text = (parts[0].text or "") if len(parts) == 1 else ""
     if text in notes:
         return Message(MessageKind.NOTE, build_text_content("user", text), note=text)
-    kind = history_rules.classify_text(MessageKind.MODEL if content.role == "model" else MessageKind.USER, text)
+    kind = rules.classify_text(MessageKind.MODEL if content.role == "model" else MessageKind.USER, text)
     return Message(kind, content, note=text if kind is MessageKind.NOTE else "")
 
 

@@ -41,15 +41,13 @@ def build_history(
 ) -> History:
     """Summarize what the model has seen. `context` and `tools` belong to the running agent, if there is one."""
     bookmark_index = max((i for i, event in enumerate(events) if BOOKMARK in event.actions.state_delta), default=None)
-    since_bookmark = events[bookmark_index:]
+    new_results = list_results(events[bookmark_index:])
     # Calls of agents running in parallel are not lost, even if they have no answer yet.
-    answered_or_parallel: list[Any] = [*list_results(since_bookmark), *_list_parallel_calls(events, context)]
+    answered_or_parallel: list[Any] = [*new_results, *_list_parallel_calls(events, context)]
     # When a call is restored, the adapter adds an event to tell the other agents. It is kept from the calling agent.
     visible_events = [event for event in events if FOR_OTHER_AGENTS_KEY not in (event.custom_metadata or {})]
     visible_parts = [part for event in visible_events if event.content for part in event.content.parts or ()]
-    restored_successes = [
-        call_id for event in events for call_id in (event.custom_metadata or {}).get(RESTORED_SUCCESSES_KEY, ())
-    ]
+    all_metadata = [event.custom_metadata or {} for event in events]
     return History(
         conversation,
         bookmark=None if bookmark_index is None else events[bookmark_index].actions.state_delta[BOOKMARK],
@@ -57,14 +55,12 @@ def build_history(
         # What the model already knows, and must not be told twice.
         answered=[(item.id, item.name) for item in answered_or_parallel],
         said=[get_text(part) for part in visible_parts],
-        successes=restored_successes,
+        successes=[call_id for metadata in all_metadata for call_id in metadata.get(RESTORED_SUCCESSES_KEY, ())],
         tool_call_ids={call.id or "" for event in events for call in event.get_function_calls()},
         list_calls=partial(list_calls, visible_events, context),
         # Answers to verify against the log.
-        bypassed=_find_denied_calls(events, since_bookmark),
-        answers_to=lambda tool_call_id: [
-            item.response for item in list_results(since_bookmark) if item.id == tool_call_id
-        ],
+        bypassed=_find_denied_calls(events, new_results),
+        answers_to=lambda tool_call_id: [item.response for item in new_results if item.id == tool_call_id],
         # How to restore a lost call.
         tools=tools,
         keeps_ids=False,  # give it a new tool_call_id
@@ -104,8 +100,8 @@ def _list_parallel_calls(events: Sequence[Event], context: Context | None) -> li
     return [call for event in run_events if event.branch != context.branch for call in event.get_function_calls()]
 
 
-def _find_denied_calls(events: Sequence[Event], since_bookmark: Sequence[Event]) -> set[str]:
-    decisions = [result for result in list_results(since_bookmark) if result.name == _CONFIRMATION_TOOL]
+def _find_denied_calls(events: Sequence[Event], new_results: Sequence[FunctionResponse]) -> set[str]:
+    decisions = [result for result in new_results if result.name == _CONFIRMATION_TOOL]
     denied_ids = {decision.id for decision in decisions if not _is_confirmed(decision)}
     if not denied_ids:
         return set()

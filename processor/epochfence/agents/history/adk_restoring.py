@@ -1,7 +1,6 @@
-"""Writes calls that a crash has lost back into a Google ADK session, and into the pending model request.
+"""Write calls that a crash has lost back into a Google ADK session, and into the pending model request.
 
-`agents/google_adk.py` finds out from the log what the session lacks, and passes it here as `additions`: the missing
-calls, and a *note*, which is a text that tells the model about other changes such as a rollback.
+`additions` has the missing calls, and a *note*: a text that tells the model about other changes, such as a rollback.
 
 Agents can share a session, and ADK quotes one agent's events to the others as user text. Restored tool output must not
 gain the user's authority, so:
@@ -18,8 +17,7 @@ from typing import Any
 
 from epochfence.agents import restoring
 from epochfence.agents.adapter import MissedCall
-from epochfence.agents.history import ordering, restored_ids
-from epochfence.agents.history import rules as history_rules
+from epochfence.agents.history import ordering, restored_ids, rules
 from epochfence.agents.history.adk_events import (
     FOR_OTHER_AGENTS_KEY,
     IS_NOTE_KEY,
@@ -48,7 +46,7 @@ _PLACEHOLDER_SIGNATURE = b"skip_thought_signature_validator"
 async def add_to_session_and_request(additions: Restored, context: Context, request: LlmRequest) -> None:
     """Before a model request, add the note, and the calls that the session has lost entirely."""
     # Some providers require a model message between a tool result and a user message.
-    filler = build_text_content("model", history_rules.FILLER_REPLY)
+    filler = build_text_content("model", rules.FILLER_REPLY)
     # History trimming would mistake a stored user message for the start of a turn.
     note = build_text_content("model", additions.note)
     note_texts = {additions.note, *list_tagged_texts(context.session, IS_NOTE_KEY)} - {""}
@@ -79,20 +77,19 @@ async def fill_in_results(
 
     If the log has a result for any of them, store one for each: the real one or a placeholder.
     """
-    recovered_calls = additions.in_place
-    if not recovered_calls:
+    if not additions.in_place:
         return
     parts = []
     for model_call, recovered in additions.for_each(unanswered):
         if recovered is None:
-            result = {"error": history_rules.get_placeholder_result()}
+            result = {"error": rules.PLACEHOLDER_RESULT}
         else:
             result = await _restore_result(recovered, additions, context, tools)
         parts.append(_build_result_part(model_call.tool_call_id, model_call.name, result))
-    successes = [call.call_id for call in recovered_calls if call.error is None]
+    successes = [call.call_id for call in additions.in_place if call.error is None]
     await _append_event(Content(role="user", parts=parts), context, {RESTORED_SUCCESSES_KEY: successes})
     # Needed even with a single agent: if a result were the last event, ADK would drop the user's message.
-    await _notify_other_agents(recovered_calls, context)
+    await _notify_other_agents(additions.in_place, context)
 
 
 async def _append_event(content: Content, context: Context, metadata: dict[str, Any] | None) -> None:
@@ -101,18 +98,20 @@ async def _append_event(content: Content, context: Context, metadata: dict[str, 
         if part.function_call or part.function_response:
             part.thought = True
     invocation = context.get_invocation_context()
-    origin = {
-        "invocation_id": invocation.invocation_id,
-        "branch": invocation.branch,
-        "isolation_scope": invocation.isolation_scope,
-    }
-    event = Event(author=context.agent_name, content=stored, custom_metadata=metadata, **origin)
+    event = Event(
+        author=context.agent_name,
+        content=stored,
+        custom_metadata=metadata,
+        invocation_id=invocation.invocation_id,
+        branch=invocation.branch,
+        isolation_scope=invocation.isolation_scope,
+    )
     await invocation.session_service.append_event(context.session, event)
 
 
 async def _notify_other_agents(calls: Sequence[MissedCall], context: Context) -> None:
     if calls:
-        note = history_rules.build_note([call.note for call in calls])
+        note = rules.build_note([call.note for call in calls])
         await _append_event(build_text_content("model", note), context, {FOR_OTHER_AGENTS_KEY: True})
 
 
@@ -141,7 +140,7 @@ def _to_content(message: Message[Content]) -> Content:
     In a tool result it becomes a field, because providers other than Gemini would take a text part for a user message.
     """
     content = message.item
-    parts = list(message.item.parts or ())
+    parts = list(content.parts or ())
     if not message.note or message.kind is MessageKind.NOTE:
         return content
     if message.kind is MessageKind.USER:

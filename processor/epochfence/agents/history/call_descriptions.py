@@ -6,9 +6,8 @@ An agent books a seat, and crashes before its messages are saved. So that the mo
    A note may be appended to a user message, so it omits untrusted strings.
 2. To see those, the model passes the tag in parentheses to a tool that runs `find_by_tag` and `format_recalled_call`.
 
-A `LoggedCall` has the tool and arguments (`call`), the current `state`, the state of its `undo` if it was rolled back,
-and where it came from (`request`). `request.path` lists the model tool calls that led to it: [plan_trip, book] if the
-sub-agent behind `plan_trip` called `book`. `tool` is None where the agent no longer has a tool of that name.
+Throughout, `tool` is None if the agent no longer has a tool of that name. `request.path` lists the model's tool calls
+that led to a call: [plan_trip, book] if the sub-agent behind `plan_trip` called `book`.
 """
 
 import json
@@ -73,8 +72,7 @@ def format_result(success: Committed) -> str:
 def to_missed_call(logged: LoggedCall, depth: int, tool: FencedTool | None) -> MissedCall:
     """Describe the call for the agent at `depth`: 0 for the main agent, 1 for its sub-agent, and so on."""
     result = error = None
-    is_rolled_back = logged.undo is not None  # the call's own state remains `Committed` (succeeded)
-    if isinstance(logged.state, Committed) and not is_rolled_back:
+    if isinstance(logged.state, Committed) and logged.undo is None:  # a success that was not rolled back
         result = _decode_result(logged.state, tool)
         advice = _STEP_ADVICE if logged.request.is_step_call else DO_NOT_REPEAT
         outcome = f"was done.{advice}"
@@ -86,8 +84,6 @@ def to_missed_call(logged: LoggedCall, depth: int, tool: FencedTool | None) -> M
         _call_hash, tool_call_id, name_used_by_model = model_calls[depth]
     else:  # application code made the call
         tool_call_id, name_used_by_model = logged.request.step_tool_call
-    # False if it was made by a deeper sub-agent, or by the code of another tool.
-    is_requested_by_this_model = len(model_calls) == depth + 1 and logged.request.is_direct
     return MissedCall(
         call_id=logged.state.call_id,
         tool=_get_tool_name(logged, tool),
@@ -96,7 +92,7 @@ def to_missed_call(logged: LoggedCall, depth: int, tool: FencedTool | None) -> M
         arguments=_decode_arguments(logged, tool),
         answer=result,
         error=error,
-        is_direct=is_requested_by_this_model,
+        is_direct=len(model_calls) == depth + 1 and logged.request.is_direct,  # not by a deeper sub-agent or a tool
         note=f"{format_redacted(logged, tool)} {outcome} {format_tag(logged)}",
     )
 
@@ -157,5 +153,4 @@ def format_redacted(logged: LoggedCall, tool: FencedTool | None) -> str:
 
 def format_unredacted(logged: LoggedCall, tool: FencedTool | None) -> str:
     arguments = json.dumps(_decode_arguments(logged, tool), ensure_ascii=False)
-    arguments = ellipsize(arguments, _MAX_ARGUMENT_CHARS)
-    return f"{_get_tool_name(logged, tool)}({arguments})"
+    return f"{_get_tool_name(logged, tool)}({ellipsize(arguments, _MAX_ARGUMENT_CHARS)})"

@@ -1,8 +1,7 @@
 """Decide whether a model's chat history contains the result of a logged tool call.
 
-The log has a *ledger* (an append-only list) with an entry for each call in a conversation. `missed_reader` passes these
-entries to `consume_and_check_missing`, and tells the model about those that the history lacks. A result also counts
-as missing if the application has *overridden* it, for example by saving "Stopped" for a booking that went through.
+A result also counts as missing if the application has *overridden* it, for example by saving "Stopped" for a booking
+that went through.
 """
 
 import re
@@ -27,7 +26,7 @@ class _Match(Enum):
 
 
 class HistoryMatcher:
-    """Pairs ledger entries, oldest first, with the tool results in one agent's history.
+    """Pairs the logged requests, oldest first, with the tool results in one agent's history.
 
     An entry's `path` lists the model's tool calls that led to it. If the main agent calls `plan_trip`, whose sub-agent
     calls `book`, the path is [plan_trip, book]. `agent_path` selects the agent: [] or [plan_trip].

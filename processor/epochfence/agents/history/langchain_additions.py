@@ -8,11 +8,7 @@ remain to be added here, the real result is left out.
 """
 
 from epochfence.agents.history import ordering, rules
-from epochfence.agents.history.langchain_messages import (
-    PASSED_MIDDLEWARE_KEY,
-    WrappedMessage,
-    wrap_messages,
-)
+from epochfence.agents.history.langchain_messages import PASSED_MIDDLEWARE_KEY, WrappedMessage, wrap_messages
 from epochfence.agents.history.langchain_replay import build_replay_message, group_by_turn
 from epochfence.agents.history.langgraph_streams import hide_from_message_stream
 from epochfence.agents.history.missed_calls import MissedCall
@@ -37,7 +33,7 @@ def build_missing_messages(
         if (call := recovered_results.pop(tool_call.tool_call_id, None)) is not None:
             added.append(_build_result(call, additions))
         else:
-            text = rules.get_placeholder_result()
+            text = rules.PLACEHOLDER_RESULT
             added.append(_build_tool_message(tool_call.name, tool_call.tool_call_id, text, is_error=True))
     # Some providers reject a user message right after a tool result, so a filler reply must separate the two.
     if ordering.needs_filler([*messages, *wrap_messages(added)]):

@@ -1,10 +1,7 @@
 """Build the `History` of a LangGraph state, the framework-independent input to the search for lost tool calls.
 
-Suppose that `book` succeeds, but the process dies before the graph saves the result. The model would book again,
-unless the call is *restored*: copied from epochfence's log into the messages.
-
-Each model reply carries a *bookmark*, the log position up to which the messages are known to be complete. So only the
-*recent* messages matter, from the last bookmarked reply on:
+A call is *lost* if the log has its result and the messages do not, as after a crash. Each model reply carries a
+*bookmark*, the log position up to which nothing is lost. Only the *recent* messages matter, from the last bookmark on:
 
     reply   search(), book(), pay()    `book` is unanswered: the log may have its result
     tool    search: "12 is free"       answered
@@ -124,7 +121,6 @@ def _build_history(
     - `bookmark`: if None, use that of the last bookmarked reply.
     - `tools`: the names of the model's tools, or None to allow any.
     - `recent_start`: the index of the last bookmarked reply, if known. Older messages are then read only on demand.
-    - `is_first_request`: whether this graph invocation is executing the model node for the first time.
     - `may_have_denials`: whether a new tool result may really be a user's denial of approval.
     """
     if recent_start and bookmark not in (None, messages[recent_start].response_metadata[BOOKMARK]):

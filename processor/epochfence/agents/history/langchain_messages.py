@@ -30,10 +30,7 @@ NO_FENCED_CALL_KEY = "epochfence_no_fenced_call"
 """Also set if the tool called no `@fenced` function, for example because it asked for approval and was denied."""
 
 REPLAY_KEY = "epochfence_restored"
-"""Set on a *replay message*: a generated AIMessage that repeats tool calls whose results were lost in a crash.
-
-The value maps each tool_call_id to a dict with the four keys below.
-"""
+"""Set on a replay message. Maps each tool_call_id to a dict with the four keys below."""
 NOTE_TEXT = "note"  # a sentence that describes the call to the model
 HAS_ORIGINAL_CALL = "in_place"  # the history still has the call, and lost only its result
 HAS_OTHER_RESULT = "closed"  # the history has the call with a different result, such as "Stopped"
@@ -111,9 +108,8 @@ def _wrap_message(message: BaseMessage) -> WrappedMessage:
     text = message.content if isinstance(message.content, str) else ""
     if isinstance(message, AIMessage):
         calls = [ModelToolCall(call["id"], call["name"], call["args"]) for call in message.tool_calls if call["id"]]
-        calls += [
-            ModelToolCall(call["id"], call["name"] or "", {}) for call in message.invalid_tool_calls if call["id"]
-        ]
+        invalid = message.invalid_tool_calls
+        calls += [ModelToolCall(call["id"], call["name"] or "", {}) for call in invalid if call["id"]]
         return Message(rules.classify_text(MessageKind.MODEL, text), message, calls)
     if not isinstance(message, HumanMessage):
         return Message(MessageKind.OTHER, message)
@@ -131,8 +127,7 @@ def _wrap_replay_message(replay_message: AIMessage, following: Sequence[BaseMess
             result_ids.add(message.tool_call_id)
     replayed_calls = replay_message.response_metadata[REPLAY_KEY]
     lost_ids = {tool_call_id for tool_call_id, metadata in replayed_calls.items() if not metadata[HAS_ORIGINAL_CALL]}
-    remaining_ids = lost_ids & result_ids
-    calls = [call for call in replay_message.tool_calls if call["id"] in remaining_ids]
+    calls = [call for call in replay_message.tool_calls if call["id"] in (lost_ids & result_ids)]
     if not calls:
         return []
     if len(calls) < len(replay_message.tool_calls):

@@ -1,7 +1,6 @@
 """Repair the messages of a LangChain chat for one model request, so that they agree with the log of tool calls.
 
-Suppose that `book` succeeds, and the process dies before LangGraph saves the result. The model would book again. So
-each time the model node executes, `FenceMiddleware` looks up what the messages are missing, and calls:
+Each time the model node executes, `FenceMiddleware` looks up what the messages lack, say after a crash, and calls:
 
 1. `start_replay`. A lost call is *replayed*: requested again, so that the tool node returns its logged result through
    the other middleware. If there is such a call, the model node stops here, and executes again after the tool node.
@@ -20,16 +19,14 @@ from epochfence.agents.history import ordering, rules
 from epochfence.agents.history.langchain_additions import build_missing_messages
 from epochfence.agents.history.langchain_history import MessageSnapshot
 from epochfence.agents.history.langchain_messages import (
+    HAS_OTHER_RESULT,
+    NOTE_TEXT,
+    REPLAY_KEY,
     to_messages,
     unwrap_message,
     wrap_messages,
 )
 from epochfence.agents.history.langchain_replay import ReplayTracker
-from epochfence.agents.history.langchain_replay_notes import (
-    list_new_replays,
-    list_notes_for_ambiguous_replays,
-    list_replay_notes,
-)
 from epochfence.agents.history.langgraph_streams import hide_from_message_stream
 from epochfence.agents.history.rules import Message, MessageKind
 from epochfence.agents.restoring import Restored
@@ -47,7 +44,7 @@ class HistoryRepair:
         self.snapshot = snapshot
         self.new_bookmark = additions.bookmark  # the log position that the repaired messages reflect
         self._replays = replays
-        self._additions = additions.with_lines(list_notes_for_ambiguous_replays(snapshot))
+        self._additions = additions.with_lines(_list_notes_for_ambiguous_replays(snapshot))
         self._rejected_by_provider: list[BaseMessage] = []
         self._is_unchanged = _are_identical(self._repair(snapshot.recent), snapshot.recent)
 
@@ -68,13 +65,13 @@ class HistoryRepair:
 
     def replace_calls_with_note(self) -> bool:
         """Prepare a second attempt after the provider rejected the added calls. Return False if that is impossible."""
-        replayed = list_new_replays(self.snapshot)
+        replayed = self.snapshot.select_since_last_reply(MessageKind.RESTORED, MessageKind.EARLIER)
         has_added_calls = bool(replayed or self._additions.calls)
         if self._rejected_by_provider or not self.snapshot.is_editable or not has_added_calls:
             return False
         self._rejected_by_provider = replayed
         self._is_unchanged = False
-        self._additions = self._additions.as_note().with_lines(list_replay_notes(replayed))
+        self._additions = self._additions.as_note().with_lines(_list_replay_notes(replayed))
         return True
 
     def commit(self) -> list[Any]:
@@ -121,3 +118,25 @@ class NoRepair(HistoryRepair):
 
 def _are_identical(messages: Sequence[Any], others: Sequence[Any]) -> bool:
     return len(messages) == len(others) and all(map(is_, messages, others))
+
+
+def _list_notes_for_ambiguous_replays(snapshot: MessageSnapshot) -> list[str]:
+    # A call that predates the latest user message could be mistaken for the response to it.
+    notes = _list_replay_notes(snapshot.select_since_last_reply(MessageKind.EARLIER))
+    already_said = "\n".join(snapshot.history.said) if notes else ""
+    new_notes = [note for note in notes if note not in already_said]
+    # If the application has saved "Stopped" as the call's result, its replay would look like a second call.
+    this_turn = _list_metadata(snapshot.select_since_last_reply(MessageKind.RESTORED))
+    return new_notes + [metadata[NOTE_TEXT] for metadata in this_turn if metadata.get(HAS_OTHER_RESULT)]
+
+
+def _list_replay_notes(replayed: Sequence[BaseMessage]) -> list[str]:
+    return [metadata[NOTE_TEXT] for metadata in _list_metadata(replayed)]
+
+
+def _list_metadata(replayed: Sequence[BaseMessage]) -> list[dict[str, Any]]:
+    return [
+        message.response_metadata[REPLAY_KEY][call["id"]]
+        for message in replayed
+        for call in getattr(message, "tool_calls", ())
+    ]

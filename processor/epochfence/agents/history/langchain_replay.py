@@ -99,10 +99,10 @@ def build_replay_message(calls: Sequence[MissedCall], original_call_ids: Collect
     # Later model requests read this to drop duplicate calls, and to explain a replay to the model.
     metadata = {
         call.tool_call_id: {
-            NOTE_TEXT: call.note,  # such as "book(seat=12) was done."
+            NOTE_TEXT: call.note,
             HAS_ORIGINAL_CALL: call.tool_call_id in original_call_ids,
             SUCCESSFUL_CALL_ID: call.call_id if call.error is None else None,
-            HAS_OTHER_RESULT: call.is_closed,  # such as "Stopped", written by the application
+            HAS_OTHER_RESULT: call.is_closed,
         }
         for call in calls
     }

@@ -1,7 +1,7 @@
-"""Passes a recorded tool result through LangChain's middleware without running the tool again.
+"""Pass a recorded tool result through LangChain's middleware without running the tool again.
 
-If a crash has lost the result of `book`, `FenceMiddleware` takes it from the log. Other middleware, for redaction say,
-must see it before the model does. So the call goes down the usual chain of handlers, with a stub in place of the tool.
+Other middleware, for redaction say, must see a result from the log before the model does. So the call goes down the
+usual chain of handlers, with a stub in place of the tool.
 """
 
 from collections.abc import Awaitable, Callable, Mapping

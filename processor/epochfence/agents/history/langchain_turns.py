@@ -1,13 +1,8 @@
 """Identify the current *turn* of a LangGraph conversation: the latest user message and the model's work on it.
 
-Each tool call is logged with its turn, so that a rollback can select the calls of later turns, and a user message that
-is resent after a crash is recognized as a retry. The first of these cases that applies identifies the turn:
-
-1. The application passes ids: `{"configurable": {"turn": "m8", "after": "m7"}}` says that this is turn "m8", and that
-   "m7" is the last one it has stored. Both keys are required. A retry passes the same ids.
-2. There is a user message. A rollback refers to the turn by that message's id. But a resent message gets a new id, so
-   a retry is recognized by digests of the dialogue's text.
-3. Otherwise the turn is None.
+The application may pass ids: `{"configurable": {"turn": "m8", "after": "m7"}}` says that this is turn "m8", and that
+"m7" is the last one it has stored. Otherwise the turn has the user message's id, and digests of the dialogue's text.
+`turns` explains what each is used for.
 """
 
 from collections.abc import Iterator, Sequence
@@ -39,8 +34,8 @@ _KIND_BY_TYPE = {
 
 
 def has_turn_ids(config: RunnableConfig) -> bool:
-    """Whether the application passes both `turn` and `after` (case 1)."""
-    return TurnIds.of_run(config.get("configurable"), own_id=None) is not None
+    """Whether the application passes both `turn` and `after`."""
+    return TurnIds.of_run(config.get("configurable"), message_id=None) is not None
 
 
 def warn_if_turn_ids_in_metadata(config: RunnableConfig) -> None:
@@ -65,13 +60,12 @@ def find_turn_in_messages(messages: list[BaseMessage], config: RunnableConfig) -
     user_message = next((message.item for message in newest_two if message.kind is MessageKind.USER), None)
     # "lc_source" marks a middleware's summary. It has the user role, but its id does not identify a turn.
     message_id = None if user_message is None or "lc_source" in user_message.additional_kwargs else user_message.id
-    # This identifies nothing. The turn only carries it, so that a newer graph run can stop this one.
     exclusive_run = get_or_create_run_if_exclusive(config)
-    configured_ids_or_message_id = TurnIds.of_run(config.get("configurable"), message_id, exclusive_run)
-    turn = find_current_turn(newest_two[::-1], _CONTENT_READER, configured_ids_or_message_id)
+    turn_ids = TurnIds.of_run(config.get("configurable"), message_id, exclusive_run)
+    turn = find_current_turn(newest_two[::-1], _CONTENT_READER, turn_ids)
     if turn is None:
         return None
-    # For speed, `turn` was built from two messages. Case 2 needs digests of all the texts, so compute them on demand.
+    # For speed, `turn` was built from two messages. The digests need all of them, so compute those on demand.
     hash_all_texts = cache(lambda: hash_history([*_iter_dialogue_reversed(messages)][::-1], _CONTENT_READER))
     return replace(turn, texts=hash_all_texts)
 

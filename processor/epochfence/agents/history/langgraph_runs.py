@@ -30,8 +30,11 @@ _RUNS_BY_WRITER: WeakKeyDictionary[object, set[ExclusiveRun]] = WeakKeyDictionar
 _RECENT_RUNS: deque[ExclusiveRun] = deque(maxlen=4096)
 
 
-def _get_or_create_run(thread_id: str | None, turn_id: str) -> ExclusiveRun | None:
-    """Return the running graph's ExclusiveRun, or None outside a graph."""
+def get_or_create_run_if_exclusive(config: RunnableConfig) -> ExclusiveRun | None:
+    """Return the running graph's ExclusiveRun, or None outside a graph or without the option `exclusive`."""
+    options = config.get("configurable", {})
+    if not is_exclusive(options):
+        return None
     try:
         runtime = get_runtime()
     except (KeyError, RuntimeError):
@@ -39,7 +42,7 @@ def _get_or_create_run(thread_id: str | None, turn_id: str) -> ExclusiveRun | No
     control = getattr(runtime, "control", None)  # a plain Runnable has no runtime
     if control is None:
         return None
-    key = (control, thread_id, turn_id)
+    key = (control, get_thread_id(config), str(options["turn"]))
     with _LOCK:
         run = _RUNS.get(key)
         if run is None:
@@ -47,11 +50,6 @@ def _get_or_create_run(thread_id: str | None, turn_id: str) -> ExclusiveRun | No
             _RECENT_RUNS.append(run)
         _RUNS_BY_WRITER.setdefault(runtime.stream_writer, set()).add(run)
     return run
-
-
-def get_or_create_run_if_exclusive(config: RunnableConfig) -> ExclusiveRun | None:
-    options = config.get("configurable", {})
-    return _get_or_create_run(get_thread_id(config), str(options["turn"])) if is_exclusive(options) else None
 
 
 def get_thread_id(config: RunnableConfig) -> str | None:
@@ -88,8 +86,7 @@ def get_parallel_agent_calls(config: RunnableConfig) -> list[SubgraphCall]:
     """Return the shared list of the calls that subgraphs have made so far in the root graph's current superstep."""
     root_checkpoint_id = config.get("configurable", {}).get("checkpoint_map", {}).get("")
     is_in_subgraph = get_namespace(config) and root_checkpoint_id
-    is_subgraph_outside_any_tool = is_in_subgraph and current_model_call() is None
-    if is_subgraph_outside_any_tool:
+    if is_in_subgraph and current_model_call() is None:
         return _get_shared_call_list(get_thread_id(config), root_checkpoint_id)
     return []
 

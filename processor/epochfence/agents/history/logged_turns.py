@@ -42,10 +42,6 @@ class LoggedConversation:
     has_explicit_turn_ids: bool = False
     """Whether the application supplied turn ids. Such turns leave no text digests to match."""
 
-    @property
-    def has_completed_turns(self) -> bool:
-        return bool(self.fingerprints)
-
 
 @dataclass(eq=False)
 class LoggedTurn:
@@ -70,9 +66,8 @@ class LoggedTurn:
         return self.reply_digest == retained.reply
 
     def has_other_attachments(self, retained: TurnDigests) -> bool:
-        return self.fingerprint is not None and both_set_and_different(
-            self.fingerprint.attachments_digest, retained.attachments
-        )
+        logged = self.fingerprint.attachments_digest if self.fingerprint else ""
+        return both_set_and_different(logged, retained.attachments)
 
     def has_same_user_text(self, retained: TurnDigests) -> bool:
         return self.fingerprint is not None and self.fingerprint.text_digest == retained.text

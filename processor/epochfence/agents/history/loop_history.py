@@ -18,11 +18,7 @@ from typing import Any
 
 from epochfence.agents.history import ordering, rules
 from epochfence.agents.history.loop_messages import LoopMessageWriter, list_results
-from epochfence.agents.history.provider_messages import (
-    CONTENT_READER,
-    MessageFormat,
-    get_text,
-)
+from epochfence.agents.history.provider_messages import CONTENT_READER, MessageFormat, get_text
 from epochfence.agents.history.rules import Message, MessageKind
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
 from epochfence.agents.restoring import History
@@ -68,15 +64,12 @@ class HistoryTracker:
     def build_history(self, tools: Collection[str], writer: LoopMessageWriter, *, ignore_bookmark: bool) -> History:
         """Set `ignore_bookmark` for a rollback, before which the application may have truncated the messages."""
         messages = self._format.wrap_all(self._messages)
-        returned_pairs = self._returned_calls.keys()
-        returned_tool_by_id = dict(returned_pairs)
+        returned_tool_by_id = dict(self._returned_calls.keys())  # each key is (tool_call_id, tool)
         tool_by_id, answer_counts = _index_calls_and_answers(messages, returned_tool_by_id)
         if not self._is_first_request and not ignore_bookmark:
             # A new answer counts only if the loop returned it. The application may have written "timed out" itself,
             # and then the model still has to learn the real outcome.
             answer_counts &= self._returned_calls
-        said_to_model = [get_text(message.item) for message in messages if message.kind is not MessageKind.MODEL]
-        ids_that_bypassed_loop = ordering.find_result_ids_since_last_reply(messages) - returned_tool_by_id.keys()
         # The answers that predate this loop are of unknown origin, so their contents are checked against the log once.
         list_answers_to_verify = partial(list_results, messages) if self._is_first_request else None
         return History(
@@ -85,11 +78,11 @@ class HistoryTracker:
             messages=messages,
             turn=find_current_turn(messages, CONTENT_READER, self._turn_ids),
             begins_run=self._is_first_request,
-            bypassed=ids_that_bypassed_loop,
+            bypassed=ordering.find_result_ids_since_last_reply(messages) - returned_tool_by_id.keys(),
             answers_to=list_answers_to_verify,
             # What the model already knows, and must not be told twice.
             answered=list(answer_counts.elements()),
-            said=said_to_model,
+            said=[get_text(message.item) for message in messages if message.kind is not MessageKind.MODEL],
             has_answer=partial(writer.has_result, messages),
             tool_call_ids=tool_by_id.keys(),
             list_calls=lambda: [(call.tool_call_id, call.name) for message in messages for call in message.calls],
@@ -115,8 +108,7 @@ def _index_calls_and_answers(
     answer_counts: Counter[_IdAndTool] = Counter()
     for message in messages:
         tool_by_id.update((call.tool_call_id, call.name) for call in message.calls)
-        answered_call_id = message.answers
-        if answered_call_id is not None and not rules.is_placeholder_result(get_text(message.item)):
-            name = tool_by_id.get(answered_call_id) or fallback_tool_by_id.get(answered_call_id, "")
-            answer_counts[answered_call_id, name] += 1
+        if message.answers is not None and not rules.is_placeholder_result(get_text(message.item)):
+            name = tool_by_id.get(message.answers) or fallback_tool_by_id.get(message.answers, "")
+            answer_counts[message.answers, name] += 1
     return tool_by_id, answer_counts

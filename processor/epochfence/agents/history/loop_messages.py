@@ -36,12 +36,8 @@ class LoopMessageWriter:
         message_format = self._format
         added = []
         # 1. Results for calls that have none. Newest first: if an id repeats, a result goes to its latest open call.
-        for unanswered, logged_call in reversed(additions.for_each(history.unanswered)):
-            text = (
-                rules.get_placeholder_result()
-                if logged_call is None
-                else self._render_restored_result(logged_call, additions)
-            )
+        for unanswered, call in reversed(additions.for_each(history.unanswered)):
+            text = rules.PLACEHOLDER_RESULT if call is None else self._render_result(call, additions)
             added.append(message_format.build_result(unanswered.tool_call_id, text))
         # 2. A filler assistant message, which some providers require between a tool result and a user message.
         filler = build_text_item("assistant", rules.FILLER_REPLY)
@@ -51,14 +47,9 @@ class LoopMessageWriter:
         if additions.note:
             added.append(build_text_item("user", additions.note))
         # 4. Calls that the messages have lost entirely.
-        for logged_call in additions.calls:
-            added.append(
-                message_format.build_call(
-                    ModelToolCall(logged_call.tool_call_id, logged_call.name, logged_call.arguments)
-                )
-            )
-            text = self._render_restored_result(logged_call, additions)
-            added.append(message_format.build_result(logged_call.tool_call_id, text))
+        for call in additions.calls:
+            added.append(message_format.build_call(ModelToolCall(call.tool_call_id, call.name, call.arguments)))
+            added.append(message_format.build_result(call.tool_call_id, self._render_result(call, additions)))
         messages = [*history.messages, *message_format.wrap_all(added)]
         arranged = ordering.arrange_messages(messages, message_format.wrap(filler), build_text_item)
         if added or arranged != messages:
@@ -77,16 +68,16 @@ class LoopMessageWriter:
         results = list_results(messages, call.tool_call_id)
         if not call.is_direct or not results:  # direct: made by the model, not inside another tool
             return False
-        restored = normalize(self._render_restored_result(call, Restored()))
+        restored = normalize(self._render_result(call, Restored()))
         return all(normalize(result) == restored for result in results)
 
-    def _render_restored_result(self, logged_call: MissedCall, additions: Restored) -> str | list[Any]:
-        if logged_call.error is not None:
-            return str(logged_call.error)
+    def _render_result(self, call: MissedCall, additions: Restored) -> str | list[Any]:
+        if call.error is not None:
+            return str(call.error)
         try:
-            return self._render(logged_call.name, logged_call.answer)
+            return self._render(call.name, call.answer)
         except Exception as error:  # noqa: BLE001 - `render` is application code
-            return restoring.log_and_withhold_result(logged_call, error, additions)
+            return restoring.log_and_withhold_result(call, error, additions)
 
 
 def list_results(messages: list[Message[Any]], tool_call_id: str) -> list[Any]:

@@ -1,8 +1,7 @@
 """Find the tool calls, and the changes to them, that a model's chat history does not show.
 
-Suppose `book(seat=12)` succeeds, and the process crashes before it saves the result. The call is *lost*: its effect
-exists, but the model does not know, and would book again. So each call is also recorded in the conversation's *ledger*,
-an append-only list in the log. A *bookmark*, saved with the history, says how much of that list the history covers.
+Each call is recorded in the conversation's *ledger*, an append-only list in the log. A *bookmark*, saved with the
+history, says how much of the ledger the history covers. A later call is *lost* if the history lacks its result.
 
 A sub-agent runs inside a tool call of the main agent, such as `plan_trip`, and shares its conversation. A sub-agent is
 told only about the calls under it.
@@ -12,17 +11,18 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import cache
 
+from epochfence.agents.history.call_descriptions import to_missed_call
 from epochfence.agents.history.history_matcher import HistoryMatcher
-from epochfence.agents.history.missed_calls import IsKnown, Missed, assume_known
-from epochfence.agents.history.missed_report import report_changes
+from epochfence.agents.history.missed_calls import Audience, CallPath, IsKnown, Missed, assume_known
+from epochfence.agents.history.pending_updates import fetch_pending_updates
 from epochfence.agents.history.step_outcomes import StepOutcomes
-from epochfence.agents.history.turn_assignment import add_undos_to_report
 from epochfence.agents.scope.call_sites import CallScope
 from epochfence.agents.tool_options import FencedTool
-from epochfence.calls.conversations import ConversationUpdates
+from epochfence.calls.conversations import ConversationUpdates, LoggedCall
 from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.calls.runtime import CallRuntime
 from epochfence.clients.ledgers import LedgerHead
+from epochfence.clients.outcomes import Committed, Kept
 from epochfence.protocol.conventions.request_metadata import RequestView
 
 
@@ -46,7 +46,7 @@ class MissedCallsReader:
             return await self._read_for_sub_agent(bookmark, has_result)
         matcher = HistoryMatcher(has_result, agent_path=[])
         changes = await self.fetch_changes(conversation, bookmark, matcher.consume_and_check_missing)
-        return await report_changes(self.runtime, self.tools, conversation, changes)
+        return await self.report(conversation, changes)
 
     async def read_for_application(
         self, conversation: str, bookmark: str | None, has_result: IsKnown, steps: StepOutcomes
@@ -75,7 +75,7 @@ class MissedCallsReader:
         # A call that was both lost and undone normally needs no mention. But `steps` is in memory: after a crash, a
         # booking counts as lost even if the model did get its result. So always report the undo of a step call.
         add_undos_to_report(changes, may_be_in_history=lambda logged: logged.request.is_step_call)
-        report = await report_changes(self.runtime, self.tools, conversation, changes)
+        report = await self.report(conversation, changes)
         steps.stop_tracking(conversation, checked_ids)  # the next read starts after them
         return report
 
@@ -91,7 +91,7 @@ class MissedCallsReader:
         matcher = HistoryMatcher(has_result, agent_path=scope.path, never_lost_hashes=this_attempt_hashes)
         head = await self._fetch_head_or_raise_if_superseded(scope.exclusive_run, conversation)
         changes = await self.fetch_changes(conversation, bookmark, matcher.consume_and_check_missing, head)
-        return await report_changes(self.runtime, self.tools, conversation, changes, scope.path)
+        return await self.report(conversation, changes, scope.path)
 
     async def _fetch_head_or_raise_if_superseded(
         self, run: ExclusiveRun | None, conversation: str
@@ -124,3 +124,32 @@ class MissedCallsReader:
             head,
             exclusive_run,
         )
+
+    async def report(self, conversation: str, changes: ConversationUpdates, agent_path: CallPath = ()) -> Missed:
+        """Build the report, and log that it was made. `agent_path` has the tool calls around a sub-agent."""
+        runtime, tools = self.runtime, self.tools
+        # The wording for an aborted call depends on further facts, such as whether its tool has an undo.
+        changes.lost = [await runtime.add_facts(logged) for logged in changes.lost]
+        changes.ends = [await runtime.add_facts(logged) for logged in changes.ends]
+
+        calls = [to_missed_call(logged, len(agent_path), tools.get(logged.call.tool)) for logged in changes.lost]
+        updates = await fetch_pending_updates(runtime.log, conversation, changes, tools, agent_path)
+
+        updated_ids = {update.call_id for update in updates}
+        ended = [logged for logged in changes.ends if logged.call.call_id in updated_ids]
+        ended_with_effect = [logged for logged in ended if isinstance(logged.state, Committed | Kept)]
+        await runtime.record_told(conversation, [*changes.lost, *ended_with_effect])
+
+        return Missed(
+            bookmark=changes.bookmark,
+            calls=calls,
+            news=updates,
+            notes=[update.note for update in updates if update.audience is Audience.EVERY],
+            corrections={update.mark: update.note for update in updates if update.audience is not Audience.EVERY},
+        )
+
+
+def add_undos_to_report(changes: ConversationUpdates, may_be_in_history: Callable[[LoggedCall], bool]) -> None:
+    """Report a lost call's undo (in `taken_back`) if its success `may_be_in_history`, for example in a saved reply."""
+    changes.taken_back += filter(may_be_in_history, changes.lost_and_undone)
+    changes.lost_and_undone = [logged for logged in changes.lost_and_undone if not may_be_in_history(logged)]

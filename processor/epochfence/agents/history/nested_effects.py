@@ -30,11 +30,9 @@ async def describe_nested_effects(reader: MissedCallsReader, scope: CallScope, e
         return error
     failed_id = None if error.outcome is None else error.outcome.call_id
     done, in_doubt = await _fetch_nested_effects(reader, conversation, scope.path, failed_id)
-    return (
-        append_nested_effects(error, scope.model_tool_calls[-1].call.name, done, in_doubt)
-        if done or in_doubt
-        else error
-    )
+    if not done and not in_doubt:
+        return error
+    return append_nested_effects(error, scope.model_tool_calls[-1].call.name, done, in_doubt)
 
 
 async def _fetch_nested_effects(

@@ -57,8 +57,7 @@ class AdditionStore:
             call = next((call for call in calls if call.tool_call_id == item.get("call_id")), None)
             if "output" not in item or call is None:
                 raise
-            summary_without_result = restored.left_out(call)
-            item = {**item, "output": summary_without_result}
+            item = {**item, "output": restored.left_out(call)}
             await self._append(HistoryAddition(history_digest, [item]))
         return item
 

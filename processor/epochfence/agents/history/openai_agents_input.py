@@ -9,8 +9,6 @@ epochfence has added an item, the SDK resends old ones. These *server-stored* it
 
     request 1    user: "Book seat 12"
     request 2    user: "Book seat 12" (dropped), the result of `book` (whose call only the server has)
-
-A turn is a user message and everything up to the model's final reply.
 """
 
 from collections.abc import Collection, Sequence
@@ -21,11 +19,7 @@ from weakref import WeakKeyDictionary
 
 from epochfence.agents.fence import Fence
 from epochfence.agents.history.openai_agents_additions import hash_prefixes, insert_additions
-from epochfence.agents.history.openai_agents_items import (
-    find_turn,
-    get_last_user_text,
-    has_calls,
-)
+from epochfence.agents.history.openai_agents_items import find_turn, get_last_user_text, has_calls
 from epochfence.agents.history.openai_agents_missing import Item
 from epochfence.agents.history.turns import Turn, TurnIds
 from epochfence.errors import extra
@@ -37,11 +31,11 @@ with extra("openai-agents"):
 
 
 class InputChange(Enum):
-    """How the input has changed since the previous request."""
+    """How the input has changed since the previous request. The *turn* is the work on the latest user message."""
 
-    ITEMS_APPENDED = auto()  # the usual case
-    FILTERED_BY_HANDOFF = auto()
-    UNRELATED = auto()  # as after a restart
+    ITEMS_APPENDED = auto()  # the usual case. The same turn, unless a new item is the user's
+    FILTERED_BY_HANDOFF = auto()  # another agent took over the same turn, with other items
+    UNRELATED = auto()  # a new turn, as after a restart or with a trimmed history
 
 
 @dataclass(frozen=True)
@@ -95,8 +89,7 @@ class RequestInput:
 
     def is_same_turn(self) -> bool:
         if self.change_since_previous is InputChange.ITEMS_APPENDED:
-            has_new_user_message = find_turn(self._appended_items) is not None
-            return not has_new_user_message
+            return find_turn(self._appended_items) is None  # no new user message
         return self.change_since_previous is InputChange.FILTERED_BY_HANDOFF
 
     def list_items_since_previous(self, additions: Sequence[HistoryAddition]) -> list[Item]:

@@ -1,7 +1,6 @@
 """Read the input items of OpenAI Agents: dicts for messages, tool calls and tool results, in the Responses API format.
 
-`build_history` summarizes them as a framework-independent `History`. That is compared with epochfence's log of tool
-calls, to find the calls that the items have lost, say in a crash.
+`build_history` summarizes them as a `History`, which is compared with the log to find the calls lost in a crash.
 """
 
 from collections.abc import Collection, Sequence

@@ -1,10 +1,7 @@
 """Build the OpenAI Agents items for what the log has and the model's input lacks, say after a crash.
 
-`RequestRestorer` stores and inserts them. `Restored` says what is missing:
-
-- `in_place`: the input has the call, but not its result.
-- `calls`: the input has neither.
-- `note`: a note for the model, for example that a booking has been undone.
+`additions` has the calls that lack only their result (`in_place`), the calls that the input lacks entirely (`calls`),
+and a `note` for the model, for example that a booking has been undone.
 """
 
 import json
@@ -40,7 +37,7 @@ async def build_missing_items(data: CallModelData[Any], additions: Restored, ful
     added = []
     # Newest first: if the model has reused an id, the result belongs to its latest call.
     for tool_call in reversed(ordering.find_unanswered_calls(messages)):
-        result = recovered_results.pop(tool_call.tool_call_id, rules.get_placeholder_result())
+        result = recovered_results.pop(tool_call.tool_call_id, rules.PLACEHOLDER_RESULT)
         added.append(_build_output(tool_call, result))
     if ordering.needs_filler([*messages, *map(_FORMAT.wrap, added)]):
         added.append(dict(FILLER_REPLY_ITEM))

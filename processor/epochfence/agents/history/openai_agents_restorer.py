@@ -6,22 +6,10 @@ Suppose a process books a seat and dies before the result is saved. Unless the m
     our addition       book(seat=12), and its result
 
 An addition can also be a text note, such as "book(seat=12) was undone". The SDK lets us edit its input for only one
-request, so additions are saved: in the SDK's `Session` if the application uses one, and otherwise in the log. Each
-has a digest of the items before it, which tells later requests where to insert it.
+request, so additions are saved: in the SDK's `Session` if the application uses one, and otherwise in the log.
 
-A turn is a user message and everything up to the model's final reply. It usually takes several model requests. For
-each, the adapter's input filter creates a `RequestRestorer` and calls `build_input`. After the final reply, the agent's
-`on_end` hook calls `end_turn` on the last of them.
-
-`RequestInput` compares the input with the conversation's previous request, which it keeps in an in-process cache:
-
-    InputChange           when                                     same turn?                checked against the log
-    ITEMS_APPENDED        the previous input, plus new items       unless one is the user's  the new items
-    FILTERED_BY_HANDOFF   another agent took over, with other      yes                       the whole conversation
-                          items but no new user message
-    UNRELATED             anything else, say a trimmed history     no                        the whole conversation
-
-If nothing is cached, as after a restart, `previous` is an empty request with no turn or bookmark: the case UNRELATED.
+For each model request, the adapter's input filter creates a `RequestRestorer` and calls `build_input`. After the final
+reply to a user message, which ends the *turn*, the agent's `on_end` hook calls `end_turn` on the last restorer.
 """
 
 from collections.abc import Collection
@@ -102,7 +90,8 @@ class RequestRestorer:
         # 3. Save that as a new addition, before the model can act on it.
         if added_items := await build_missing_items(self._data, missing, items):
             if self._session is None:
-                added_items = await self._open_addition_store().store(self._input.digest, added_items, missing)
+                store = AdditionStore(self._fence, self._conversation)
+                added_items = await store.store(self._input.digest, added_items, missing)
             else:
                 await self._session.add_items(added_items)
             additions.append(HistoryAddition(self._input.digest, added_items))
@@ -125,9 +114,6 @@ class RequestRestorer:
         self._input.mark_turn_ended()
         self.turn = None  # an unrelated agent run may inherit this object through a context variable
 
-    def _open_addition_store(self) -> AdditionStore:
-        return AdditionStore(self._fence, self._conversation)
-
     async def _collect_earlier_additions(self) -> list[HistoryAddition]:
         previous_additions = self._input.previous.additions
         if self._session is None:
@@ -148,11 +134,12 @@ class RequestRestorer:
 
         With a short sliding window, two turns can start with identical input but need different additions.
         """
-        additions = await self._open_addition_store().load()
+        store = AdditionStore(self._fence, self._conversation)
+        additions = await store.load()
         older = [addition for addition in additions if addition.history_digest != self._input.digest]
         is_turn_start = self.turn is not None and self.turn.is_unanswered
         if is_turn_start and len(older) < len(additions):
-            await self._open_addition_store().discard(self._input.digest)
+            await store.discard(self._input.digest)
             return older
         return additions
 
@@ -175,11 +162,10 @@ class RequestRestorer:
             full_input=input_with_additions,
             tools=self._get_tool_names(),
             turn=self.turn,
-            inserts_earlier_calls=True,  # a lost call that predates the latest user message is inserted before it
+            inserts_earlier_calls=True,
             is_first_request=not self._input.is_same_turn(),
         )
-        # If a user refuses to approve `book`, the SDK writes a denial as its result, without invoking the tool. Yet
-        # the user may have approved it in another tab. If the log has that booking, it counts as missing too.
+        # A result whose tool the SDK has not invoked may be a user's denial.
         maybe_denied_ids = find_result_ids_since_last_reply(denial_candidates).difference(invoked_ids)
         return flag_denials_for_verification(history, maybe_denied_ids, self._input.items, unchecked_items)
 

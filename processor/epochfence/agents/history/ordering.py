@@ -8,12 +8,8 @@ and the framework stores it at the end. But model providers require each result 
 
 The filler is an assistant message, needed because some providers reject a user message right after a tool result.
 
-Before each model request, the framework's adapter calls `arrange_messages`:
-
-1. `_split_into_segments` cuts the history before each model reply, and files each result with the reply that called it.
-2. Each segment is laid out as: reply, tool results, filler, user messages and other inputs.
-3. `_attach_notes` adds epochfence's texts for the model, such as "book(seat=12) was undone".
-4. `_RestoredCalls` places the calls that the history had lost entirely and that were restored from the log.
+The history is cut into *segments*, one for each model reply. Each is laid out as: reply, tool results, filler, user
+messages and other inputs. `_RestoredCalls` then places the calls that were lost entirely and restored from the log.
 """
 
 from collections import defaultdict
@@ -68,8 +64,7 @@ class _RestoredCalls(Generic[Item]):
         self._assign_to_latest_user_message()
 
     def _assign_to_latest_user_message(self) -> None:
-        for message in self._awaiting_user_message:
-            self._numbered.append((self._user_message_count, message))
+        self._numbered += [(self._user_message_count, message) for message in self._awaiting_user_message]
         self._awaiting_user_message.clear()
 
     def insert_into(
@@ -110,14 +105,17 @@ class _Segment(Generic[Item]):
     """A result was stored out of order. No provider accepts that, so the model has not read this segment as stored."""
 
     @property
+    def has_user_message(self) -> bool:
+        return any(message.kind is MessageKind.USER for message in self.inputs)
+
+    @property
     def has_user_after_result(self) -> bool:
-        return bool(self.results) and any(message.kind is MessageKind.USER for message in self.inputs)
+        return bool(self.results) and self.has_user_message
 
     @property
     def has_prompt(self) -> bool:
         """Whether the model has something to reply to. A filler after results means that a user message is to come."""
-        has_user = any(message.kind is MessageKind.USER for message in self.inputs)
-        return has_user or (bool(self.results) and self.filler is None)
+        return self.has_user_message or (bool(self.results) and self.filler is None)
 
     def add(self, message: Message[Item]) -> None:
         match message.kind:
@@ -181,7 +179,7 @@ def find_result_ids_since_last_reply(messages: Sequence[Message[Item]]) -> set[s
     tail = get_tail(messages)
     if any(message.kind is MessageKind.USER for message in tail):
         return set()
-    return {message.answers for message in tail if message.answers is not None}  # tool_call_ids
+    return {message.answers for message in tail if message.answers is not None}
 
 
 def _split_into_segments(messages: Iterable[Message[Item]]) -> list[_Segment[Item]]:
@@ -193,16 +191,15 @@ def _split_into_segments(messages: Iterable[Message[Item]]) -> list[_Segment[Ite
             segments.append(_Segment())
         is_in_reply = message.kind is MessageKind.MODEL and message.is_part  # the reply may span several messages
         segment = segments[-1]
-        answered_call_id = message.answers
         match message.kind:
             case MessageKind.MODEL:
                 segment.reply.append(message)
                 segment.unanswered += message.calls
                 for call in message.calls:
                     segments_by_pending_id[call.tool_call_id].append(segment)
-            case MessageKind.ANSWER if segments_by_pending_id[answered_call_id]:
+            case MessageKind.ANSWER if segments_by_pending_id[message.answers]:
                 # Models reuse ids, so a result belongs to the latest call that is still pending.
-                _attach_result(segments_by_pending_id[answered_call_id].pop(), message, segment)
+                _attach_result(segments_by_pending_id[message.answers].pop(), message, segment)
             case MessageKind.ANSWER if not segment.inputs:
                 # No call awaits this tool result, so it keeps its place: among the results, or else among the inputs.
                 segment.results.append(message)

@@ -4,9 +4,8 @@ When a user presses Stop, an application may save "Stopped" as the result althou
 denies a call that another attempt of the same turn (a user message and the reply to it) has run. Comparing the history
 with the log finds such *overridden* results, so that the model can be shown the real ones.
 
-Before each model request, the caller runs `fetch_stopped_call_ids` and then `fetch_denied_call_ids`. Each picks some
-logged requests, finds their results in the history by the model's `tool_call_id`, and returns the log's `call_id` of
-those that disagree with the logged outcome.
+Both `fetch_*` methods pick some logged requests, find their results in the history by the model's `tool_call_id`, and
+return the log's `call_id` of those that disagree with the logged outcome.
 
 A real result that an output hook rewrote can look overridden too. It is shown once more, through the same hook.
 """

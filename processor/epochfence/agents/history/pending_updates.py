@@ -39,8 +39,6 @@ class _UpdateDraft(NamedTuple):
     logged: LoggedCall
     render: Callable[[str], str]
     audience: Audience
-    """Which chat histories get it: EVERY one, those with a note on the call (HAS_NOTE), or a note or the call itself
-    (HAS_CALL)."""
 
 
 async def fetch_pending_updates(
@@ -53,21 +51,21 @@ async def fetch_pending_updates(
     """Return the updates that concern the agent at `agent_path`."""
     drafts = [
         *_draft_completions(completed=changes.ends, retried_ids=changes.made_again, agent_depth=len(agent_path)),
-        *_draft_rollbacks(rolled_back=changes.taken_back, audience=Audience.EVERY),
+        *(_draft_rollback(rolled_back, Audience.EVERY) for rolled_back in changes.taken_back),
         # A crash, say, kept these calls out of the history, so their undo matters only if it has a note about them.
-        *_draft_rollbacks(rolled_back=changes.lost_and_undone, audience=Audience.HAS_NOTE),
+        *(_draft_rollback(rolled_back, Audience.HAS_NOTE) for rolled_back in changes.lost_and_undone),
     ]
     paths = await _fetch_paths(call_log, conversation, {draft.logged.call.call_id for draft in drafts})
-    is_sub_agent = bool(agent_path)
     updates = []
     for draft in drafts:
         call = draft.logged.call
         path = paths.get(call.call_id, ())
-        if is_sub_agent and not _belongs_to_sub_agent(path, agent_path):
-            continue
-        # One tool may run several sub-agents, which share a path. Only the one that made the call is concerned.
-        if is_sub_agent and draft.audience is Audience.EVERY:
-            draft = draft._replace(audience=Audience.HAS_CALL)
+        if agent_path:  # a sub-agent
+            if not _belongs_to_sub_agent(path, agent_path):
+                continue
+            # One tool may run several sub-agents, which share a path. Only the one that made the call is concerned.
+            if draft.audience is Audience.EVERY:
+                draft = draft._replace(audience=Audience.HAS_CALL)
         updates.append(_render_update(draft, tools.get(call.tool), path, depth=len(agent_path)))
     return updates
 
@@ -86,11 +84,8 @@ def _draft_completions(completed: list[LoggedCall], retried_ids: set[str], agent
     return drafts
 
 
-def _draft_rollbacks(rolled_back: list[LoggedCall], audience: Audience) -> list[_UpdateDraft]:
-    def draft(logged: LoggedCall) -> _UpdateDraft:
-        return _UpdateDraft(logged, lambda call: describe_rollback(call, logged.undo), audience)
-
-    return list(map(draft, rolled_back))
+def _draft_rollback(logged: LoggedCall, audience: Audience) -> _UpdateDraft:
+    return _UpdateDraft(logged, lambda call: describe_rollback(call, logged.undo), audience)
 
 
 async def _fetch_paths(call_log: CallLog, conversation: str, call_ids: set[str]) -> dict[str, CallPath]:
@@ -119,8 +114,7 @@ def _render_update(draft: _UpdateDraft, tool: FencedTool | None, path: CallPath,
     note = f"{render(format_redacted(logged, tool))} {tag}"
     tool_text = render(format_unredacted(logged, tool))
     call_to_insert = None
-    is_rolled_back = logged.undo is not None
-    if isinstance(logged.state, Committed) and not is_rolled_back:
+    if isinstance(logged.state, Committed) and logged.undo is None:  # a success that was not rolled back
         call_to_insert = replace(to_missed_call(logged, depth, tool), note=note)
         tool_text += f" {format_result(logged.state)}"
     return PendingUpdate(

@@ -2,9 +2,6 @@
 
 An *item* is a message in the provider's format, as a dict or an SDK object. `Message` wraps it with its role and tool
 calls, so that `ordering` can reorder any history. Items that need no change keep their identity.
-
-`Message.is_part` means that the next item may continue the reply.
-A *restored* call was missing from the history and was added from the log. Its id has a recognizable format.
 """
 
 import json
@@ -48,7 +45,7 @@ CONTENT_READER = ContentReader(get_text, _get_attachments)
 
 
 def get_content(item: Any) -> Any:
-    """Return the item's content, either a string or a list of blocks."""
+    """Return a string or a list of blocks."""
     fields = _as_mapping(item)
     return fields.get("content", fields.get("output"))
 
@@ -193,13 +190,12 @@ def _get_blocks(item: Any, block_type: str) -> list[Any]:
 
 
 def _parse_function_call(tool_call_id: str, function: Mapping[str, Any]) -> ModelToolCall:
-    return ModelToolCall(
-        tool_call_id or "", function.get("name", ""), parse_arguments(function.get("arguments", "")) or {}
-    )
+    arguments = parse_arguments(function.get("arguments", "")) or {}
+    return ModelToolCall(tool_call_id or "", function.get("name", ""), arguments)
 
 
 def _wrap_result(item: Any, tool_call_id: str) -> Message[Any]:
-    is_restored = restored_ids.is_restored_id(tool_call_id)
+    is_restored = restored_ids.is_restored_id(tool_call_id)  # added from the log, after the history had lost it
     kind = restored_ids.classify_restored_id(tool_call_id) if is_restored else MessageKind.ANSWER
     return Message(kind, item, answers=tool_call_id or "")
 

@@ -10,7 +10,7 @@ from dataclasses import replace
 from typing import Any
 
 from epochfence.agents.adapter import MissedCall
-from epochfence.agents.history import rules as history_rules
+from epochfence.agents.history import rules
 from epochfence.agents.history.pydantic_ai_history import (
     NOTE_FIELD,
     RESTORED_KEY,
@@ -91,8 +91,7 @@ def reapply_results(messages: list[ModelMessage], outgoing: ModelRequestContext)
         results = [part for request in requests for part in request.parts if isinstance(part, ToolReturnPart)]
         ids = [result.tool_call_id for result in results]
         candidate_indexes = [i for i in range(index) if _has_call(messages[i], ids)]
-        # The call was trimmed from the history.
-        if not candidate_indexes:
+        if not candidate_indexes:  # the call was trimmed from the history
             continue
         response_index = candidate_indexes[-1]
         response_and_next_request = messages[response_index : response_index + 2]
@@ -124,8 +123,8 @@ def insert_before_prompt(calls: list[ModelMessage], ctx: RunContext[Any], outgoi
     assert isinstance(old, ModelRequest)
     index = max(index for index, part in enumerate(old.parts) if isinstance(part, UserPromptPart))
     run_fields: dict[str, Any] = {"run_id": ctx.run_id, "conversation_id": ctx.conversation_id}
-    opening = replace(old, parts=[*old.parts[:index], UserPromptPart(history_rules.OPENING)])
-    closing = ModelResponse([TextPart(history_rules.CLOSING)], metadata={RESTORED_KEY: True}, **run_fields)
+    opening = replace(old, parts=[*old.parts[:index], UserPromptPart(rules.OPENING)])
+    closing = ModelResponse([TextPart(rules.CLOSING)], metadata={RESTORED_KEY: True}, **run_fields)
     new = [opening, *calls, closing, replace(old, parts=old.parts[index:])]
     ctx.messages[-1:] = new
     sent: list[ModelMessage] = []
@@ -171,7 +170,7 @@ def _can_carry_note(part: Any) -> bool:
 
 def _copy_with_note(part: Any, note: str) -> Any:
     if isinstance(part.content, str):
-        return replace(part, content=history_rules.append_note(part.content, note))
+        return replace(part, content=rules.append_note(part.content, note))
     if isinstance(part.content, dict):
         return replace(part, content={**part.content, NOTE_FIELD: note})
     return replace(part, content=[*to_list(part.content), note])

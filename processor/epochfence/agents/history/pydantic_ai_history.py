@@ -15,7 +15,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, TypeGuard
 
-from epochfence.agents.history import rules as history_rules
+from epochfence.agents.history import rules
 from epochfence.agents.history.rules import ContentReader, Message, MessageKind, ModelToolCall
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
 from epochfence.agents.restoring import BOOKMARK, History
@@ -58,6 +58,7 @@ def build_history(
     after_bookmark = [part for message in messages[bookmark_index + 1 :] for part in message.parts]
     denials = [part for part in after_bookmark if isinstance(part, ToolReturnPart) and part.outcome == "denied"]
     calls = [part for message in messages for part in message.parts if isinstance(part, ToolCallPart)]
+    all_metadata = [message.metadata or {} for message in messages]
     ends_with_prompt = any(isinstance(part, UserPromptPart) for message in messages[-1:] for part in message.parts)
     return History(
         conversation,
@@ -67,9 +68,7 @@ def build_history(
         # What the model already knows, and must not be told twice.
         answered=[(part.tool_call_id, part.tool_name or "") for part in after_bookmark if is_result(part)],
         said=[text for message in messages for part in message.parts for text in list_texts(part)],
-        successes=[
-            call_id for message in messages for call_id in (message.metadata or {}).get(RESTORED_SUCCESSES_KEY, ())
-        ],
+        successes=[call_id for metadata in all_metadata for call_id in metadata.get(RESTORED_SUCCESSES_KEY, ())],
         tool_call_ids={call.tool_call_id for call in calls},
         list_calls=lambda: [(call.tool_call_id, call.tool_name) for call in calls],
         # What to verify against the log. Between runs, the application may have saved "Stopped" as a call's result.
@@ -119,7 +118,7 @@ def _wrap_parts(message: ModelMessage) -> list[Message[Any]]:
     for part in message.parts:
         if isinstance(part, UserPromptPart):
             # A prompt may really be a note that epochfence added, which must not count as the start of a turn.
-            parts.append(Message(history_rules.classify_text(MessageKind.USER, get_prompt_text(part)), part))
+            parts.append(Message(rules.classify_text(MessageKind.USER, get_prompt_text(part)), part))
         elif isinstance(part, ToolReturnPart | RetryPromptPart):
             parts.append(Message(MessageKind.ANSWER, part, answers=part.tool_call_id))
         else:

@@ -1,8 +1,7 @@
 """Write tool calls that a crash has lost back into a Pydantic AI history, before a model request.
 
 If the history has the call `book(seat=12)` without its result, the logged result is filled in. If it lacks the call
-too, both are added. The tool is not executed again, but its logged result passes through the application's hooks, which
-may redact it.
+too, both are added. The tool does not run again, but its result passes the application's hooks, which may redact it.
 """
 
 from collections.abc import Sequence
@@ -16,8 +15,7 @@ from epochfence.agents import restoring
 from epochfence.agents.adapter import MissedCall
 from epochfence.agents.fence import Fence
 from epochfence.agents.framework_tools import FENCED_NAME_KEY
-from epochfence.agents.history import recorded_result
-from epochfence.agents.history import rules as history_rules
+from epochfence.agents.history import recorded_result, rules
 from epochfence.agents.history.pydantic_ai_edits import (
     add_note,
     build_call_messages,
@@ -65,20 +63,19 @@ class HistoryRestorer:
 
         Return the results as JSON to store, since an application that saves only new messages loses this edit.
         """
-        calls_lacking_results = self.additions.in_place
-        if not calls_lacking_results:
+        if not self.additions.in_place:
             return None
         results = []
         for model_call, logged_call in self.additions.for_each(unanswered):
             if logged_call is None:
-                text = history_rules.get_placeholder_result()
+                text = rules.PLACEHOLDER_RESULT
                 results.append(ToolReturnPart(model_call.name, text, model_call.tool_call_id, outcome="interrupted"))
             else:
                 results.append(await self._restore_result(logged_call))
         index = find_last_response_index(self.ctx.messages)
         insert_results(index, results, self.ctx.messages, self.outgoing)
         response = replace(self.ctx.messages[index])  # a copy
-        mark_successes_restored(calls_lacking_results, response)  # or a later request would restore them again
+        mark_successes_restored(self.additions.in_place, response)  # or a later request would restore them again
         replace_message(index, response, self.ctx.messages, self.outgoing)
         # The JSON may reach a browser, and a result's metadata is meant only for the application.
         without_metadata = [replace(result, metadata=None) for result in results]
@@ -108,8 +105,7 @@ class HistoryRestorer:
         # `call.name` is the model's name for the tool, and `call.tool` the log's. If they now refer to different
         # functions, replaying would actually execute one.
         if tool is None or tool.name != call.tool:
-            text_without_result = self.additions.left_out(call)
-            return make_part(text_without_result)
+            return make_part(self.additions.left_out(call))  # says that it was done, without the result
         try:
             result = await _replay_through_hooks(call, self.ctx)
         except Exception as error:  # noqa: BLE001 - a hook may raise anything

@@ -34,7 +34,7 @@ def to_earlier_turn_id(restored_id: str) -> str:
 
 
 def list_restored_ids(call_id: str) -> tuple[str, ...]:
-    """Return every generated tool_call_id that this call may have in a history."""
+    """Return the ids under which this call may have been restored, not counting copies."""
     ids = make_error_id(call_id), make_success_id(call_id)
     return (*ids, *map(to_earlier_turn_id, ids))
 

@@ -14,9 +14,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from epochfence.agents.history.logged_turns import (
-    ToolCallKey,
-)
+from epochfence.agents.history.logged_turns import ToolCallKey
 from epochfence.agents.history.rules import Message, MessageKind
 from epochfence.agents.history.turn_digests import HistoryDigests, TurnDigests
 
@@ -51,10 +49,9 @@ class RetainedHistory:
     @property
     def last_turn_messages(self) -> list[Message[Any]]:
         """Everything from the start of the last retained turn: in the example, all five messages."""
-        user_indexes = [
-            index for index, message in enumerate(self.non_system_messages[:-1]) if message.kind is MessageKind.USER
-        ]
-        return self.non_system_messages[max(user_indexes, default=0) :]
+        messages = self.non_system_messages
+        user_indexes = [index for index, message in enumerate(messages[:-1]) if message.kind is MessageKind.USER]
+        return messages[max(user_indexes, default=0) :]
 
     @property
     def ends_mid_turn(self) -> bool:
@@ -64,9 +61,7 @@ class RetainedHistory:
         if not self.result_counts or self.digests is None:
             return False
         # Without messages, go by the hashes: a reply that has no text was a tool call.
-        newest_turn = self.digests.current
-        has_reply_text = bool(newest_turn.reply)
-        return not self.digests.awaits_reply and not has_reply_text
+        return not self.digests.awaits_reply and not self.digests.current.reply
 
 
 def count_requested_calls(messages: Iterable[Message[Any]]) -> Counter[ToolCallKey]:
@@ -82,9 +77,8 @@ def count_completed_calls(messages: Sequence[Message[Any]]) -> Counter[ToolCallK
         if message.calls:
             pending.update(count_requested_calls([message]))
             continue
-        result_call_id = message.answers
-        has_chat_moved_on = result_call_id is None  # the message is neither a call nor a result
+        has_chat_moved_on = message.answers is None  # the message is neither a call nor a result
         for tool_call_id, tool in list(pending):
-            if has_chat_moved_on or result_call_id == tool_call_id:
+            if has_chat_moved_on or message.answers == tool_call_id:
                 completed[tool_call_id, tool] += pending.pop((tool_call_id, tool))
     return completed

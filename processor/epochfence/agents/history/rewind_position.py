@@ -32,8 +32,8 @@ from epochfence.agents.history.logged_turns import (
 from epochfence.agents.history.restored_ids import list_restored_ids
 from epochfence.agents.history.retained_history import RetainedHistory, count_completed_calls, count_requested_calls
 from epochfence.agents.history.rules import MessageKind
+from epochfence.agents.history.turn_digests import HistoryDigests, TurnDigests
 from epochfence.agents.history.turn_matching import match_by_user_text, prefer_same_reply
-from epochfence.agents.history.unmatched_turns import can_rule_out_later_calls
 
 
 def find_history_end(history: RetainedHistory, log: LoggedConversation) -> int | None:
@@ -67,8 +67,7 @@ def _has_turn_to_search_for(history: RetainedHistory) -> bool:
 def _find_possible_ends(history: RetainedHistory, log: LoggedConversation, lower_bound: int) -> list[int]:
     """Return where the history would end in each logged turn that could be its last. Empty if nothing fits."""
     turns = [turn for turn in reconstruct_turns(log) if turn.end >= lower_bound]
-    has_user_message = history.digests is not None
-    if not has_user_message and not history.non_system_messages:
+    if history.digests is None and not history.non_system_messages:  # no user message, and no reply or result
         return _find_ends_of_system_only_history(log, turns)
     requested = count_requested_calls(history.last_turn_messages)
     turns_sharing_call = [turn for turn in turns if any(call.tool_call_key in requested for call in turn.calls)]
@@ -99,7 +98,7 @@ def _find_ends_of_system_only_history(log: LoggedConversation, turns: list[Logge
     The prompt may summarize earlier turns, so the history could end before any turn that logged no predecessor. If no
     turn has completed, there is nothing to summarize, and it ends at position 0.
     """
-    return [turn.start for turn in turns if turn.may_be_first] if log.has_completed_turns else [0]
+    return [turn.start for turn in turns if turn.may_be_first] if log.fingerprints else [0]
 
 
 def _find_ends_by_text(
@@ -108,9 +107,7 @@ def _find_ends_by_text(
     candidates = prefer_same_reply(turns, history.last_turn_digests)
     if matches := match_by_user_text(history.digests, candidates, turns):
         return _find_mid_turn_ends(history, matches) if history.ends_mid_turn else [turn.end for turn in matches]
-    # No turn fits. Later calls are ruled out if the history is known to show all calls, or if the logged digests prove
-    # that the retained turns after its last call (such as "Thanks", "You're welcome") made none.
-    return [lower_bound] if can_rule_out_later_calls(history, log, candidates, lower_bound) else []
+    return [lower_bound] if _can_rule_out_later_calls(history, log, candidates, lower_bound) else []
 
 
 def _find_last_shown_position(calls: Iterable[LoggedModelCall], call_counts: Counter[ToolCallKey], default: int) -> int:
@@ -133,3 +130,48 @@ def _find_last_shown_position(calls: Iterable[LoggedModelCall], call_counts: Cou
         if call.model_call_id in shown_model_call_ids:
             position = call.position
     return position
+
+
+def _can_rule_out_later_calls(
+    history: RetainedHistory, log: LoggedConversation, candidates: list[LoggedTurn], lower_bound: int
+) -> bool:
+    """Return whether the retained turns made no call after `lower_bound`, although the last one is not in the log.
+
+    Say the history shows the call for "Book seat 12", and ends with "Thanks", "You're welcome". Undoing all later calls
+    is right only if "Thanks" made none. `candidates` are the logged turns that the last reply does not rule out.
+    """
+    if history.has_all_calls:  # the framework stored every message, so any later call would show
+        return True
+    shows_logged_call = lower_bound != 0
+    if not shows_logged_call or history.digests is None:
+        return False
+    if log.fingerprints:  # empty if no turn has completed, or if the adapter does not report the ends of turns
+        return _replies_rule_out_calls(history.last_turn_digests, log, candidates, lower_bound)
+    return _turn_digests_rule_out_calls(history.digests, history.result_counts, log, lower_bound)
+
+
+def _replies_rule_out_calls(
+    last_retained: TurnDigests, log: LoggedConversation, candidates: list[LoggedTurn], lower_bound: int
+) -> bool:
+    """Return True if turns with the retained reply exist, and all made no call and ended before the next effect.
+
+    Each would then undo the same effects as `lower_bound`. Replies are compared because trimming does not change them.
+    """
+    same_reply = [turn for turn in candidates if turn.reply_digest and turn.has_same_reply(last_retained)]
+    similar = [turn for turn in same_reply if turn.has_same_user_text(last_retained)] or same_reply
+    next_effect = log.live_effect_positions[bisect_right(log.live_effect_positions, lower_bound)]  # one exists
+    return bool(similar) and all(not turn.calls and turn.end < next_effect for turn in similar)
+
+
+def _turn_digests_rule_out_calls(
+    digests: HistoryDigests, result_counts: Counter[ToolCallKey], log: LoggedConversation, lower_bound: int
+) -> bool:
+    """Return True if the retained turns after `lower_bound` made no calls, going by the calls' turn digests.
+
+    The caller found no call with the digest of "Thanks". That is proof only if the history is untrimmed.
+    """
+    retained_digests = {turn.turn_digest for turn in (digests.current, *digests.replied_turns)}
+    logged_digests = {call.turn_digest for call in log.calls if call.position <= lower_bound} - {None}
+    is_untrimmed = logged_digests <= retained_digests
+    may_show_later_call = any(call.tool_call_key in result_counts for call in log.calls if call.position > lower_bound)
+    return is_untrimmed and not may_show_later_call

@@ -8,22 +8,28 @@ that it retains. The meal must be undone, and `fence.rollback` takes the last ca
 3. `find_last_retained_call` finds the call before those, which may be one that the application made itself.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import replace
 
-from epochfence.agents.history.conversation_loader import fetch_logged_conversation
+from epochfence.agents.history.logged_turns import LoggedConversation, LoggedModelCall
 from epochfence.agents.history.missed_calls import ListedCall
 from epochfence.agents.history.missed_reader import MissedCallsReader
 from epochfence.agents.history.retained_history import RetainedHistory
 from epochfence.agents.history.rewind_position import find_history_end
+from epochfence.agents.history.text_receipts import get_end_position
 from epochfence.calls.bookmarks import Bookmark
 from epochfence.calls.call_states import parse_call_kind
 from epochfence.calls.conversation_calls import bookmark_to_position, fetch_call_ids_before
 from epochfence.calls.rollback import NotUndone
 from epochfence.calls.rollback.reports import RollbackReport
+from epochfence.calls.runtime import CallRuntime
+from epochfence.calls.typed_ledger import LedgerRecord
+from epochfence.clients.ledgers import LedgerHead
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry, OutcomeReported, TurnMark
 from epochfence.protocol.conventions.relations import TRANSACTION
+from epochfence.protocol.conventions.request_metadata import RequestView
 
 _UNKNOWN_END_MESSAGE = (
     "these messages do not show after which call to rewind. Nothing was undone. Pass the messages with their tool "
@@ -44,7 +50,7 @@ async def fetch_end_bookmark(
     head = await ledger.require_head("a rewind")
     if head.incarnation is None:  # the ledger does not exist
         return None
-    logged = await fetch_logged_conversation(reader.runtime, reader.agent, conversation, head)
+    logged = await _fetch_logged_conversation(reader.runtime, reader.agent, conversation, head)
     if bookmark is not None:
         history = replace(history, bookmark_position=bookmark_to_position(bookmark, head))
     end = find_history_end(history, logged)
@@ -69,11 +75,10 @@ def find_last_retained_call(calls: Sequence[ListedCall], later_call_ids: set[str
     for call in calls:
         is_parent_undone = call.outer in ids_to_undo
         is_from_application = not call.name
-        may_have_effect = call.stands
         # The application's own calls appear in no history, so only their order can decide.
         if call.call_id in later_call_ids or is_parent_undone or (is_from_application and ids_to_undo):
             ids_to_undo.add(call.call_id)
-        elif may_have_effect and parse_call_kind(call.call_id) != TRANSACTION:
+        elif call.stands and parse_call_kind(call.call_id) != TRANSACTION:  # stands: its effect may exist
             last_retained_id = call.call_id
     return last_retained_id
 
@@ -81,3 +86,43 @@ def find_last_retained_call(calls: Sequence[ListedCall], later_call_ids: set[str
 def build_unknown_conversation_report(conversation: str) -> RollbackReport:
     reason = "the log knows no call of it. Either it has made none, or the log has forgotten them"
     return RollbackReport(not_undone=[NotUndone(f"conversation {conversation}", "", reason)])
+
+
+async def _fetch_logged_conversation(
+    runtime: CallRuntime, agent: str, conversation: str, head: LedgerHead
+) -> LoggedConversation:
+    """Read the conversation's calls and turn boundaries up to `head`, and the fingerprints of its completed turns."""
+    ledger = runtime.log.ledger(ledgers.conversation(conversation))
+    fingerprint_ledger = runtime.log.ledger(ledgers.receipts(agent, conversation))
+    fingerprints = await fingerprint_ledger.read_records(await fingerprint_ledger.fetch_head())
+    calls = await runtime.calls_of(conversation)
+    records = await ledger.read_records(head)
+    turn_marks = [record.entry for record in records if isinstance(record.entry, TurnMark)]
+    return LoggedConversation(
+        calls=_collect_model_calls(records, agent),
+        fingerprints=[(get_end_position(record.entry, head), record.entry) for record in fingerprints],
+        # Calls whose effect may exist, and which a model requested. The application's own calls have no `path`.
+        live_effect_positions=[call.number for call in calls if call.may_stand and call.request.path],
+        has_explicit_turn_ids=any(mark.is_declared for mark in turn_marks),
+    )
+
+
+def _collect_model_calls(records: Iterable[LedgerRecord[ConversationEntry]], agent: str) -> list[LoggedModelCall]:
+    """Return the calls made on behalf of a model. Replays add duplicate entries, so keep only the first."""
+    calls: dict[tuple[str, str], LoggedModelCall] = {}
+    for record in records:
+        entry = record.entry
+        if not isinstance(entry, CallRequested | OutcomeReported) or entry.agent != agent or not entry.metadata:
+            continue
+        request = RequestView(entry.metadata)
+        if request.path:
+            model_call_id, tool_call_id, name = request.path[0]  # the outermost call
+            call = LoggedModelCall(
+                position=record.number,
+                call_id=entry.call_id,
+                model_call_id=model_call_id or entry.call_id,
+                tool_call_key=(tool_call_id, name),
+                turn_digest=request.turn_digest,
+            )
+            calls.setdefault((model_call_id, entry.call_id), call)
+    return list(calls.values())

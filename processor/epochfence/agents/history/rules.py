@@ -37,7 +37,8 @@ FILLER_REPLY = "(This turn ended without a reply.)"
 OPENING = f"{NOTE_HEADER}\nThe next calls were made earlier in this conversation, and were missing from its history."
 CLOSING = "(End of the earlier calls.)"
 
-_INTERRUPTED = "This call was interrupted. It is not known whether it was done, unless a later message says so."
+PLACEHOLDER_RESULT = "This call was interrupted. It is not known whether it was done, unless a later message says so."
+"""The filler result for a call with no known effect. It never counts as a real result."""
 
 
 class MessageKind(Enum):
@@ -130,13 +131,8 @@ def without_notes(text: str) -> str:
     return original.removesuffix("\n\n") if header else text
 
 
-def get_placeholder_result() -> str:
-    """Return the filler result for an interrupted call with no known effect. It never counts as a real result."""
-    return _INTERRUPTED
-
-
 def is_placeholder_result(text: str) -> bool:
-    return text.startswith(_INTERRUPTED)
+    return text.startswith(PLACEHOLDER_RESULT)
 
 
 # For programs and pickles of the releases up to 0.7.0.

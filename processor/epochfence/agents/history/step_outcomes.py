@@ -3,11 +3,8 @@
 A hand-written agent loop calls `book()` inside a *step*, a named `with fence.step(...)` block. If it crashes before
 saving the result, `fence.missed` must report the booking as lost after the restart. Without a crash it must not.
 
-1. Each call goes through `wait`, which remembers the successes that it returns.
-2. Before a model request, the application calls `fence.missed`. For each new step call, that asks `has_waiting_caller`
-   (if so, it postpones the call) and then `is_lost`. Finally it passes the checked calls to `stop_tracking`.
-3. When the fence closes, `record_deliveries` logs the successes that are still tracked, so that other processes do not
-   report them. If the application failed, `discard_returned` runs first.
+So `wait` remembers the successes that it returns, and `is_lost` looks them up. When the fence closes,
+`record_deliveries` logs them, so that other processes do not report them either.
 
 If an agent framework makes the call, its chat history shows what arrived, so only cancellations are tracked.
 """
@@ -76,6 +73,7 @@ class StepOutcomes:
             raise
 
     def has_waiting_caller(self, entry: RequestView) -> bool:
+        """If so, it is too early to ask `is_lost`."""
         return entry.step in self._waiters_by_step
 
     def is_lost(self, conversation: str, entry: RequestView, is_in_history: Callable[[str, str], bool] | None) -> bool:
@@ -87,10 +85,8 @@ class StepOutcomes:
             return True
         if entry.step is None:
             return False  # a logged delivery, as from `record_deliveries`, names the tool call but no step
-        # The log shows that the caller was told, say, "timed out, being undone". `fence.missed` reports how such a call
-        # ends separately from the lost calls.
-        got_interim_result = entry.is_awaited
-        if got_interim_result or (conversation, entry.call_id) in self._returned:
+        # A caller that was told, say, "timed out, being undone" awaits the outcome, which is reported as news instead.
+        if entry.is_awaited or (conversation, entry.call_id) in self._returned:
             return False
         if is_in_history is None:
             return True  # nothing shows that it arrived
@@ -103,7 +99,7 @@ class StepOutcomes:
             self._returned.pop((conversation, call_id), None)
 
     def discard_returned(self) -> None:
-        """Treat returned results as undelivered, because the application failed and may not have saved them."""
+        """Call this before `record_deliveries` if the application failed, since it may not have saved the results."""
         self._returned.clear()
 
     async def record_deliveries(self, call_log: CallLog, agent: str) -> None:

@@ -7,13 +7,6 @@ neither call, but the model needs to be told only about the hotel. So after A's 
 - `bookmark`: how far the model had been informed at its last request. None if no list of calls had been read.
 - `end_bookmark`: the list's length when A ended. It is further on if a call was logged while the model was replying.
 
-Before each model request, a new `FingerprintLog` is used in this order. Each step runs only in the case named:
-
-1. `find_bookmark`, if neither the history nor turn ids say where to start reading. It finds A's, before the hotel.
-2. `drop_calls_of_fingerprinted_turns`, if some results in the history may be placeholders such as "Stopped".
-3. `supersede_unsaved_attempt` and then `fetch_last_turn_end`, if no id reveals the turn of a call that was missed or
-   has since ended. The end tells the calls of finished turns from those of an interrupted one.
-
 Fingerprints and calls are two append-only lists. A `LedgerHead` has a list's identity and length. A bookmark is a
 string that names both a list and a position, so converting one requires the head.
 """
@@ -55,17 +48,11 @@ class FingerprintLog:
         history_digests = self._get_digests()
         return None if history_digests is None else history_digests.with_salt(self._conversation)
 
-    def _salt_last_two_turns(self, history_digests: HistoryDigests) -> HistoryDigests:
-        """Like `salted_digests`, without the cost of hashing the whole history."""
-        return history_digests.without_older_turns().with_salt(self._conversation)
-
     async def _read_newest_first(self, limit: int = _READ_LIMIT) -> list[TurnFingerprint]:
-        self._fingerprints_head = self._fingerprints_head or await self._fingerprints.fetch_head()
-        if self._fingerprints_head is None:
+        head = self._fingerprints_head = self._fingerprints_head or await self._fingerprints.fetch_head()
+        if head is None:
             return []
-        records = await self._fingerprints.read_records(
-            self._fingerprints_head, max(self._fingerprints_head.count - limit, 0)
-        )
+        records = await self._fingerprints.read_records(head, max(head.count - limit, 0))
         return [record.entry for record in reversed(records)]
 
     async def record_end(self, calls_head: LedgerHead | None, bookmark: str | None, reply: str | None) -> None:
@@ -78,7 +65,7 @@ class FingerprintLog:
             return
         if reply is not None:
             history_digests = history_digests.with_reply(reply)
-        fingerprint = self._salt_last_two_turns(history_digests).to_receipt(bookmark)
+        fingerprint = history_digests.without_older_turns().with_salt(self._conversation).to_receipt(bookmark)
         if calls_head is not None and calls_head.incarnation is not None:  # the list of calls exists
             fingerprint = replace(fingerprint, end_bookmark=Bookmark(calls_head.count).format(calls_head))
         await self._fingerprints.append(fingerprint)
@@ -89,8 +76,9 @@ class FingerprintLog:
         if history_digests is None or not history_digests.replied_turns:  # no earlier turn has a reply
             return None
         # Fast path: that turn usually has the newest fingerprint.
+        last_two_turns = history_digests.without_older_turns().with_salt(self._conversation)
         for newest in await self._read_newest_first(limit=1):
-            if text_turns.matches_last_reply(self._salt_last_two_turns(history_digests), newest):
+            if text_turns.matches_last_reply(last_two_turns, newest):
                 return newest.bookmark
         assert self.salted_digests is not None
         fingerprint = text_turns.find_last_saved(self.salted_digests, await self._read_newest_first())
@@ -101,15 +89,13 @@ class FingerprintLog:
     ) -> list[LedgerRecord[CallRequested]]:
         """Return the calls whose turn has not finished since they were logged."""
         recent = await self._read_newest_first()
-
         # A turn's newest fingerprint wins. One without a bookmark covers no calls.
         end_by_turn = {
             fingerprint.turn_digest: get_end_position(fingerprint, calls_head)
             for fingerprint in reversed(recent)
             if fingerprint.bookmark
         }
-        # A turn without a recent fingerprint may have one beyond the limit. Assume that it ended with the oldest one
-        # read.
+        # Any other turn may have a fingerprint beyond the limit. Assume that it ended with the oldest one read.
         assumed_end = get_end_position(recent[-1], calls_head) if len(recent) == _READ_LIMIT else 0
         return [call for call in calls if call.number > end_by_turn.get(call.entry.turn_digest or "", assumed_end)]
 
@@ -121,10 +107,8 @@ class FingerprintLog:
         """
         if self.salted_digests is None:
             return
-        replacement = text_turns.copy_unsaved_attempt(
-            self.salted_digests, await self._read_newest_first(), start_bookmark
-        )
-        if replacement is not None:
+        recent = await self._read_newest_first()
+        if replacement := text_turns.copy_unsaved_attempt(self.salted_digests, recent, start_bookmark):
             await self._fingerprints.append(replacement)
 
     async def fetch_last_turn_end(self, calls_head: LedgerHead) -> int:

@@ -12,12 +12,7 @@ To tell these cases apart, each completed turn leaves a *fingerprint* in the log
     bookmark                     the log position that the model had seen; calls before it need not be added back
 
 Digests of its attachments, message id and last tool call id break ties. A missing part has the digest "", as does the
-predecessor of a first turn. The history's turns are hashed likewise. Before a model request, the caller:
-
-1. reads the calls after the bookmark of `find_last_saved`, trying the shortcut `matches_last_reply` first;
-2. stops if none of them needs reporting, and otherwise logs the result of `copy_unsaved_attempt` for later requests;
-3. asks `find_last_finished`, without that copy, which turn ended last, whether or not the application saved it;
-4. asks `is_from_earlier_turn` for each call to report, with `has_turn_ended` set if the call precedes that end.
+predecessor of a first turn. The history's turns are hashed likewise, as `HistoryDigests`.
 """
 
 from collections.abc import Sequence
@@ -48,13 +43,9 @@ def find_last_saved(history: HistoryDigests, newest_first: Sequence[TurnFingerpr
 
 def _list_candidates(turn: TurnDigests, fingerprints: Sequence[TurnFingerprint]) -> list[TurnFingerprint]:
     """Return the best matches first. Dropping old messages changes `turn_digest`, so also try the id and text."""
-    by_turn_digest = [fingerprint for fingerprint in fingerprints if _is_same_turn(fingerprint, turn)]
-    by_id = [
-        fingerprint
-        for fingerprint in fingerprints
-        if fingerprint.message_id_digest and fingerprint.message_id_digest == turn.message_id
-    ]
-    by_text = [fingerprint for fingerprint in fingerprints if fingerprint.text_digest == turn.text]
+    by_turn_digest = [logged for logged in fingerprints if _is_same_turn(logged, turn)]
+    by_id = [logged for logged in fingerprints if turn.message_id and logged.message_id_digest == turn.message_id]
+    by_text = [logged for logged in fingerprints if logged.text_digest == turn.text]
     return by_turn_digest + by_id + by_text
 
 
@@ -83,11 +74,7 @@ def matches_last_reply(history: HistoryDigests, newest: TurnFingerprint) -> bool
 def copy_unsaved_attempt(
     history: HistoryDigests, newest_first: Sequence[TurnFingerprint], bookmark: str | None
 ) -> TurnFingerprint | None:
-    """If the newest fingerprint is from an earlier attempt at the current turn, copy it with the history's `bookmark`.
-
-    The original's bookmark covers calls that this history has lost. The caller appends the copy, so that later
-    searches find it first and do not skip those calls.
-    """
+    """Copy the newest fingerprint with this `bookmark`, if it is from an earlier attempt at the current turn."""
     if newest_first and _is_same_turn(newest_first[0], history.current) and newest_first[0].bookmark != bookmark:
         return replace(newest_first[0], bookmark=bookmark)
     return None
@@ -135,10 +122,9 @@ def _is_better_match(turn: TurnDigests, fingerprint: TurnFingerprint, *, than: T
         (turn.tool_call, fingerprint.tool_call_digest, than.tool_call_digest),
         (turn.attachments, fingerprint.attachments_digest, than.attachments_digest),
     ]
-    rules_out_other = any(
-        actual == logged and both_set_and_different(actual, other) for actual, logged, other in digests
-    )
-    return turn.text == fingerprint.text_digest and rules_out_other
+    if turn.text != fingerprint.text_digest:
+        return False
+    return any(actual == logged and both_set_and_different(actual, other) for actual, logged, other in digests)
 
 
 def is_from_earlier_turn(
@@ -153,7 +139,5 @@ def is_from_earlier_turn(
         return True
     if both_set_and_different(entry.attachments_digest, history.current.attachments):
         return True
-    message_id_digest = entry.message_digest
-    has_same_id = message_id_digest == history.current.message_id
-    is_replay = has_older_bookmark or has_same_id
+    is_replay = has_older_bookmark or entry.message_digest == history.current.message_id
     return has_turn_ended and not is_replay

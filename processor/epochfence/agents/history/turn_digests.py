@@ -7,8 +7,7 @@ reduces every turn to its `TurnDigests`, so that the log never holds the text:
     user: "Book seat 12"    (no reply)          `previous`
     user: "Add a meal"                          `current`
 
-When a turn ends, its digests are logged as a receipt (a `TurnFingerprint`). Comparing a later history with the receipts
-reveals a turn that the application lost in a crash.
+When a turn ends, its digests are logged as a `TurnFingerprint`, which reveals later whether the turn was saved.
 """
 
 from collections.abc import Callable, Sequence
@@ -40,9 +39,9 @@ class TurnDigests(NamedTuple):
     message_id: str = ""
     """The framework's id of the user's message."""
 
-    def directly_precedes(self, receipt: TurnFingerprint) -> bool:
-        """Return whether the turn of `receipt` started from a history whose last turn with a reply was this one."""
-        return (receipt.previous_turn_digest, receipt.previous_reply_digest) == (self.turn_digest, self.reply)
+    def directly_precedes(self, fingerprint: TurnFingerprint) -> bool:
+        """Return whether the fingerprint's turn started from a history whose last turn with a reply was this one."""
+        return fingerprint.previous_turn_digest == self.turn_digest and fingerprint.previous_reply_digest == self.reply
 
 
 @dataclass(frozen=True)
@@ -79,10 +78,7 @@ class HistoryDigests:
         return build_digest_metadata(self.current.turn_digest, self.current.message_id, self.current.attachments)
 
     def to_receipt(self, bookmark: str | None) -> TurnFingerprint:
-        """Build the current turn's receipt. `bookmark` says how much of the log the model has been told about.
-
-        The predecessor that it names is `last_replied`: turns without a reply are skipped.
-        """
+        """Build the current turn's fingerprint. `bookmark` says how much of the log the model has been told about."""
         return TurnFingerprint(
             turn_digest=self.current.turn_digest,
             text_digest=self.current.text,

@@ -15,14 +15,6 @@ That requires knowing that A is the last saved turn. The application can say so 
 
 With explicit ids, an agent run may be *exclusive*. Its start entry then claims the conversation, and older exclusive
 runs get a SupersededError at their next access.
-
-A new `TurnLog` is built for each of these occasions:
-
-- Before a model request: `start_and_find_bookmark`. The caller reads the calls after the bookmark, asks which turn the
-  missed ones belong to, and ends with `assign_to_current_turn` if it had to go by their text.
-- Instead of that, if the application has turned off reporting missed calls: `record_start` if `should_record_start`.
-- Before a tool call of an exclusive run that has made no model request, as after an approval: `claim_conversation`.
-- After the model's final reply: `record_end`.
 """
 
 import asyncio

@@ -7,16 +7,13 @@ A turn is a user message and the response to it. The log does not store its text
     turn_digest             "Book seat 12" and "Add a meal": all user messages so far
     previous_turn_digest    "Book seat 12": the history that the turn started from
 
-`HistoryDigests` hashes the history's turns likewise. The turn to find is `last_retained`: the newest (`current`), or
-the one before it if the newest still awaits a reply.
+`HistoryDigests` hashes the history's turns likewise. The turn to find is its `last_retained`.
 """
 
 from collections.abc import Sequence
 from itertools import pairwise
 
-from epochfence.agents.history.logged_turns import (
-    LoggedTurn,
-)
+from epochfence.agents.history.logged_turns import LoggedTurn
 from epochfence.agents.history.turn_digests import HistoryDigests, TurnDigests
 
 

@@ -3,9 +3,7 @@
 Suppose "Book seat 12" makes a booking, and the process crashes before it saves the result. The model must be told, or
 it would book again. But if the user has since asked for something else, the booking must not look like the response to
 that. So each missed call is assigned either to the current *turn* (the latest user message and the work on it), or to
-an earlier one. If the application supplies turn ids, those decide. Otherwise a call belongs to the current turn if it
-was logged for the same user messages, and either no turn has finished since or this request is a replay. A replay has
-the same message id, or a history whose own bookmark is older than the call.
+an earlier one. If the application supplies turn ids, those decide. Otherwise the texts do: see `is_from_earlier_turn`.
 
 The log lists a conversation's calls in an append-only *ledger*. It is read from the *bookmark*, up to which the model
 has seen it, to its head. A `call_id` names a call in the ledger, and a `tool_call_id` names it in the history.
@@ -17,17 +15,16 @@ from functools import cached_property
 
 from epochfence.agents.history.earlier_attempts import fetch_earlier_attempt_successes
 from epochfence.agents.history.history_matcher import HistoryMatcher
-from epochfence.agents.history.missed_calls import Missed
-from epochfence.agents.history.missed_reader import MissedCallsReader
-from epochfence.agents.history.missed_report import flag_calls, report_changes
+from epochfence.agents.history.missed_calls import Missed, MissedCall
+from epochfence.agents.history.missed_reader import MissedCallsReader, add_undos_to_report
 from epochfence.agents.history.overridden_results import OverriddenResultFinder
-from epochfence.agents.history.turn_assignment import add_undos_to_report, assign_turns
+from epochfence.agents.history.text_turns import is_from_earlier_turn
 from epochfence.agents.history.turn_log import TurnLog
 from epochfence.agents.history.turns import Turn
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.conversation_calls import bookmark_to_position
 from epochfence.calls.conversation_updates import read_pending_records
-from epochfence.calls.conversations import LoggedCall
+from epochfence.calls.conversations import ConversationUpdates, LoggedCall
 from epochfence.calls.exclusive_runs import drop_superseded_requests
 from epochfence.calls.rollback import find_first_requests
 from epochfence.calls.typed_ledger import LedgerRecord
@@ -75,7 +72,7 @@ class TurnReader:
 
     async def read(self, *, is_first_request: bool) -> Missed:
         """Report the missed calls. `is_first_request`: this agent run has not called the model yet."""
-        turn, turn_log = self.turn, self._turn_log
+        turn_log = self._turn_log
         # Log the turn's start if it is new. If the history has no bookmark, use the one that its last turn logged.
         head, bookmark = await turn_log.start_and_find_bookmark(has_unanswered_calls=self.results.has_unanswered_calls)
         if head is None:  # the log does not support ledgers yet, as during an upgrade from an old release
@@ -84,8 +81,7 @@ class TurnReader:
 
         # If the user has resent the message, the model must see the earlier try's booking after it, even if the
         # history shows it further up. Only turn ids from the application can link two tries.
-        has_inserted_missed_calls = turn.has_restored_calls
-        is_user_message_last = not self._has_model_replied and not has_inserted_missed_calls
+        is_user_message_last = self.turn.is_unanswered and not self.turn.has_restored_calls
         if is_first_request and is_user_message_last and turn_log.has_explicit_ids:
             assert turn_log.start_entry is not None
             calls = await fetch_earlier_attempt_successes(self.reader, self.conversation, turn_log.start_entry, head)
@@ -114,9 +110,7 @@ class TurnReader:
         overridden_ids = stopped_ids | denied_ids
 
         # 2. Match each logged call with a result in the history, using that result up. Unmatched calls are missed.
-        matcher = HistoryMatcher(
-            self.results.consume_matching_result, agent_path=[], overridden_call_ids=overridden_ids
-        )
+        matcher = HistoryMatcher(self.results.consume_matching_result, [], overridden_call_ids=overridden_ids)
         is_bookmark_from_log = bookmark != self.history_bookmark
         if is_bookmark_from_log:
             await self._consume_older_results(matcher, records, bookmark, head)
@@ -130,15 +124,47 @@ class TurnReader:
 
         add_undos_to_report(changes, may_be_in_history)
 
-        # 3. Assign turns by the rule at the top. A new denial belongs to this turn if the model has responded in it.
-        this_turn_call_ids = denied_ids if self._has_model_replied else ()
-        has_bookmark = self.history_bookmark is not None
-        earlier = await assign_turns(changes, turn_log, head, bookmark, this_turn_call_ids, has_bookmark=has_bookmark)
+        # 3. Assign turns. A new denial belongs to this turn if the model has responded in it.
+        earlier = await self._assign_turns(changes, head, bookmark, denied_ids if self._has_model_replied else ())
+        earlier_ids = {logged.call.call_id for logged in earlier}
 
-        report = await report_changes(reader.runtime, reader.tools, conversation, changes)
-        return flag_calls(
-            report, earlier_turn_ids={logged.call.call_id for logged in earlier}, overridden_ids=overridden_ids
-        )
+        def flag(call: MissedCall) -> MissedCall:
+            return replace(call, is_earlier=call.call_id in earlier_ids, is_closed=call.call_id in overridden_ids)
+
+        report = await reader.report(conversation, changes)
+        news = [replace(update, answered=update.answered and flag(update.answered)) for update in report.news]
+        return replace(report, calls=list(map(flag, report.calls)), news=news)
+
+    async def _assign_turns(
+        self, changes: ConversationUpdates, head: LedgerHead, bookmark: str | None, this_turn_call_ids: Container[str]
+    ) -> list[LoggedCall]:
+        """Return the calls of earlier turns. `changes` was read between `bookmark` and `head`."""
+        turn_log, fingerprints = self._turn_log, self._turn_log.fingerprints
+        to_report = [*changes.lost, *changes.ends]  # `ends` has those that the history shows as still pending
+        with_turn_id = filter(turn_log.can_compare_ids, to_report)
+        earlier = [logged for logged in with_turn_id if not turn_log.is_in_current_turn(logged)]
+        if all(map(turn_log.can_compare_ids, [*to_report, *changes.lost_and_undone])):
+            return earlier
+
+        # The other calls go by text. A finished turn leaves a fingerprint: digests of its text, and where it ended.
+        await fingerprints.supersede_unsaved_attempt(bookmark)
+        last_turn_end = await fingerprints.fetch_last_turn_end(head)
+        if self.history_bookmark is None:  # a summary or an edited reply may still mention calls from finished turns
+            add_undos_to_report(changes, lambda logged: logged.number <= last_turn_end)
+
+        def is_earlier_by_text(logged: LoggedCall) -> bool:
+            if turn_log.can_compare_ids(logged) or logged.call.call_id in this_turn_call_ids:
+                return False
+            return fingerprints.salted_digests is None or is_from_earlier_turn(
+                logged.request,
+                fingerprints.salted_digests,
+                has_turn_ended=logged.number <= last_turn_end,
+                has_older_bookmark=self.history_bookmark is not None and logged in changes.lost,
+            )
+
+        earlier += filter(is_earlier_by_text, to_report)
+        await turn_log.assign_to_current_turn([logged.call.call_id for logged in changes.lost if logged not in earlier])
+        return earlier
 
     async def _consume_older_results(
         self, matcher: HistoryMatcher, new_records: _Records, bookmark: str | None, head: LedgerHead

@@ -1,8 +1,7 @@
 """Identify the current chat *turn*: a user message and everything up to the model's final reply.
 
-"Book seat 12" makes a booking, and a crash loses it from the chat history, so it is put back from the log. If the next
-user message is a retry, the booking goes after it as the response. Otherwise it goes before it. To tell which, each
-call is logged with its turn, which is identified in one of two ways:
+Each call is logged with its turn, to tell whether a later request is a retry ("Book seat 12" again) or a new request.
+A turn is identified in one of two ways:
 
 - The application *declares* it, with the options `turn` (its id) and `after` (the id of the last stored turn).
 - Otherwise, by digests of the text. The framework's message id is logged too, so that a rollback can refer to the turn.
@@ -86,9 +85,9 @@ class TurnIds:
 
     @classmethod
     def of_run(
-        cls, options: Mapping[str, Any] | None, own_id: str | None, run: ExclusiveRun | None = None
+        cls, options: Mapping[str, Any] | None, message_id: str | None, run: ExclusiveRun | None = None
     ) -> Self | None:
-        """Read `turn` and `after` from an agent run's options, falling back to the framework's message id, `own_id`.
+        """Read `turn` and `after` from an agent run's options, falling back to the framework's `message_id`.
 
         Both keys are required, because an application may use either name for an unrelated option.
         """
@@ -96,7 +95,7 @@ class TurnIds:
             if "after" in options:
                 return cls.declared(options["turn"], options["after"], run)
             _warn_missing_after()
-        return cls(own_id) if own_id else None
+        return cls(message_id) if message_id else None
 
     def mark(self, conversation: str, agent: str) -> TurnMark:
         """Build the log entry that marks the start of this turn."""
@@ -172,7 +171,7 @@ def hash_for_log(turn: Turn | None, conversation: str) -> HistoryDigests | None:
 def with_last_tool_call(turn: Turn, latest: Turn) -> Turn:
     """Return `turn` with the digest of the last tool call id taken from `latest`, a later view of the same turn.
 
-    That digest tells apart turns with the same text, but a `Turn` that was built before its calls ran lacks it.
+    If the user says "Yes" twice, only that digest tells the turns apart. A `Turn` built before its calls ran lacks it.
     """
 
     def get_digests() -> HistoryDigests | None:
