@@ -14,9 +14,8 @@ the tool run again, only if no deploy could explain the difference. For a tool w
 TYPE_CHANGED also stands for a new validator, or a renamed class or secret parameter, that may explain the difference.
 If the signature is unchanged, `_refine_for_unchanged_tool` treats most differences as a new call.
 
-`iter_differences(logged_json, current_json, python_value)` makes a first guess from the JSON. It is cautious: two dates
-might be one date, re-encoded in another format. This module refines that guess with what else is logged: a digest of
-the tool's signature, and the types of each argument.
+`iter_differences` makes a cautious first guess from the JSON: two dates might be one date in another format. This
+module refines the guess with what else is logged: a digest of the tool's signature, and the types of each argument.
 """
 
 from collections.abc import Iterator
@@ -78,8 +77,7 @@ def diff_parameter(call: CallArguments, logged: StoredArguments, name: str) -> s
     uses_default = name in defaults and (is_omitted or to_json_value(defaults[name]) == current.explicit[name])
     if was_omitted and uses_default:
         return set()
-    both_have_value_or_default = name in logged.json_values and name in current.json_values
-    if not both_have_value_or_default:  # one call has a parameter in addition to the other's
+    if name not in logged.json_values or name not in current.json_values:  # only one of the calls has this parameter
         return {Difference.VALUE_CHANGED if same_signature else Difference.ADDED}
 
     old = _Argument.read(logged, name)
@@ -89,9 +87,8 @@ def diff_parameter(call: CallArguments, logged: StoredArguments, name: str) -> s
 
     # Even another value may be the work of a deploy, which added a validator or changed a default.
     if Difference.VALUE_CHANGED in diffs:
-        codecs = call.tool.parameters.codecs
         may_have_validators = isinstance(old.json, dict | list)
-        if may_have_validators and _is_explained_by_validation(codecs[name], old, new, new_object):
+        if may_have_validators and _is_explained_by_validation(call.tool.parameters.codecs[name], old, new, new_object):
             return {Difference.TYPE_CHANGED}
         if is_omitted and not same_signature:  # a framework may have passed the old default explicitly
             return {Difference.DEFAULT_CHANGED}

@@ -52,7 +52,6 @@ def resolve_identity(
     if scope is None and IS_IN_UNDO.get():
         raise UsageError(describe_call_in_undo(tool.name))
     former_names = [fence.in_log(name) for name in tool.was]
-    # `lacks_tool` recognizes logged calls of tools that no longer exist, which may be this tool before a rename.
     matcher = CallMatcher(arguments, former_names, fence.lacks_tool)
     try:
         if scope is None:
@@ -94,10 +93,10 @@ def _identify_by_model_call(
 def _identify_by_step(
     fence: FenceInterface, arguments: CallArguments, numbering: CallNumbering, matcher: CallMatcher
 ) -> Identity:
-    call_id_sequence = numbering.get_slots(fence)
-    fingerprint = get_call_fingerprint(arguments)
+    slots = numbering.get_slots(fence)
+    fingerprint = _get_call_fingerprint(arguments)
     _check_repeat_in_step(arguments, fingerprint, numbering)
-    return StepIdentity(call_id_sequence, fingerprint, matcher.is_same, matcher.get_ambiguity_error)
+    return StepIdentity(slots, fingerprint, matcher.is_same, matcher.get_ambiguity_error)
 
 
 class _KeyIds(NamedTuple):
@@ -120,9 +119,9 @@ def _identify_by_key(
     step_name = ""  # logged with the call, but not part of its id
     if scope is not None and model_call is None:
         with suppress(UsageError):  # a keyed call does not need its step to have an identity
-            call_id_sequence = scope.numbering.get_slots(fence)
-            call_id_sequence.keyed_call_count += 1  # version 0.2.0 skipped one of the step's ids per keyed call
-            step_name = call_id_sequence.name
+            slots = scope.numbering.get_slots(fence)
+            slots.keyed_call_count += 1  # version 0.2.0 skipped one of the step's ids per keyed call
+            step_name = slots.name
     return Key(
         ids.current,
         earlier=ids.earlier,
@@ -176,7 +175,8 @@ def _compute_keys(arguments: CallArguments, key_function: ArgumentsCallback, mod
         except Exception as error:  # noqa: BLE001 - a model's arguments may break the user's function
             cause = cause or error
             continue
-        if key is not None and not (isinstance(key, str) and not key):
+        is_empty = key is None or (isinstance(key, str) and not key)
+        if not is_empty:
             keys.append(key)
     if not keys:
         reason = "it gave None or an empty text" if cause is None else f"it raised {type(cause).__name__}"
@@ -199,8 +199,7 @@ def _list_fallback_key_inputs(arguments: CallArguments, model_call: ModelCall | 
 
 def _list_defaulted_parameters(arguments: CallArguments, key: Any) -> list[str]:
     """Return the parameters that have their default value, if the key is the whole dict of arguments."""
-    is_keyed_by_all_arguments = key is arguments.values
-    if not is_keyed_by_all_arguments:
+    if key is not arguments.values:
         return []
     return [name for name, default in arguments.tool.defaults.items() if (arguments.values[name] == default) is True]
 
@@ -211,21 +210,19 @@ def _list_unconverted_key_texts(
     """Return the key's text for the model's raw JSON arguments, if the adapter formerly passed them unconverted."""
     if model_call is not None and model_call.was_unconverted:
         with suppress(Exception):  # the key function may need the converted values
-            unconverted_values = CallbackArguments(
-                {**arguments.values, **(model_call.arguments or {})}, arguments.instance
-            )
-            return [format_key(key_function(unconverted_values), name, arguments.secret_texts)]
+            values = CallbackArguments({**arguments.values, **(model_call.arguments or {})}, arguments.instance)
+            return [format_key(key_function(values), name, arguments.secret_texts)]
     return []
 
 
-def get_call_fingerprint(arguments: CallArguments) -> str:
+def _get_call_fingerprint(arguments: CallArguments) -> str:
     return f"{arguments.tool.name} {arguments.fingerprint}"
 
 
 def record_for_repeat_warning(arguments: CallArguments, scope: CallScope | None) -> None:
     """Record a success in the enclosing step, for `_check_repeat_in_step`."""
     if scope is not None and scope.numbering.deduplicate:
-        scope.numbering.returned_fingerprints.add(get_call_fingerprint(arguments))
+        scope.numbering.returned_fingerprints.add(_get_call_fingerprint(arguments))
 
 
 def _check_repeat_in_step(arguments: CallArguments, fingerprint: str, numbering: CallNumbering) -> None:

@@ -7,14 +7,8 @@ skips a real call. So the retry is rejected if the code change could explain the
     book(seat=14)             different
     book(seat="12")           ambiguous  the parameter's type has changed
 
-`call_identity` creates a `CallMatcher` for the current call. For a logged call of that tool, it runs `match_call`:
-
-1. Equal arguments mean the same call. So does equal input from the model, however the framework converted it.
-2. Otherwise `diff_arguments` classifies each difference. Only VALUE_CHANGED proves a different call.
-   `_HARMLESS_DIFFERENCES` are ignored, and every other kind is ambiguous.
-3. If no difference is proven, `_match_instance` compares a method's `self`.
-
-If a deduplication key is reused with other arguments, `find_differing_parameters` names them for the error message.
+`match_call` compares the current call with a logged call of the same tool. The arguments of both are `StoredArguments`:
+`explicit` has the JSON of what was passed, `json_values` adds the defaults, and `digests` has what is only hashed.
 """
 
 from collections.abc import Callable, Collection, Iterator
@@ -68,7 +62,7 @@ class CallMatcher:
     def __init__(
         self, arguments: CallArguments, former_names: Collection[str], is_unknown_tool: Callable[[str], bool]
     ) -> None:
-        self._arguments_by_tool: dict[str, CallArguments] = {arguments.name_in_log: arguments}
+        self._arguments_by_tool = {arguments.name_in_log: arguments}
         self._arguments = arguments
         self._former_names = former_names
         self._is_unknown_tool = is_unknown_tool
@@ -88,11 +82,10 @@ class CallMatcher:
         return ToolChangedError(message, logged_call.call_id)
 
     def find_differing_parameters(self, logged_call: ToolCall) -> list[str]:
-        """Return the parameters that definitely differ from a logged call with the same deduplication key."""
+        """Name the parameters that differ from a logged call with the same key, unless a deploy may explain it."""
         arguments = self._get_arguments_for(logged_call.tool)
         logged = StoredArguments.parse(logged_call.arguments)
         verdict = match_call(arguments, logged_call)
-        # An ambiguous difference counts too, unless a new signature explains it.
         is_unexplained = verdict is CallMatch.TOOL_CHANGED and has_same_signature(arguments, logged)
         if verdict is CallMatch.DIFFERENT or is_unexplained:
             return sorted(_iter_differing_names(arguments, logged))
@@ -116,9 +109,9 @@ def _iter_differing_names(arguments: CallArguments, logged: StoredArguments) -> 
     current = arguments.serialized
     same_signature = has_same_signature(arguments, logged)
     for name in current.explicit.keys() | logged.explicit.keys():
-        diffs = diff_parameter(arguments, logged, name)
-        relevant_diffs = diffs - _HARMLESS_DIFFERENCES if same_signature else diffs & {Difference.VALUE_CHANGED}
-        if not relevant_diffs:
+        diffs = diff_parameter(arguments, logged, name) - _HARMLESS_DIFFERENCES
+        is_different = bool(diffs) if same_signature else Difference.VALUE_CHANGED in diffs
+        if not is_different:
             continue
         current_json, logged_json = current.json_values.get(name), logged.json_values.get(name)
         if name == arguments.tool.parameters.kwargs_name:
@@ -165,8 +158,9 @@ def _match_unequal_arguments(arguments: CallArguments, logged: StoredArguments) 
     current = arguments.serialized
     same_signature = has_same_signature(arguments, logged)
     diffs = set(diff_arguments(arguments, logged)) - _HARMLESS_DIFFERENCES
-    only_renamed = not same_signature and logged.explicit != current.explicit and _has_equal_values(current, logged)
-    if Difference.VALUE_CHANGED in diffs and not only_renamed:
+    # `move(a=1, b=2)` is now `move(b=1, c=2)`: `b` has another value, but a deploy may only have renamed parameters.
+    may_be_renamed = not same_signature and logged.explicit != current.explicit and _has_equal_values(current, logged)
+    if Difference.VALUE_CHANGED in diffs and not may_be_renamed:
         return CallMatch.DIFFERENT
     self_match = _match_instance(logged.digests.get(INSTANCE_KEY), current.digests.get(INSTANCE_KEY), same_signature)
     if self_match is not CallMatch.SAME:
@@ -186,11 +180,13 @@ def _match_instance(logged: str | None, current: str | None, same_signature: boo
 
 
 def _has_equal_model_input(arguments: CallArguments, logged: StoredArguments) -> bool:
-    """Compare what the model sent, before the framework converted it. What the log has of that depends on the change:
+    """Compare what the model sent, before the framework converted it. For `book(seat: int, meal=None)`:
 
-    - a value was converted, say "12" to 12: a normalized digest, which ignores arguments that equal their defaults;
-    - anything changed, if only by filling in a default: a verbatim digest;
-    - nothing changed: no digest, because the explicitly passed arguments are the model's input.
+    | the model sent | the tool got       | the log has                                                 |
+    |----------------|--------------------|-------------------------------------------------------------|
+    | seat=12        | seat=12            | no digest, since `explicit` is the model's input            |
+    | seat=12        | seat=12, meal=None | a verbatim digest of the input                              |
+    | seat="12"      | seat=12            | that, and a normalized digest, which ignores default values |
     """
     current = arguments.serialized
     if arguments.model_input is None or secrets_differ(current, logged):

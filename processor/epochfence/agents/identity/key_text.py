@@ -127,9 +127,7 @@ class _KeyFormatter:
         items = ", ".join(map(self.format, key))
         if isinstance(key, list):
             return f"[{items}]"
-        if len(key) == 1:
-            return f"({items},)"
-        return f"({items})"
+        return f"({items},)" if len(key) == 1 else f"({items})"
 
 
 def _format_number(number: int | float | Decimal | Fraction) -> str:

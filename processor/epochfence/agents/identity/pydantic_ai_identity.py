@@ -57,6 +57,7 @@ def _legacy_renamed_identity(identity: CallIdentity) -> CallIdentity:
 def legacy_list_identities(ctx: RunContext[Any], call: ToolCallPart, *, is_renamed: bool) -> Iterable[CallIdentity]:
     """Return the call's identity in 0.2.0 if that differs. That version identified every response by its timestamp."""
     _, response, ordinal = _locate_call(ctx, call)
+    if response.run_id is not None:
+        return []
     identity = CallIdentity(ctx.conversation_id or "", _build_timestamp_key(response), call.tool_call_id, ordinal)
-    identities = [identity] if response.run_id is None else []
-    return map(_legacy_renamed_identity, identities) if is_renamed else identities
+    return [_legacy_renamed_identity(identity) if is_renamed else identity]
