@@ -1,11 +1,14 @@
 """Serialize the arguments of one tool call, so that an undo can use them and a retry can be recognized.
 
-For `book(ctx, day=date(2030, 1, 2), card=SecretStr(...))`, `CallArguments` takes three steps:
+For `book(ctx, day=date(2030, 1, 2), card=SecretStr(...))`, `CallArguments` has these views:
 
-1. `_ArgumentSerializer` drops the framework's `ctx`, stores `day` as JSON, and keeps `card` out of the log. Such
-   *unlogged* arguments are Pydantic secrets and the parameters named in `@fenced(unlogged=...)`.
-2. `_store_digests` adds a salted hash of those, which suffices to tell two cards apart, and hashes what the LLM sent.
-3. The result is encoded twice: as `body` for the log, and as `fingerprint` for comparison with logged calls.
+    passed        the objects that the tool gets
+    values        those and the defaults, for callbacks such as `key=`
+    serialized    `day` as JSON, `card` only as a salted digest, and nothing of the framework's `ctx`
+    body          `serialized` as bytes, for the log
+    fingerprint   `serialized` as a canonical string, for comparison with logged calls
+
+Arguments like `card` are *unlogged*: Pydantic secrets, and the parameters named in `@fenced(unlogged=...)`.
 """
 
 import json
@@ -18,7 +21,7 @@ from typing import Any
 from epochfence.agents.identity.instance_tags import make_instance_tag
 from epochfence.agents.identity.key_text import slow_digest
 from epochfence.agents.tool_options import UNSET, FencedTool
-from epochfence.agents.values.classes import is_secret
+from epochfence.agents.values.classes import JSON_SCALARS, is_secret
 from epochfence.agents.values.codec import StoredValue
 from epochfence.agents.values.context_parameters import is_context
 from epochfence.agents.values.redaction import MIN_SECRET_LENGTH, iter_secrets, redact_secrets
@@ -36,7 +39,6 @@ from epochfence.clients.bodies import NoBodyError, as_bytes
 from epochfence.wire.jsonl import canonical_json
 
 _PYDANTIC_MASK = "**********"
-_JSON_SCALARS = (str, int, float, bool, type(None))
 _SORTED_ENCODER = json.JSONEncoder(sort_keys=True)
 
 
@@ -73,7 +75,7 @@ class CallArguments:
         self.model_arguments = model_arguments
         self._identity_ignores_self = identity_ignores_self
 
-        self.values = self._build_callback_arguments()  # `passed` plus the defaults
+        self.values = self._build_callback_arguments()
         self._serializer = _ArgumentSerializer(tool, arguments, model_arguments)
         self.serialized = self._serializer.stored
         self.model_input = (
@@ -178,7 +180,7 @@ class _ArgumentSerializer:
         self.passed = passed
         self.model_arguments = model_arguments
         self.stored = StoredArguments(signature=tool.parameters.digest)
-        self.unlogged: dict[str, list[Any]] = {}  # the sensitive values in each argument, for the caller to hash
+        self.unlogged: dict[str, list[Any]] = {}  # what to hash of each argument that is unlogged or contains a secret
         self.has_nested_secrets = False
         self._store_values()
         self._collect_nested_secrets()
@@ -193,7 +195,6 @@ class _ArgumentSerializer:
 
     def _store_values(self) -> None:
         parameters = self.tool.parameters
-        stored = self.stored
         for name, value in self.passed.items():
             if name == parameters.kwargs_name and isinstance(value, dict):
                 self._store_kwargs(name, value)
@@ -205,7 +206,7 @@ class _ArgumentSerializer:
                 self._store(name, value)
         for name, default in parameters.stored_defaults.items():  # logged, since a deploy may change them
             if name not in self.passed:
-                stored.defaults[name] = default
+                self.stored.defaults[name] = default
 
     def _store_kwargs(self, parameter: str, kwargs: dict[str, Any]) -> None:
         logged = {}
@@ -219,15 +220,14 @@ class _ArgumentSerializer:
         self._store(parameter, logged)
 
     def _is_context(self, name: str, value: Any) -> bool:
-        return name in self.tool.contexts or (type(value) not in _JSON_SCALARS and is_context(value))
+        return name in self.tool.contexts or (type(value) not in JSON_SCALARS and is_context(value))
 
     def _is_unlogged(self, name: str, value: Any) -> bool:
-        return name in self.tool.unlogged or (type(value) not in _JSON_SCALARS and is_secret(value))
+        return name in self.tool.unlogged or (type(value) not in JSON_SCALARS and is_secret(value))
 
     def _add_unlogged(self, name: str, value: Any) -> None:
         as_json = to_json_value(value.get_secret_value() if is_secret(value) else value)
-        # Unserializable objects, such as connections, cannot be hashed and are dropped.
-        if as_json is not UNSET:
+        if as_json is not UNSET:  # an unserializable object, such as a connection, cannot be hashed
             self.unlogged[name] = [as_json, *map(to_json_value, iter_secrets(value))]
 
     def _store(self, name: str, value: Any) -> None:
@@ -239,7 +239,7 @@ class _ArgumentSerializer:
                 return  # an optional dependency, such as a database handle
             raise NoBodyError(value, f"leave it out of the log with @fenced(unlogged={name!r})") from None
         self.stored.explicit[name] = as_json
-        # Metadata for restoring the value: the types that JSON loses, and a checksum to verify them.
+        # A shape has the types that JSON loses, such as "Decimal". A type tag is a checksum of the value's types.
         if shape is not None:
             self.stored.shapes[name] = shape
         if type_tag:
@@ -248,10 +248,9 @@ class _ArgumentSerializer:
     def _collect_nested_secrets(self) -> None:
         """Pydantic stores nested secrets as asterisks, so calls that differ only in those would look equal."""
         for name, as_json in self.stored.explicit.items():
-            if type(self.passed[name]) not in _JSON_SCALARS and _PYDANTIC_MASK in str(as_json):
+            if type(self.passed[name]) not in JSON_SCALARS and _PYDANTIC_MASK in str(as_json):
                 self.has_nested_secrets = True
-                secrets = list(iter_secrets(self.passed[name]))
-                if secrets:
+                if secrets := list(iter_secrets(self.passed[name])):
                     self.unlogged[name] = secrets
 
 
@@ -269,7 +268,7 @@ class _ModelInput:
         self._salt = salt
 
     def to_json(self) -> dict[str, Any]:
-        """Return the input without its secret and unserializable arguments."""
+        """Return the input without the arguments that are unlogged, contain a secret, or are unserializable."""
         logged = {name: value for name, value in self._raw_arguments.items() if name not in self._serializer.unlogged}
         return {name: as_json for name, value in logged.items() if (as_json := to_json_value(value)) is not UNSET}
 
@@ -294,7 +293,7 @@ class _ModelInput:
 def to_json_value(value: Any) -> Any:
     """Return the value as JSON, or UNSET if it is not serializable."""
     try:
-        return value if type(value) in _JSON_SCALARS else json.loads(as_bytes([value]))[0]
+        return value if type(value) in JSON_SCALARS else json.loads(as_bytes([value]))[0]
     except NoBodyError:
         return UNSET
 
@@ -307,7 +306,7 @@ def fingerprint_arguments(tool: FencedTool, stored: StoredArguments) -> str:
         for name, as_json in stored.explicit.items()
         if name not in defaults or to_json_value(defaults[name]) != as_json
     }
-    # Secrets and a method's `self` are stored only as digests. What the LLM sent is no argument, so it is skipped.
+    # Add the digests of secrets and of a method's `self`, but not that of the LLM's raw input.
     significant |= {name: digest for name, digest in stored.digests.items() if name != NORMALIZED_INPUT_KEY}
     # Objects of two classes may have the same JSON, so include the type metadata that names classes.
     class_metadata = {name: shape for name, shape in stored.shapes.items() if get_snapshot(shape)}
@@ -332,8 +331,7 @@ def fingerprint_target(tool: FencedTool, arguments: bytes) -> bytes:
     """
     stored = StoredArguments.parse(arguments)
     for name, old_default in stored.defaults.items():
-        if old_default is None:  # it could not be logged
-            continue
-        if old_default != tool.parameters.stored_defaults.get(name, old_default):
+        # None means that the default could not be logged.
+        if old_default is not None and old_default != tool.parameters.stored_defaults.get(name, old_default):
             stored.explicit[name] = old_default.as_json
     return fingerprint_arguments(tool, stored).encode()

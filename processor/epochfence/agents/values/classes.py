@@ -9,6 +9,7 @@ from weakref import WeakValueDictionary
 from epochfence.compat.import_paths import MOVED
 from epochfence.system.annotations import get_raw_annotations
 
+JSON_SCALARS = (str, int, float, bool, type(None))
 NO_DEFAULT: Any = MISSING
 DYNAMIC_DEFAULT: Any = object()
 """Sentinel for a default factory that may return a different value each time."""
@@ -41,7 +42,7 @@ def _is_model(cls: type) -> bool:
 def get_field_values(value: Any) -> dict[str, Any] | None:
     """Return the fields of a Pydantic model or dataclass instance, or None for any other value."""
     if _is_model(type(value)):
-        # dict() would call a field that is named `keys`.
+        # dict() prefers a `keys` method to iteration, and would mistake a field named `keys` for one.
         return dict(value if callable(getattr(value, "keys", None)) else iter(value))
     if is_dataclass(value) and not isinstance(value, type):
         return {field.name: getattr(value, field.name) for field in fields(value)}
@@ -76,15 +77,11 @@ def _get_hints(cls: type) -> dict[str, Any]:
 def _get_model_default(field: Any) -> Any:
     if field.default_factory is not None:
         return _get_factory_default(field.default_factory)
-    if field.is_required():
-        return NO_DEFAULT
-    return field.default
+    return NO_DEFAULT if field.is_required() else field.default
 
 
 def _get_dataclass_default(field: Any) -> Any:
-    if field.default_factory is MISSING:
-        return field.default
-    return _get_factory_default(field.default_factory)
+    return field.default if field.default_factory is MISSING else _get_factory_default(field.default_factory)
 
 
 def _get_factory_default(factory: Any) -> Any:
@@ -135,7 +132,7 @@ def find_class(name: str, namespace: Mapping[str, Any]) -> type | None:
     module, _, path = name.partition(":")
     modules = _MAIN_MODULE_NAMES if module in _MAIN_MODULE_NAMES else (resolve_moved_module(module),)
     candidates = [_resolve_path(sys.modules.get(module_name), path) for module_name in modules]
-    if "<locals>" in path:
+    if "<locals>" in path:  # for a local class, prefer the cache to a class of the same name in `namespace`
         candidates.append(_CLASS_BY_NAME.get(name))
     candidates += [namespace.get(get_short_name(name)), _CLASS_BY_NAME.get(name)]
     return next((cls for cls in candidates if isinstance(cls, type)), None)

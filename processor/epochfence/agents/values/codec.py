@@ -64,33 +64,6 @@ def resolve_annotation(function: Callable[..., Any], name: str) -> Any:
         return Any
 
 
-class _AnnotationValidator:
-    def __init__(self, annotation: Any) -> None:
-        self.annotation = annotation
-
-    @cached_property
-    def _adapter(self) -> "TypeAdapter[Any] | None":
-        with suppress(Exception):  # Pydantic has no schema for it
-            return None if self.annotation in (Any, object) else create_adapter(self.annotation)
-        return None
-
-    def validate(self, value: Any, fallback_json: Any = _NO_FALLBACK) -> Any:
-        """Convert `value` to the annotated type, or return _INVALID.
-
-        A strict model rejects a Python string for a date, but accepts it in JSON. So `fallback_json` is tried next.
-        """
-        if (type(value) is self.annotation and type(value) in JSON_PRIMITIVES) or self._adapter is None:
-            return value
-        attempts = [partial(self._adapter.validate_python, value)]
-        if fallback_json is not _NO_FALLBACK:
-            attempts.append(partial(self._adapter.validate_json, json.dumps(fallback_json)))
-        for validate in attempts:
-            for options in _VALIDATION_OPTIONS:
-                with suppress(Exception):
-                    return validate(**options)
-        return _INVALID
-
-
 class StoredValue(NamedTuple):
     """A serialized value. Its repr is hashed into the log, so the class and its fields cannot be renamed."""
 
@@ -143,8 +116,10 @@ class ValueCodec:
         return resolve_annotation(self._function, self._name)
 
     @cached_property
-    def _validator(self) -> _AnnotationValidator:
-        return _AnnotationValidator(self.annotation)
+    def _adapter(self) -> "TypeAdapter[Any] | None":
+        with suppress(Exception):  # Pydantic has no schema for it
+            return None if self.annotation in (Any, object) else create_adapter(self.annotation)
+        return None
 
     @cached_property
     def is_annotated(self) -> bool:
@@ -172,7 +147,7 @@ class ValueCodec:
 
         # Try ANNOTATION, except for bytes, whose base64 Pydantic would not decode.
         if not has_bytes(shape):
-            validated = self._validator.validate(as_json, fallback_json=as_json)
+            validated = self._validate(as_json, fallback_json=as_json)
             if _is_strictly_equal(validated, value):
                 return StoredValue(as_json, None, _PLAIN_JSON_TAG if is_plain_json else compute_type_tag(validated))
 
@@ -202,10 +177,8 @@ class ValueCodec:
         value = unpack_value(as_json, shape)
         if encoding is _Encoding.SHAPE:
             return value
-        if has_bytes(shape):  # the JSON holds them in base64, so it is no fallback
-            validated = self._validator.validate(value)
-        else:
-            validated = self._validator.validate(value, fallback_json=as_json)
+        fallback_json = _NO_FALLBACK if has_bytes(shape) else as_json  # the JSON holds bytes in base64
+        validated = self._validate(value, fallback_json)
         return value if validated is _INVALID else validated
 
     def deserialize_checked(self, stored: StoredValue) -> Any:
@@ -215,10 +188,10 @@ class ValueCodec:
         if encoding is _Encoding.ANNOTATION:
             if as_json is None:
                 return None
-            value = self._validator.validate(as_json, fallback_json=as_json)
+            value = self._validate(as_json, fallback_json=as_json)
             _require_same_json(value, as_json)
         elif encoding is _Encoding.SHAPE_THEN_ANNOTATION and has_bytes(shape):
-            value = self._validator.validate(unpack_value(as_json, shape))
+            value = self._validate(unpack_value(as_json, shape))
             _require_same_json(value, as_json)
         else:
             # The annotation is either not used, or did not reproduce this value even when it was logged.
@@ -229,13 +202,29 @@ class ValueCodec:
 
     def normalize(self, as_json: Any) -> Any:
         """Round-trip JSON through the current annotation, if that accepts it."""
-        value = self._validator.validate(as_json, fallback_json=as_json)
+        value = self._validate(as_json, fallback_json=as_json)
         if value is _INVALID:
             return as_json
         try:
             return pack_value(value)[0]
         except NoBodyError:
             return as_json
+
+    def _validate(self, value: Any, fallback_json: Any = _NO_FALLBACK) -> Any:
+        """Convert `value` to the annotated type, or return _INVALID.
+
+        A strict model rejects a Python string for a date, but accepts it in JSON. So `fallback_json` is tried next.
+        """
+        if (type(value) is self.annotation and type(value) in JSON_PRIMITIVES) or self._adapter is None:
+            return value
+        attempts = [partial(self._adapter.validate_python, value)]
+        if fallback_json is not _NO_FALLBACK:
+            attempts.append(partial(self._adapter.validate_json, json.dumps(fallback_json)))
+        for validate in attempts:
+            for options in _VALIDATION_OPTIONS:
+                with suppress(Exception):
+                    return validate(**options)
+        return _INVALID
 
 
 def _store_snapshot(as_json: Any, snapshot: Snapshot) -> StoredValue:

@@ -12,9 +12,8 @@ from decimal import Decimal, InvalidOperation
 from enum import Enum
 from typing import Any
 
-from epochfence.agents.values.classes import get_field_values, get_tuple_fields, has_default_value
+from epochfence.agents.values.classes import JSON_SCALARS, get_field_values, get_tuple_fields, has_default_value
 
-_JSON_SCALARS = (str, int, float, bool, type(None))
 _NO_VALUE: Any = object()
 """Replaces `value` where a custom serializer's JSON does not mirror the Python structure."""
 
@@ -75,7 +74,7 @@ def _is_equal_decimal(stored: Any, value: Any) -> bool:
 def _may_be_retyped(stored: Any, current: Any, value: Any) -> bool:
     if stored is None or current is None:
         return False
-    if type(value) not in _JSON_SCALARS:  # a datetime, say, may have been a string in another format
+    if type(value) not in JSON_SCALARS:  # a datetime, say, may have been a string in another format
         return True
     return type(stored) is not type(current) and {type(stored), type(current)} != {int, float}
 
@@ -120,8 +119,7 @@ def _diff_fields(stored: dict[str, Any], current: dict[str, Any], value: Any) ->
             continue
         field_value = fields.get(name, _NO_VALUE)
         if isinstance(stored[name], int | float) and (field_value == stored[name]) is True:  # `==` may give an array
-            # Dataclasses do not coerce, so a float or Decimal field may have been logged as an int.
-            continue
+            continue  # dataclasses do not coerce, so a float or Decimal field may have been logged as an int
         diffs = set(iter_differences(stored[name], current[name], field_value))
         if Difference.VALUE_CHANGED in diffs and has_default_value(value, name):
             diffs = {Difference.DEFAULT_CHANGED}
@@ -131,6 +129,4 @@ def _diff_fields(stored: dict[str, Any], current: dict[str, Any], value: Any) ->
 def _classify_new_field(value: Any, name: str, current: Any) -> Difference:
     if not has_default_value(value, name):
         return Difference.ADDED
-    if current is None:
-        return Difference.ADDED_NONE
-    return Difference.ADDED_DEFAULT
+    return Difference.ADDED_NONE if current is None else Difference.ADDED_DEFAULT

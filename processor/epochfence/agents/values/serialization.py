@@ -1,12 +1,7 @@
 """Convert Python values to JSON for the log, and restore them with their original types.
 
-`pack_value` returns the JSON and a *shape*, which records the types that JSON loses. `unpack_value` reverses it:
-
-    value  {"price": Decimal("1.50"), "count": 2}
-    JSON   {"price": "1.50", "count": 2}
-    shape  {"dict": {"price": "Decimal"}}
-
-A shape is None for plain JSON, a string for a leaf, and `{container type: {key or index: shape}}` for a container.
+`pack_value` returns the JSON and a *shape*, which records the types that JSON loses: `{"price": Decimal("1.50")}` gives
+`{"price": "1.50"}` and `{"dict": {"price": "Decimal"}}`. `unpack_value` reverses it. `shapes` defines the format.
 """
 
 import base64
@@ -22,13 +17,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
-from epochfence.agents.values.classes import (
-    find_class,
-    get_class_fields,
-    get_field_values,
-    is_secret,
-    register_class,
-)
+from epochfence.agents.values.classes import find_class, get_class_fields, get_field_values, is_secret, register_class
 from epochfence.agents.values.differences import Difference
 from epochfence.agents.values.shapes import (
     BYTES,
@@ -87,9 +76,8 @@ def pack_value(value: Any, *, with_classes: bool = False) -> tuple[Any, Shape]:
         return as_json, ({"dict": shapes} if shapes else None)
     if COLLECTION_TYPES.get(cls.__name__) is cls:
         items = sorted(value, key=_encode_for_sorting) if cls in (set, frozenset) else value
-        as_json, shapes = _pack_fields(
-            {str(index): item for index, item in enumerate(items)}, with_classes=with_classes
-        )
+        by_index = {str(index): item for index, item in enumerate(items)}
+        as_json, shapes = _pack_fields(by_index, with_classes=with_classes)
         is_plain_json = cls is list and not shapes
         return list(as_json.values()), (None if is_plain_json else {cls.__name__: shapes})
     if with_classes and (packed_instance := _pack_instance(value)) is not None:
@@ -121,14 +109,12 @@ def _pack_instance(value: Any) -> tuple[Any, Shape] | None:
     if is_secret(value):
         return None, OMITTED
     cls = type(value)
-    fields: dict[str, Any] | None
     fields = {"value": value.value} if isinstance(value, Enum) else get_field_values(value)
     if fields is None:
         return None
     excluded = {name for name, field in getattr(cls, "model_fields", {}).items() if field.exclude}
-    as_json, shapes = _pack_fields(
-        {name: None if name in excluded else fields[name] for name in fields}, with_classes=True
-    )
+    redacted = {name: None if name in excluded else fields[name] for name in fields}
+    as_json, shapes = _pack_fields(redacted, with_classes=True)
     return as_json, {CLASS_PREFIX + register_class(cls): shapes | dict.fromkeys(excluded, OMITTED)}
 
 
@@ -178,14 +164,10 @@ def _construct_instance(name: str, fields: dict[str, Any], namespace: Mapping[st
     for field in declared:
         object.__setattr__(instance, field, fields.get(field))
     if is_model:
-        _set_pydantic_state(instance, fields, extra)
+        object.__setattr__(instance, "__pydantic_fields_set__", {*fields, *extra})
+        if extra:
+            instance.__pydantic_extra__.update(sorted(extra.items()))
     return instance
-
-
-def _set_pydantic_state(model: Any, fields: dict[str, Any], extra: dict[str, Any]) -> None:
-    object.__setattr__(model, "__pydantic_fields_set__", {*fields, *extra})
-    if extra:
-        model.__pydantic_extra__.update(sorted(extra.items()))
 
 
 def create_adapter(cls: Any) -> "TypeAdapter[Any]":

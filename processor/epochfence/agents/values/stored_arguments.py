@@ -30,6 +30,7 @@ TYPES_KEY = "@types"
 SECRETS_DIGEST_KEY = "@unlogged"
 INSTANCE_KEY = "@object"
 NORMALIZED_INPUT_KEY = "@asked"
+_DIGEST_KEYS = (SECRETS_DIGEST_KEY, INSTANCE_KEY, NORMALIZED_INPUT_KEY)
 _FORMAT_KEY = "@format"
 _SIGNATURE_KEY = "@signature"
 _DEFAULTS_KEY = "@defaults"
@@ -55,9 +56,7 @@ class StoredArguments:
     def parse(cls, body: bytes | None) -> "StoredArguments":
         logged = parse_json_object(body)
         stored = cls({key: value for key, value in logged.items() if not key.startswith("@")})
-        stored.digests = {
-            key: logged[key] for key in (SECRETS_DIGEST_KEY, INSTANCE_KEY, NORMALIZED_INPUT_KEY) if key in logged
-        }
+        stored.digests = {key: logged[key] for key in _DIGEST_KEYS if key in logged}
         metadata = logged.get(TYPES_KEY, {})
         stored.format = metadata.get(_FORMAT_KEY, _LEGACY_FORMAT)
         if stored.has_newer_format:

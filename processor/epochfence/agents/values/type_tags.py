@@ -13,9 +13,7 @@ from collections.abc import Collection, Iterator, Mapping, Set
 from enum import Enum
 from typing import Any
 
-from epochfence.agents.values.classes import get_field_values, get_tuple_fields
-
-_JSON_SCALARS = (str, int, float, bool, type(None))
+from epochfence.agents.values.classes import JSON_SCALARS, get_field_values, get_tuple_fields
 
 
 def compute_type_tag(value: Any) -> str:
@@ -44,7 +42,7 @@ def has_enum(value: Any) -> bool:
 
 def _describe_types(value: Any, path: str, classes: set[str]) -> Iterator[str]:
     """Yield a line for each non-JSON part, and add the names of enums, models and dataclasses to `classes`."""
-    if type(value) in _JSON_SCALARS:
+    if type(value) in JSON_SCALARS:
         return
     fields = get_field_values(value)
     if isinstance(value, Enum):
@@ -67,7 +65,7 @@ def _describe_types(value: Any, path: str, classes: set[str]) -> Iterator[str]:
 
 def _describe_key_type(key: Any, path: str, classes: set[str]) -> Iterator[str]:
     """Describe a dict key. JSON keys are strings, so even a number's type must be recorded."""
-    if type(key) in _JSON_SCALARS and type(key) is not str:
+    if type(key) in JSON_SCALARS and type(key) is not str:
         yield f"{path} key {type(key).__name__}"
     yield from _describe_types(key, f"{path} key", classes)
 
@@ -76,7 +74,7 @@ def _iter_children(value: Any) -> Iterator[tuple[object, Any]]:
     """Yield (path segment, item) for each item of a container."""
     if isinstance(value, Mapping):
         for key, item in value.items():
-            yield key if type(key) in _JSON_SCALARS else "", item
+            yield key if type(key) in JSON_SCALARS else "", item
     elif isinstance(value, Set):
         yield from (("", item) for item in value)
     elif isinstance(value, list | tuple):

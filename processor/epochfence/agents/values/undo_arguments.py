@@ -71,8 +71,7 @@ class UndoArguments(dict[str, Any]):
 
     def pop(self, name: str, *default: Any) -> Any:
         if name in self or not default:
-            # Raises if the value is unrecoverable.
-            self[name]
+            self[name]  # raises if the value is unrecoverable
         return super().pop(name, *default)
 
     def copy(self) -> dict[str, Any]:
