@@ -212,11 +212,10 @@ class FrameworkExecution:
         if isinstance(answer, ErrorAnswer):  # the framework reports a failure, although the function has run
             self.error = AnsweredWithError(str(unwrap_result(answer)))
             raise self.error
-        codec = self.tool.parameters.codecs["return"]
-        stored, _ = serialize_result(codec, self.returned)
-        payload = stored | ({} if answer is self.returned else {_ANSWER: answer})
-        is_refusal = self.tool.refused
-        if is_refusal is not None and is_refusal(self.returned):  # say it returned "sold out"
+        payload, _ = serialize_result(self.tool.parameters.codecs["return"], self.returned)
+        if answer is not self.returned:
+            payload[_ANSWER] = answer
+        if self.tool.refused is not None and self.tool.refused(self.returned):  # say it returned "sold out"
             raise NoEffect(payload)
         return payload
 
@@ -236,8 +235,7 @@ class FrameworkExecution:
 
     def _translate_error(self, error: BaseException) -> BaseException:
         """Return what to raise to the runtime: NoEffect ends the call, while any other error leaves it in doubt."""
-        may_have_effect = self._raised_undeclared_error or self._has_returned
-        if may_have_effect:
+        if self._raised_undeclared_error or self._has_returned:  # there may be an effect
             return error
         if isinstance(error, self._interrupt_types):
             return NoEffect({NEEDS_USER_INPUT: True})

@@ -130,9 +130,7 @@ def _get_referents(callback: Any) -> list[object]:
     if isinstance(callback, partial):  # from `wait_for`
         return list(callback.args)
     if inspect.isfunction(callback):  # from `gather`, `wait`, `shield`, `to_thread` and `run_coroutine_threadsafe`
-        if str(callback.__module__).startswith("asyncio."):
-            return _get_closure_values(callback)
-        return []
+        return _get_closure_values(callback) if str(callback.__module__).startswith("asyncio.") else []
     owner = getattr(callback, "__self__", None)
     if isinstance(owner, asyncio.TaskGroup):
         return [getattr(owner, "_on_completed_fut", None)]

@@ -4,11 +4,8 @@ Both blocks group tool calls: a step supplies their ids, and a transaction undoe
 block in a context variable. If a generator yields inside a transaction, that variable stays set for its *consumer*,
 the code that iterates it, whose own calls would wrongly be rolled back too.
 
-1. On entry, `find_block_frame` finds the frame with the `with` statement, and a `WithStatement` is created for it.
-2. Before it trusts the variable, a tool call checks `WithStatement.is_caller_outside`.
-
-Some generators yield precisely so that other code runs inside their block: context managers, fixtures and injected
-dependencies. Step 1 skips their frames.
+So a call checks `WithStatement.is_caller_outside` before it trusts the variable. But some generators yield precisely so
+that other code runs inside their block: context managers, fixtures and dependencies. `find_block_frame` skips those.
 """
 
 import asyncio

@@ -160,10 +160,8 @@ class CallScope(NamedTuple):
     @property
     def exclusive_run(self) -> ExclusiveRun | None:
         """The enclosing agent run, if it must start no more calls once a newer run takes over its conversation."""
-        # A tool that has started may complete, with all its nested calls.
-        is_inside_started_tool = self.running_tool_depth > 0
-        if not self.model_tool_calls or is_inside_started_tool:
-            return None
+        if not self.model_tool_calls or self.running_tool_depth > 0:
+            return None  # a tool that has started may complete, with all its nested calls
         return self.model_tool_calls[0].call.exclusive_run
 
     @property
@@ -298,12 +296,11 @@ def enter_step(
     fence: FenceInterface, identity: CallIdentity, *, deduplicate: bool, undo_if_cancelled: bool = False
 ) -> Iterator[None]:
     """Implement `fence.step`. With `deduplicate`, a second identical call in the block gets the first one's result."""
-    conversation_id = identity.scope
     parent_scope = get_parent_scope()
     salted_identity = identity if parent_scope is None else parent_scope.apply_salt(identity)
     numbering = CallNumbering(lambda: salted_identity, deduplicate=deduplicate)
     scope = _derive_scope(
-        parent_scope, fence, numbering, lambda: conversation_id, tool_call_id=str(identity.tool_call_id)
+        parent_scope, fence, numbering, lambda: identity.scope, tool_call_id=str(identity.tool_call_id)
     )
     abort_callbacks: set[Callable[[], None]] = set()
     if undo_if_cancelled:
@@ -343,8 +340,7 @@ def create_model_call_scope(fence: FenceInterface, call: ModelCall) -> CallScope
         parent_scope, fence, numbering, get_conversation, model_tool_calls=calls, is_model_tool_call=True, blocks=()
     )
     if parent_calls:
-        hashed_call_id, _, _ = scope.path[-1]
-        parent_calls[-1].sub_agent_call_hashes.add(hashed_call_id)
+        parent_calls[-1].sub_agent_call_hashes.add(scope.path[-1].site_id)
     return scope
 
 
@@ -382,8 +378,7 @@ def _create_scope_under_call(
 ) -> CallScope:
     def nested_identity() -> CallIdentity:
         # A tool that pauses for user input resumes as a new call, but its nested calls must keep their ids.
-        original_call = execution.lineage
-        return _derive_nested_identity(original_call.call_id, label=name)
+        return _derive_nested_identity(execution.lineage.call_id, label=name)  # `lineage` is the original call
 
     numbering = CallNumbering(nested_identity, deduplicate=False)
     scope = _derive_scope(

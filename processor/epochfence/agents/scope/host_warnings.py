@@ -12,7 +12,7 @@ context variable, which threads and generators can make misleading:
         await pay()             # 2. not undone, unless the transaction has `covers_reader=True`
         create_task(notify())   # 3. cannot be traced to the reader, so it joins the transaction
 
-Each call runs `warn_if_scope_ambiguous`. Cases 1 and 2 are also counted, for the error of a transaction that fails.
+Cases 1 and 2 are also counted, for the error of a transaction that fails.
 """
 
 import threading

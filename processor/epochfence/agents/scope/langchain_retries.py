@@ -1,4 +1,4 @@
-"""Detects when LangChain middleware retries a tool, so that the retry does not repeat the tool's effects.
+"""Detect when LangChain middleware retries a tool, so that the retry does not repeat the tool's effects.
 
 Suppose a tool calls the fenced function `book`, then raises, and is retried. The second `book` must count as the same
 call. But retry middleware inside `FenceMiddleware` loops without returning to it. Only LangChain's `on_tool_start`

@@ -1,7 +1,7 @@
 """Decide what to roll back and what to return once a framework has handled a model's tool call.
 
 A framework can time out or fail after a fenced function has started, or swallow its `NotDone` (the error for a call
-without a result). A fenced call is *direct* if it is the tool that the model requested, not one called by that tool.
+without a result). The model requested at most one of the fenced tools. The others were called by that tool.
 """
 
 from typing import Any
@@ -20,7 +20,7 @@ def find_undelivered_calls(model_call: ModelToolCallState, result: Any, error: E
     if model_call.fatal_error is not None or isinstance(error, model_call.call.asks):
         return []
     model_call.has_failed = error is not None or isinstance(result, ErrorAnswer)
-    # A framework that retries the tool makes several direct calls. Only the last one's result would reach the model.
+    # A framework that retries the tool calls it several times. Only the last call's result would reach the model.
     last_requested = [call for call in model_call.fenced_calls if call.is_requested_by_model][-1:]
     if not model_call.has_failed:
         return [call for call in last_requested if call.is_abandoned]  # the framework stopped waiting for it
@@ -40,16 +40,13 @@ def get_result_or_raise(
     requested_calls = (call for call in model_call.fenced_calls if call.is_requested_by_model)
     last_call = next(reversed(list(requested_calls) or model_call.fenced_calls), None)
     model_call.fenced_calls = []  # breaks a reference cycle
-    if last_call is not None and last_call.error_for_model is not None:
+    if last_call is not None and (not_done := last_call.error_for_model) is not None:
         # The model must learn of a possible effect, even if the framework swallowed the error.
-        may_have_effect = last_call.is_requested_by_model and not last_call.error_for_model.is_without_effect
+        may_have_effect = last_call.is_requested_by_model and not not_done.is_without_effect
         # A failure that the framework returned instead of raising has no exception chain, so blame the last call.
-        is_likely_cause = (
-            last_call.is_requested_by_model or _is_caused_by(error, last_call.error_for_model) or error is None
-        )
-        explains_failure = model_call.has_failed and is_likely_cause
-        if may_have_effect or explains_failure:
-            raise last_call.error_for_model from last_call.error_for_model.__cause__
+        is_likely_cause = last_call.is_requested_by_model or _is_caused_by(error, not_done) or error is None
+        if may_have_effect or (model_call.has_failed and is_likely_cause):
+            raise not_done from not_done.__cause__
     if error is not None:
         raise error
     return unwrap_result(result)

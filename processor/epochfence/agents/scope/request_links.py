@@ -39,9 +39,9 @@ def link_to_enclosing_calls(
 def _build_note(scope: CallScope, tool_name: str, *, is_requested_by_model: bool) -> dict[str, Any]:
     if scope.model_tool_calls:
         note = build_model_call_metadata(scope.path, scope.running_tool_depth, is_direct=is_requested_by_model)
-        find_user_turn = scope.model_tool_calls[0].call.turn
-        user_turn = None if find_user_turn is None else find_user_turn()
-        return note if user_turn is None else note | user_turn.to_fields(scope.conversation() or "")
+        find_turn = scope.model_tool_calls[0].call.turn
+        turn = None if find_turn is None else find_turn()
+        return note if turn is None else note | turn.to_fields(scope.conversation() or "")
     # An application without a framework adapter passes the model's tool call id to `fence.step`.
     if scope.tool_call_id is not None and scope.running_tool is None:
         return build_step_metadata(scope.tool_call_id, tool_name)

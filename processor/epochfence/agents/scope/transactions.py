@@ -1,12 +1,9 @@
 """The context manager behind `fence.transaction`: a `with` block whose calls are undone together if it fails.
 
 If the block books a flight and then raises, the flight is cancelled. `Transaction` does that work on the fence's event
-loop. This module drives it from the user's thread or task, through a `RuntimeBridge`:
+loop. This module drives it from the user's thread or task, through a `RuntimeBridge`.
 
-1. `_begin` logs the transaction as an outer call, in which the block's calls will be nested.
-2. `_open_block` sets a context variable to a new `CallScope`, through which those calls find it.
-3. On exit, `_close_block` resets that variable, and `Transaction.end` commits or rolls back.
-4. `_report_outcome` raises if the commit failed. If the block itself raised, it notes there what was undone.
+The transaction is logged as an outer call. The block's calls find it through the current `CallScope`, and nest in it.
 
 A committed transaction may be repeated, say after a crash. Its calls then return their stored results, and there is
 nothing to commit or roll back.
@@ -143,8 +140,7 @@ class TransactionBlock:
         assert self._block is not None
         self._block.close()
         self._outside_calls.on_exit(self._block.statement, self._transaction, error)
-        # Break the reference cycle through the task's exception.
-        self._transaction.future_of_block = None
+        self._transaction.future_of_block = None  # breaks the reference cycle through the task's exception
         del self._bridge.outside_call_counts_by_transaction[self]
 
     def _exit_repeated(self, error: BaseException | None) -> None:
