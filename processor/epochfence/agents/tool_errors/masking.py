@@ -1,9 +1,7 @@
 """Mask credentials in an exception's arguments and attributes before they are logged, preserving their structure.
 
-A tool takes an SDK client as an `unlogged` argument, but its error echoes the client's API key. So `serialize_error`:
-
-1. Calls `collect_secret_fragments`, which cuts the client's possible secrets into short, overlapping pieces.
-2. Calls `Mask.apply` on each field. It hides those pieces, and whatever has a credential's pattern or field name.
+A tool takes an SDK client as an `unlogged` argument, but its error echoes the client's API key. The client's possible
+secrets are cut into short, overlapping *fragments*. `Mask` hides them, and all that looks or is named like a secret.
 """
 
 import json

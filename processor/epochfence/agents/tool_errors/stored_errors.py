@@ -20,7 +20,7 @@ from enum import Enum, auto
 from typing import Any
 
 from epochfence.agents.tool_errors.masking import Mask, TextPolicy, collect_secret_fragments, get_attributes
-from epochfence.agents.tool_errors.stored_responses import serialize_response, serialize_status
+from epochfence.agents.tool_errors.stored_responses import serialize_response
 from epochfence.agents.values.serialization import pack_value
 from epochfence.agents.values.shapes import Shape, needs_annotation
 from epochfence.clients.bodies import NoBodyError, as_bytes
@@ -84,24 +84,20 @@ def serialize_error(
 
     response = extract_http_response(error)
     mask = Mask(headers=None if response is None else response.headers)
-    nested_error_text: TextPolicy
     if unlogged is _Unlogged.CLIENTS:
-        mask = replace(
-            mask, fragments=collect_secret_fragments(unlogged_values), text_policy=_choose_text_policy(error)
-        )
+        fragments = collect_secret_fragments(unlogged_values)
+        mask = replace(mask, fragments=fragments, text_policy=_choose_text_policy(error))
+        nested_error_mask = replace(mask, text_policy="codes")
         stored |= _serialize_simple_fields(error, mask)
-        nested_error_text = "codes"
     else:
+        nested_error_mask = mask
         stored["message"] = format_error_for_model(error)
         stored |= _serialize_simple_fields(error, mask if is_from_backend else None)
-        nested_error_text = "all"
 
     # These parts have their own keys, which older releases ignore.
     optional_parts = {
-        "objects": _serialize_object_fields(
-            error, mask, include_nested_errors=logs_messages, nested_error_text=nested_error_text
-        ),
-        "response": serialize_response(error, mask) if logs_messages else serialize_status(error),
+        "objects": _serialize_object_fields(error, mask, nested_error_mask if logs_messages else None),
+        "response": serialize_response(error, mask if logs_messages else None),
     }
     return stored | {key: part for key, part in optional_parts.items() if part}
 
@@ -158,7 +154,7 @@ def _serialize_class(error: BaseException) -> dict[str, Any]:
 
 def _serialize_status_only(error: BaseException) -> dict[str, Any]:
     """Serialize the response's status, and the attributes that repeat it, such as `error.status_code`."""
-    response = serialize_status(error)
+    response = serialize_response(error, mask=None)
     if response is None:
         return {}
     status = response["status"]
@@ -178,15 +174,13 @@ def _serialize_simple_fields(error: BaseException, mask: Mask | None) -> dict[st
     return {"args": args, "shape": shape, "fields": fields}
 
 
-def _serialize_object_fields(
-    error: BaseException, mask: Mask, *, include_nested_errors: bool, nested_error_text: TextPolicy
-) -> dict[str, Any]:
-    """Serialize the attributes that hold another exception, a Stripe object, or a custom class such as an enum."""
+def _serialize_object_fields(error: BaseException, mask: Mask, nested_error_mask: Mask | None) -> dict[str, Any]:
+    """Serialize the attributes that hold a Stripe object, a custom class or, given a mask for it, an exception."""
     objects: dict[str, Any] = {}
     for name, value in _get_fields(error).items():
         if isinstance(value, BaseException):
-            if include_nested_errors:
-                objects[name] = {"error": _serialize_nested_error(value, replace(mask, text_policy=nested_error_text))}
+            if nested_error_mask is not None:
+                objects[name] = {"error": _serialize_nested_error(value, nested_error_mask)}
         elif "stripe.StripeObject" in get_mro_names(value):
             if packed := _try_pack(value.to_dict(), mask):
                 json_value, _ = packed
@@ -199,9 +193,8 @@ def _serialize_object_fields(
 
 
 def _serialize_nested_error(error: BaseException, mask: Mask) -> dict[str, Any]:
-    return (
-        _serialize_class(error) | _serialize_simple_fields(error, mask) | {"response": serialize_response(error, mask)}
-    )
+    stored = _serialize_class(error) | _serialize_simple_fields(error, mask)
+    return stored | {"response": serialize_response(error, mask)}
 
 
 def _get_fields(error: BaseException) -> dict[str, Any]:
@@ -211,9 +204,8 @@ def _get_fields(error: BaseException) -> dict[str, Any]:
 
 def _try_pack(value: Any, mask: Mask | None, name: str = "", *, with_classes: bool = False) -> _Packed | None:
     """Mask and pack a value, or return None if it cannot be stored. `with_classes` adds class names to the shape."""
-    # Do not consume a stream that the caller may still read, such as the body of a urllib error.
     if isinstance(value, Iterator):
-        return None
+        return None  # do not consume a stream that the caller may still read, such as the body of a urllib error
     with suppress(NoBodyError, RecursionError):
         json_value, shape = pack_value(value if mask is None else mask.apply(value, name), with_classes=with_classes)
         if mask is not None and (with_classes or needs_annotation(shape)):

@@ -61,10 +61,6 @@ class StoredResponse(StoredMapping):
         return json.loads(self.text)
 
 
-def serialize_status(error: BaseException) -> dict[str, Any] | None:
-    return serialize_response(error, mask=None)
-
-
 def serialize_response(error: BaseException, mask: Mask | None) -> dict[str, Any] | None:
     """Return the error's response as JSON, if any. `mask` redacts the reason, headers and body; None omits them."""
     summary = extract_http_response(error)
