@@ -11,9 +11,6 @@ The log holds the processor's decision on each event about a call. For a booking
 Attempts are numbered by *epoch*. The late answer is from a stale epoch, and leaves an *orphaned effect*: a booking that
 nobody waits for. So rejected events matter to users too.
 
-A timely answer makes the call DONE, or FAILED if the tool had no effect. The call NEEDS_A_PERSON when an effect may
-remain and no further undo will be dispatched: the attempts have run out, or the effect came after the last undo.
-
 A tool with `in_doubt="finish"` is not undone after a timeout. While `is_finishing` is set, the call stays RUNNING and
 the agent tries to get an answer. If the agent or an operator resolves to keep the effect, the call ends as KEPT.
 
@@ -103,7 +100,7 @@ class CallView(CallData):
         self.tool = decision.tool or self.tool
         self.status = decision.status
         self.live_epoch = decision.live_epoch
-        self.unsettled = decision.unsettled  # an orphaned effect still awaits its undo
+        self.unsettled = decision.unsettled
         if decision.verdict is Verdict.COMMIT:
             # Old processors discard the arguments at this point, which rules out a later undo.
             self.lost_arguments = self.has_arguments and late_effects.drops_arguments_on_commit(decision)
@@ -118,7 +115,6 @@ class CallView(CallData):
         if decision.reason is Reason.OVERSIZED:
             self.given_up_why = self.given_up_why or ReasonCode.RESULT_TOO_LARGE.value
         if decision.orphaned_effect:
-            # Sets `is_reported` if the call has committed and this decision dispatches no undo.
             late_effects.mark_reported_if_no_undo_follows(self, decision)
         if not self._adds_information(decision):
             return
@@ -127,7 +123,7 @@ class CallView(CallData):
         self.answered_at_ms = decision.input.timestamp_ms
         self.tool_error = None
         self.did_not_start = False
-        if self.KEEPS_BODIES:  # payloads may be large, so a subclass must opt in
+        if self.KEEPS_BODIES:
             self.answer = payload or self.answer
         if decision.outcome is Outcome.UNKNOWN:
             self.tool_error = _describe_error(decision)
@@ -194,8 +190,7 @@ class CallView(CallData):
     def _store_arguments_and_answer(self, dispatch: Dispatch) -> None:
         self.arguments = self.arguments or dispatch.arguments
         newest_answer = dispatch.evidence  # an undo is told what the tool answered
-        is_answer_from_finishing = self.answer_source is not None
-        if is_answer_from_finishing:
+        if self.answer_source is not None:  # finishing got the answer
             self.answer = newest_answer or self.answer  # the stored one may be an earlier attempt's error
         else:
             self.answer = self.answer or newest_answer
@@ -203,8 +198,7 @@ class CallView(CallData):
     def _next_state(self, decision: Decision) -> State | None:
         """Return the new state, or None to leave it unchanged.
 
-        `state_after` maps a single decision as the module docstring describes. It returns None for a rejection without
-        an orphaned effect, and for the Timeout before a manual resolution. Three cases also depend on the history.
+        `state_after` sees only one decision. The three cases below also depend on the earlier ones.
         """
         state = state_after(decision)
         if state is None and self.state is State.KEPT and decision.reason is Reason.DOUBLE_COMPENSATION:

@@ -30,7 +30,7 @@ from epochfence.stories.narrative import (
 )
 from epochfence.stories.states import State
 
-_LONG_NUMBERS = re.compile(r"\b(?=\w*[0-9])\w{4,}(?:-\w+)*")
+_LONG_NUMBERS = re.compile(r"\b(?=\w*[0-9])\w{4,}(?:-\w+)*")  # any word of four or more characters with a digit
 _CALL_ID_IN_REFUSAL = re.compile(r" \(\S*/\S*\)(?= was not undone)")  # as in "book (shop/17) was not undone"
 _LATE_NOUN_BY_OUTCOME: dict[Outcome | None, str] = {Outcome.SUCCESS: "a late effect", Outcome.UNKNOWN: "a late error"}
 _TEXT_BY_GIVE_UP_CAUSE: dict[str | None, str] = {
@@ -46,7 +46,7 @@ _TEXT_BY_OUTCOME_AFTER_UNDO = {
     None: "no undo has succeeded",
 }
 _ERROR_CLASS = re.compile(r"([A-Z][A-Za-z]{0,50}[a-z]|[A-Za-z_]\w{0,50}(?:Error|Exception))(?:$|[:, ])", re.ASCII)
-"""Matches an exception name at the start of an undo's error. Strict, because the text could start with an id."""
+"""Matches an exception name, or any capitalized word, at the start of an undo's error, but no id such as "Ab12x"."""
 _QUOTED = re.compile(r"""(?<!\w)(['"`]).*?\1(?!\w)""")
 _VARIABLE_WORD = re.compile(r"\S*[\d#@/_=]\S*|\b[A-Fa-f]{6,}\b")
 """A number, id, address or path."""
@@ -59,7 +59,7 @@ def cause_key(view: CallView) -> str:
         return "undo-by-hand"
     if not view.has_undo:
         return "no-undo"
-    if get_outcome_after_undo(view):
+    if get_outcome_after_undo(view):  # the effect is certain, or only possible
         return "effect-after-undo"
     if view.undo_failure is UndoFailure.INNER_NO_UNDO:
         return "inner-call-no-undo"
@@ -72,8 +72,9 @@ def cause_key(view: CallView) -> str:
 
 
 def describe_escalation(view: CallView) -> str:
-    """Describe the cause. A failing undo takes precedence over the reason why the call was given up."""
-    if not view.has_undo or not view.undo_error or get_outcome_after_undo(view):
+    """Describe the cause. If that is a failing undo, quote its error unmasked, and omit why the call was given up."""
+    is_undo_failing = view.has_undo and view.undo_error and not get_outcome_after_undo(view)
+    if not is_undo_failing:
         return format_group_reason(view)
     if view.refusal is not None:
         return f"the undo was refused: {view.refusal}"
@@ -106,9 +107,9 @@ def format_group_reason(view: CallView) -> str:
         return forward_recovery.format_phrase(
             recovered_from, was_resent=view.is_resent, was_caller_waiting=view.state is State.DONE
         )
-    if view.state is State.FAILED and not view.is_answered:
-        return "cancelled before it began"
     if view.state is State.FAILED:
+        if not view.is_answered:
+            return "cancelled before it began"
         return _LONG_NUMBERS.sub("#", view.tool_error or "no effect")
     resolution = "closed by an operator" if view.closed_by is Closer.PERSON and not view.state.is_open else ""
     parts = filter(None, (_summarize_why_given_up(view), _summarize_undo_problem(view), resolution))
@@ -123,9 +124,10 @@ def _summarize_why_given_up(view: CallView) -> str:
         return view.tool_error or "error"
     if view.given_up_by not in _TEXT_BY_GIVE_UP_CAUSE:  # not in the part of the log that was read
         return _LATE_NOUN_BY_OUTCOME.get(view.tool_outcome, "given up earlier")
+    text = _TEXT_BY_GIVE_UP_CAUSE[view.given_up_by]
     if view.state in (State.NEEDS_A_PERSON, State.KEPT) and view.tool_outcome in LATE_VERB_BY_OUTCOME:
-        return f"{_TEXT_BY_GIVE_UP_CAUSE[view.given_up_by]}, then {LATE_VERB_BY_OUTCOME[view.tool_outcome]}"
-    return _TEXT_BY_GIVE_UP_CAUSE[view.given_up_by]
+        return f"{text}, then {LATE_VERB_BY_OUTCOME[view.tool_outcome]}"
+    return text
 
 
 def _summarize_undo_problem(view: CallView) -> str:

@@ -23,8 +23,7 @@ def mark_reported_if_no_undo_follows(call: CallData, late_result: Decision) -> N
     if late_result.unsettled:  # the processor itself remembers that an undo is due, but has no attempts left
         return
     call.reported_in_epoch = late_result.live_epoch
-    is_undo_impossible = call.lost_arguments or drops_arguments_on_commit(late_result)
-    call.is_only_flagged = is_undo_impossible
+    call.is_only_flagged = call.lost_arguments or drops_arguments_on_commit(late_result)  # no undo is possible
     if late_result.outcome is Outcome.SUCCESS and late_result.committed_by is CommittedBy.COMPENSATION:
         call.was_not_final = True  # the undo should have prevented this later success
 

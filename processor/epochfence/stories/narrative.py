@@ -7,11 +7,8 @@ The text follows the tool's name and has four parts, each "" if it does not appl
     _describe_effect          An effect may stand.
     _describe_related_calls   Earlier calls that are taken back with it wait for this undo.
 
-A call is RUNNING, and then DONE, FAILED or given up, as after this timeout. One that is given up is BEING_UNDONE, and
-then UNDONE, KEPT (its effect stays) or NEEDS_A_PERSON. Some tools use *forward recovery* instead of an undo: the agent
-keeps trying to get their answer.
-
-Transactions and rollbacks are logged as calls too. They run no tool, and only group other calls.
+Some tools use *forward recovery* instead of an undo: the agent keeps trying to get their answer. Transactions and
+rollbacks are logged as calls too. They run no tool, and only group other calls.
 """
 
 from epochfence.protocol.conventions.relations import ROLLBACK, get_group_kind, is_undo
@@ -25,6 +22,11 @@ from epochfence.stories.states import State
 from epochfence.text.printable import printable
 
 LATE_VERB_BY_OUTCOME = {Outcome.SUCCESS: "succeeded", Outcome.FAILURE: "failed without an effect"}
+_TEXT_BY_GIVE_UP_CAUSE: dict[str | None, str] = {
+    GiveUpCause.TIMEOUT: "timed out",
+    GiveUpCause.WATCHDOG: "was ended by the watchdog",
+    GiveUpCause.CANCELLED: "was cancelled",
+}
 _TEXT_BY_OUTER_CALL_STATE = {
     State.BEING_UNDONE: "The call around it is being undone, and its own undo has not begun.",
     State.NEEDS_A_PERSON: "The call around it needs a person.",
@@ -77,14 +79,7 @@ def _describe_error(view: CallView) -> str:
 
 
 def _describe_giving_up(view: CallView) -> str:
-    elapsed = _format_elapsed(view, view.given_up_at_ms)
-    if view.given_up_by == GiveUpCause.TIMEOUT:
-        return f"timed out{elapsed}"
-    if view.given_up_by == GiveUpCause.WATCHDOG:
-        return f"was ended by the watchdog{elapsed}"
-    if view.given_up_by == GiveUpCause.CANCELLED:
-        return f"was cancelled{elapsed}"
-    return f"was given up{elapsed}"
+    return _TEXT_BY_GIVE_UP_CAUSE.get(view.given_up_by, "was given up") + _format_elapsed(view, view.given_up_at_ms)
 
 
 def _describe_late_answer(view: CallView) -> str:
@@ -102,26 +97,21 @@ def _describe_undo(view: CallView) -> str:
         return ""
     if not view.has_undo:
         involves_person = view.state in (State.NEEDS_A_PERSON, State.KEPT) or view.resolved_by is not None
-        if involves_person:
-            return "The tool has no undo."
-        return ""  # left to `_describe_effect`
+        return "The tool has no undo." if involves_person else ""  # `_describe_effect` covers the other cases
     was_given_up = view.given_up_by is not None
     if was_given_up and (outcome := get_outcome_after_undo(view)):
         return "The success came after the undo." if outcome is Outcome.SUCCESS else "The error came after the undo."
-    if not view.undo_failures:
-        if was_given_up and view.state is State.NEEDS_A_PERSON:
-            return "No undo has succeeded since."
-        return ""
-    return _describe_undo_failures(view)
+    if view.undo_failures:
+        return _describe_undo_failures(view)
+    return "No undo has succeeded since." if was_given_up and view.state is State.NEEDS_A_PERSON else ""
 
 
 def _describe_undo_failures(view: CallView) -> str:
     if view.refusal is not None:
         return _end_sentence("The undo was refused", view.refusal)
     times = "once" if view.undo_failures == 1 else f"{view.undo_failures:,} times"
-    if view.state.is_open:
-        return _end_sentence(f"The undo has failed {times}", view.undo_error)
-    return _end_sentence(f"The undo failed {times}", view.undo_error)
+    verb = "has failed" if view.state.is_open else "failed"
+    return _end_sentence(f"The undo {verb} {times}", view.undo_error)
 
 
 def _describe_effect(view: CallView) -> str:
@@ -156,9 +146,7 @@ def _describe_inferred_effect(view: CallView) -> str:
     if view.state is State.UNDONE and not view.has_undo:
         return "No effect was found."
     if view.state is State.UNDONE:
-        may_land_after_undo = not view.is_answered and was_read_from_start(
-            view
-        )  # an exception is not a definite answer
+        may_land_after_undo = not view.is_answered and was_read_from_start(view)  # an exception is no definite answer
         return f"It is undone, but {describe_missing_answer(view)}." if may_land_after_undo else "It is undone."
     if view.state is State.BEING_UNDONE:
         return "It is being undone." if view.has_undo else "An effect may stand, and the tool has no undo."

@@ -73,11 +73,9 @@ class CallProgress:
 
     def _apply_result(self, decision: Decision, at_ms: int) -> None:
         self.last_result_at_ms = at_ms
-        is_recovered_result = parse_result_source(decision) is not None
-        self.recovers_forward |= is_recovered_result  # in case reading started after the call opened
+        self.recovers_forward |= parse_result_source(decision) is not None  # if reading started after the call opened
         is_late = decision.verdict is Verdict.REJECT and decision.epoch == 1
-        had_no_effect = decision.outcome is Outcome.FAILURE
-        self.has_failed_late = is_late and had_no_effect and not decision.unsettled
+        self.has_failed_late = is_late and decision.outcome is Outcome.FAILURE and not decision.unsettled
         self.has_late_result_but_no_epoch |= is_out_of_epochs(decision)
 
     def _apply_undo_failure(self, decision: Decision, at_ms: int) -> None:
@@ -114,6 +112,5 @@ def is_cancellation(decision: Decision) -> bool:
     if decision.cause is Cause.OPERATOR:
         # Such a Timeout also serves to obtain a new epoch, in which to handle a late result or an operator's decision.
         code = parse_event_reason(decision.input.event_id).code
-        only_requests_epoch = code in (ReasonCode.LATE_RESULT, ReasonCode.OPERATOR_EPOCH)
-        return not only_requests_epoch
+        return code not in (ReasonCode.LATE_RESULT, ReasonCode.OPERATOR_EPOCH)
     return decision.cause is Cause.CANCELLED

@@ -67,7 +67,6 @@ class RepeatedUndoDetector:
 
 
 def _is_from_undo(decision: Decision) -> bool:
-    return (
-        decision.execution_id != KEPT_EXECUTION_ID
-        and parse_event_reason(decision.input.event_id).code != ReasonCode.UNDONE_BY_HAND
-    )
+    if decision.execution_id == KEPT_EXECUTION_ID:
+        return False
+    return parse_event_reason(decision.input.event_id).code != ReasonCode.UNDONE_BY_HAND

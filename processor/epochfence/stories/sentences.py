@@ -48,8 +48,7 @@ def format_headline(view: CallView) -> str:
     """Return the state in a few words, including who chose to keep the effect instead of undoing it."""
     if view.kept_by is not None:
         return _KEPT_HEADLINES[view.kept_by]
-    was_result_recovered = view.is_finished
-    if view.state is State.DONE and was_result_recovered:
+    if view.state is State.DONE and view.is_finished:  # its result was recovered after a timeout
         return "done, finished by the fence"
     if view.is_under_way:  # the caller has stopped waiting, but recovery continues
         return "running, the fence waits for its answer"
@@ -101,8 +100,7 @@ def _format_tool_name(view: CallView) -> str:
 
 def format_state_counts(count_by_state: Mapping[State, int]) -> str:
     """Format counts such as `5 calls: 4 done, 1 needs a person`."""
-    total = sum(count_by_state.values())
-    calls = pluralize(total, "call")
+    calls = pluralize(sum(count_by_state.values()), "call")
     parts = [f"{count:,} {_format_state(state, count)}" for state in State if (count := count_by_state.get(state))]
     return f"{calls}: {', '.join(parts)}" if parts else calls
 

@@ -101,8 +101,7 @@ def state_of_record(record: CallRecord) -> State:
     has_epochs_left = record.live_epoch < record.max_epochs
     if cleanup_covers_latest_effect(record) and has_epochs_left:
         return State.BEING_UNDONE
-    may_have_unwanted_effect = record.cleanup_in_flight or record.may_stand or record.has_flagged_effect
-    if may_have_unwanted_effect:
+    if record.cleanup_in_flight or record.may_stand or record.has_flagged_effect:  # an unwanted effect may remain
         return State.NEEDS_A_PERSON
     if record.committed_by is CommittedBy.RESULT and record.settled_epoch is None:
         return State.FAILED  # the tool reported a failure, and no cleanup followed
