@@ -65,7 +65,6 @@ OF_AN_EXTRA = {
     "agents.history.langchain_tool_replay": "langchain_core",
     "agents.history.langchain_additions": "langchain_core",
     "agents.history.langchain_bookmarks": "langchain_core",
-    "agents.history.langchain_replay_notes": "langchain_core",
     "agents.history.langchain_history": "langchain_core",
     "agents.history.langchain_messages": "langchain_core",
     "agents.history.langchain_replay": "langchain_core",
