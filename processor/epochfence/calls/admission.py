@@ -7,12 +7,8 @@ first has *settled*: neither its tool nor its undo has work left.
 A request may instead declare its conflicts: resources to lock, or exclusive targets, on which no other call may be
 unfinished. The thread is reserved last, so that blocked requests cannot use up the pool.
 
-Before the caller opens the call, by writing it to the log, it runs:
-
-    while not await admission.try_admit(call_id):
-        ...  # stop if another replica has made this very call: reusing its result needs no admission
-        if await admission.wait_to_admit(call_id, deadline_s):
-            break
+The caller alternates between `try_admit` and `wait_to_admit` until one returns True, and then opens the call in the
+log. In between, it stops if another replica has made this very call, since reusing a result needs no admission.
 """
 
 import asyncio
@@ -48,7 +44,6 @@ class Admission:
         self._request = request
         self._call_log = services.call_log
         self._open_calls = services.open_calls
-        self._catch_up_with_log = services.wait_until_current
         self._resource_wait = ResourceWait(
             services.resources,
             request.resources,
@@ -96,7 +91,7 @@ class Admission:
         self.release_slot()
 
     def hand_over_slot(self) -> ThreadSlot | None:
-        """Give the slot to the first attempt, which may outlive the request."""
+        """Give the slot, a reserved thread, to the first attempt, which may outlive the request."""
         slot = self._slot
         self._slot = None
         return slot
@@ -149,7 +144,7 @@ class Admission:
         if not await self._resource_wait.wait_for_local_turn(queue_key, deadline_s):
             return False
         while True:
-            await self._catch_up_with_log()
+            await self._services.wait_until_current()
             unfinished_ids = [
                 other_id for target in targets for other_id in self._open_calls.targets.find_possible_blockers(target)
             ]
@@ -163,9 +158,8 @@ class Admission:
     async def _find_blocking_duplicate(self, call_id: str) -> str | None:
         """Return a duplicate that may be undone. A tool without an undo has no target (None), and so no duplicates."""
         target = compute_target(self._request.tool, self._request.arguments, self._request.target)
-        retries_after_timeout = self._request.tool.finishes
-        if target is not None or retries_after_timeout:  # an earlier call may be undone or retried
-            await self._catch_up_with_log()
+        if target is not None or self._request.tool.finishes:  # an earlier call may be undone or retried
+            await self._services.wait_until_current()
         for other_id in self._open_calls.targets.find_possible_blockers(target):
             if other_id != call_id and await self._may_be_undone(other_id):
                 return other_id
@@ -196,8 +190,8 @@ class Admission:
         self.has_waited_for_undo = True
 
     async def _wait_until_settled_in_log(self, call_id: str, deadline_s: float) -> None:
-        async with aclosing(self._call_log.watch_states(call_id, deadline_s)) as states_until_deadline:
-            async for state in states_until_deadline:
+        async with aclosing(self._call_log.watch_states(call_id, deadline_s)) as states:
+            async for state in states:
                 if is_settled(state):
                     return
                 if isinstance(state, Escalated) and await undo_refusals.fetch_reason(self._call_log, state):

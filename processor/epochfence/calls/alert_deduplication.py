@@ -110,8 +110,7 @@ class AlertDeduplicator:
         try:
             await send()
         except Exception:
-            # An entry without a lease lets another replica take over immediately.
-            await _append_best_effort(ledger, alert)
+            await _append_best_effort(ledger, alert)  # an entry without a lease lets another replica take over at once
             raise
         await _append_best_effort(ledger, replace(alert, is_sent=True))
         return True

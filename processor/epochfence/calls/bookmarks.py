@@ -38,11 +38,7 @@ class Bookmark:
         return bookmark
 
     def format(self, head: LedgerHead) -> str:
-        """Serialize the bookmark for storage.
-
-        `1a2b3c4d-17/9/4/p6` means: ledger `1a2b3c4d-17`, 9 entries seen, entry 4 unreported, entry 6 awaiting its
-        outcome.
-        """
+        """Serialize as `1a2b3c4d-17/9/4/p6`: the ledger, 9 entries seen, 4 unreported, and 6 awaiting its outcome."""
         awaiting = [f"p{position}" for position in self.awaiting_outcome]
         parts = [_format_ledger_id(head), self.seen_count, *self.unreported, *awaiting]
         return "/".join(map(str, parts))

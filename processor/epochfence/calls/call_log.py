@@ -1,7 +1,6 @@
 """Read the state that an agent's processes share through the log, and append to their shared lists.
 
-A process may have to undo a booking that another one made before it crashed. All that it needs is in the log, and the
-call runtime and `epochfence undo` get it through a `CallLog`:
+A process may have to undo a booking that another one made before it crashed. It learns all that it needs from the log:
 
 1. Which calls were made? `ledger` gives access to a *ledger*: a named append-only list, such as a conversation's calls.
 2. Did the booking succeed? `fetch_state` asks the processor, the service that logs a *decision*, with the call's
@@ -15,7 +14,7 @@ it, tells such calls apart.
 """
 
 import math
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from typing import NamedTuple
 
@@ -113,8 +112,7 @@ class CallLog:
         """Return the event that opened the call."""
         partition = partition_for_key(call_id.encode(), self.connection.partition_count)
         if (partition, incarnation) in self._tool_call_cache:
-            # A common hit: an undo needs the event that its rollback has just fetched.
-            return self._tool_call_cache[partition, incarnation]
+            return self._tool_call_cache[partition, incarnation]  # an undo needs the event that its rollback just read
         try:
             async with timeout(self.answer_timeout_ms / 1000):
                 call = await self.connection.tool_call(partition, incarnation)
@@ -132,6 +130,22 @@ class CallLog:
             async with aclosing(self.watch_changes(history, until_s)) as changes:
                 async for state in changes:
                     yield state
+
+    async def wait_for_state(
+        self,
+        call_id: str,
+        predicate: Callable[[CallState | None], bool],
+        until_s: float = math.inf,
+        *,
+        with_reason: bool = False,
+    ) -> CallState | None:
+        """Return the first state that satisfies `predicate`, or else the last one seen before `until_s`."""
+        state = None
+        async with aclosing(self.watch_states(call_id, until_s, with_reason=with_reason)) as states:
+            async for state in states:
+                if predicate(state):
+                    break
+        return state
 
     async def watch_changes(
         self, history: CallSubscription, until_s: float = math.inf

@@ -13,6 +13,7 @@ from epochfence.clients.outcomes import (
 )
 from epochfence.errors import ClusterError
 from epochfence.protocol.conventions.ledgers import CallRef
+from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
 
 OpenedState = (
     Running
@@ -48,6 +49,11 @@ def is_settled(state: CallState | None) -> bool:
 def has_no_effect(state: CallState | None) -> bool:
     """Return whether the log proves that the call left no effect. False for a missing call (None)."""
     return isinstance(state, Cancelled | Failed | Compensated) and is_settled(state)
+
+
+def get_failure_kind(state: CallState | None) -> NoEffectKind | None:
+    """Return why the call failed without an effect, or None if it is not `Failed`."""
+    return parse_no_effect_reason(state.payload).kind if isinstance(state, Failed) else None
 
 
 def require_known(response: CallState | Unknown) -> CallState:

@@ -1,13 +1,11 @@
 """Abort a call for a rollback or cancellation, whatever its state.
 
-A running call is simply cancelled. A finishing call (`in_doubt="finish"`) may have timed out and still be
-waiting for a late result. The abort then races that result, and the first write to the call's attempt ledger wins. If
-the result wins, the call is *kept*: it counts as a success and must be rolled back like one. A call is *settled* once
-neither its tool nor its undo has work left.
+A running call is simply cancelled. A call with `in_doubt="finish"` may have timed out and still be waiting for a late
+result. The abort then races that result, and the first write to the call's attempt ledger wins. If the result wins, the
+call is *kept*: it counts as a success and must be rolled back like one.
 """
 
 import asyncio
-from contextlib import aclosing
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState, OpenedState, is_settled, require_known, to_call_ref
@@ -30,27 +28,29 @@ async def abort_call(call_log: CallLog, state: OpenedState, call: ToolCall) -> C
         attempts = await ledger.set_outcome(AttemptOutcome.ROLLED_BACK)
         if attempts.outcome is AttemptOutcome.KEPT:
             return await _wait_until_kept(call_log, call.call_id)
-        # A timed-out call is `Compensating` even while it only waits. Cancelling it takes one more epoch.
+        # A timed-out call is `Compensating` even while it only waits. Cancelling it takes one more epoch, and the
+        # decision on that wakes everyone who waits for the result, and shows users the abort.
         if was_in_doubt and isinstance(state, Compensating) and state.epoch < call.max_epochs:
-            return await _cancel_live_epoch(call_log, state)
+            with CallSubscription(call_log.connection, state.call_id, with_reason=False) as subscription:
+                return await send_timeout(call_log, state, Cause.CANCELLED, subscription)
     if isinstance(state, Running):
         return require_known(await call_log.planner.cancel(call.call_id))  # raises if the log does not respond
     return state
 
 
-async def _cancel_live_epoch(call_log: CallLog, state: Compensating) -> CallState:
-    """Send a cancellation. Its decision wakes everyone waiting for the result, and shows users the abort."""
+async def send_timeout(
+    call_log: CallLog, state: OpenedState, cause: Cause, subscription: CallSubscription
+) -> CallState:
+    """End the call's current attempt (epoch), and return the resulting state."""
     now_ms = call_log.connection.now_ms()
-    event = Timeout(new_id(), state.call_id, state.epoch, state.incarnation, Cause.CANCELLED, call_log.source, now_ms)
-    with CallSubscription(call_log.connection, state.call_id, with_reason=False) as history:
-        return require_known(await history.submit(event, call_log.answer_timeout_ms))
+    event = Timeout(new_id(), state.call_id, state.epoch, state.incarnation, cause, call_log.source, now_ms)
+    return require_known(await subscription.submit(event, call_log.answer_timeout_ms))
 
 
 async def _wait_until_kept(call_log: CallLog, call_id: str) -> CallState:
     """Wait for a replica to close a call that the attempt ledger has already marked as kept."""
     deadline_s = asyncio.get_running_loop().time() + call_log.answer_timeout_ms / 1000
-    async with aclosing(call_log.watch_states(call_id, deadline_s)) as states:
-        async for state in states:
-            if state is not None and is_settled(state):
-                return state
+    state = await call_log.wait_for_state(call_id, lambda state: state is not None and is_settled(state), deadline_s)
+    if state is not None and is_settled(state):
+        return state
     raise ClusterError(f"call {call_id!r} has a late result, and no agent has closed it yet. Try again")

@@ -6,13 +6,11 @@ Every request is appended to the conversation's ledger, an append-only list in t
     2  book_hotel, whose parent is book_trip
     3  send_email
 
-`fetch_calls` returns these three calls with their current states. The chat history stores a bookmark into the ledger.
-If that is at entry 2, `fetch_call_ids_before` returns the first two. If `book_trip` is being undone, that will undo
-`book_hotel` too, although its own state still shows a success. `attach_parent_undo` adds this information.
+`fetch_calls` returns these three calls with their current states. If the chat history's bookmark into the ledger is at
+entry 2, `fetch_call_ids_before` returns the first two.
 """
 
 from collections.abc import Callable, Container
-from contextlib import aclosing
 
 from epochfence.calls.bookmarks import Bookmark
 from epochfence.calls.call_log import CallLog
@@ -34,13 +32,11 @@ async def fetch_calls(
     call_log: CallLog, agent: str, conversation: str, predicate: Callable[[CallRequested], bool] = lambda request: True
 ) -> list[LoggedCall]:
     """Return the conversation's unexpired calls, oldest first."""
-    _, records = await _read_creating_requests(
-        call_log, agent, conversation, feature_in_error="the list of a conversation's calls"
-    )
-    records = [record for record in records if predicate(record.entry)]
+    _, records = await _read_creating_requests(call_log, agent, conversation, "the list of a conversation's calls")
     loaded = [
         await load_call(call_log, request, conversation, await call_log.fetch_state(request.entry.call_id))
         for request in records
+        if predicate(request.entry)
     ]
     return [logged_call for logged_call in loaded if logged_call is not None]
 
@@ -53,8 +49,7 @@ async def load_call(
     if state is None or isinstance(state, Cancelled):
         return None
     call = await call_log.fetch_tool_call(state.call_id, state.incarnation)
-    was_created_by_conversation = to_listed_call(request, conversation).is_original_request(call)
-    if not was_created_by_conversation:
+    if not to_listed_call(request, conversation).is_original_request(call):
         return None  # the request only shared a call, by using the same deduplication key
     return LoggedCall(request.entry.to_fields(), call, state, undo_state, request.number)
 
@@ -80,7 +75,7 @@ async def _read_creating_requests(
 
 
 async def attach_parent_undo(call_log: CallLog, logged_call: LoggedCall) -> LoggedCall:
-    """Return the call with `undo` (the state of its rollback) taken from a parent that is being undone, if any."""
+    """If a success's parent is being undone, set `undo` to the parent's state, since that undo will reach it."""
     if not isinstance(logged_call.state, Committed) or logged_call.undo is not None:
         return logged_call
     parent_id = logged_call.call.labels.get(PARENT_LABEL)
@@ -103,17 +98,11 @@ async def find_unfinished_ancestor(
         latest = undo_state or state
         if isinstance(latest, Kept):
             break  # an operator chose to keep its effect instead of undoing it
-        has_work_left = not is_settled(latest)
-        if has_work_left:
+        if not is_settled(latest):
             return latest
         call_id = (await call_log.fetch_tool_call(call_id, state.incarnation)).labels.get(PARENT_LABEL)
     return None
 
 
 async def wait_while_running(call_log: CallLog, call_id: str, deadline_s: float) -> CallState | None:
-    state = None
-    async with aclosing(call_log.watch_states(call_id, deadline_s)) as states:
-        async for state in states:
-            if not isinstance(state, Running):
-                break
-    return state
+    return await call_log.wait_for_state(call_id, lambda state: not isinstance(state, Running), deadline_s)

@@ -1,14 +1,9 @@
 """The state shared by the steps of `fetch_updates`, which finds what a model has not been told about its tool calls.
 
-A conversation's requests are listed in its ledger, an append-only list in the log. `fetch_updates` scans it:
-
-1. It reads the entries after the old bookmark, say 4 to 9, and creates a `ConversationScan`.
-2. It looks up each entry's call, and adds what the model must hear to `updates`.
-3. If the call of entry 6 has not ended, or is missing but `may_still_appear`, it calls `revisit_next_time`.
-4. It returns the updates with the new bookmark, which says "continue after 9, and revisit 6".
-
-The model may be told of progress before the end, such as "is being undone". The next scan then checks
-`was_progress_reported`, so as not to say it twice.
+A conversation's requests are listed in its ledger, an append-only list in the log. Say entries 4 to 9 come after the
+old bookmark. The scan adds what the model must hear about their calls to `updates`. If the call of entry 6 has not
+ended, the new bookmark says "continue after 9, and revisit 6". If the model was told of its progress, such as "is being
+undone", the bookmark notes that too, so that the next scan does not say it twice.
 """
 
 from collections.abc import Callable

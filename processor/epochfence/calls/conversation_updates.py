@@ -7,8 +7,7 @@ book again. But the log keeps its own numbered records of the conversation, the 
 2. the outcomes of calls for which the model only got an interim result, such as "in progress";
 3. rollbacks of successful calls.
 
-A *bookmark*, saved with the history, tells the next scan where to resume: "9 records are seen. Revisit 4, which is
-still unreported, and 6, whose progress was reported and which is awaiting its outcome."
+A *bookmark*, saved with the history, tells the next scan where to resume and which records to revisit.
 """
 
 import asyncio

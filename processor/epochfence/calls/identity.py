@@ -4,8 +4,7 @@ An agent calls `book(seat=12)`, crashes, restarts and calls it again. The log ad
 is booked once if both requests arrive at the same id. The caller either supplies that id (`Identity`), or derives it
 from a deduplication key, such as an order number (`Key`).
 
-A call that left no effect may run again. An identity chooses the id of the first run, `first_id`, and the ids of later
-runs derive from it.
+A call that left no effect may run again. `first_id` is the call_id of run 0, from which those of later runs derive.
 """
 
 import asyncio
@@ -54,7 +53,7 @@ class Identity:
     """Whether a request fails if its key is in use with other arguments. Only a `Key` sets this."""
     step = ""
     """The agent's step, such as one model message, that made the call. When a step is replayed after a crash, a failed
-    call does not run again if a later call of the step had an effect."""
+    call does not run again if a later call of the step had an effect. `step_progress.py` checks that."""
 
     def __init__(
         self,
@@ -110,7 +109,7 @@ class Identity:
 
     @property
     def next_in_step(self) -> str | None:
-        """The call_id of the next call in `step`, if predictable. A replay looks there for a later effect."""
+        """The call_id of the next call in `step`, if predictable."""
         return None
 
 
@@ -123,7 +122,7 @@ class Key(Identity):
     The key may be in the log under an `earlier` id, from before the tool was renamed, or under a `legacy` id, in a
     format of an old release. A legacy id may now belong to a different key, so `is_legacy` must confirm the call.
 
-    `run_id` maps a run number to its call_id, overriding the default format.
+    `run_id` maps a run number to its call_id. It overrides the default format, and also any `earlier` or `legacy` id.
     """
 
     is_key = True
@@ -143,7 +142,7 @@ class Key(Identity):
         self.differences = differences
         self.refuses_conflicts = refuses_conflicts
         self._legacy_ids = list(legacy)
-        self._has_same_key = is_legacy
+        self._legacy_call_has_our_key = is_legacy
         super().__init__(call_id, earlier=[*earlier, *self._legacy_ids])
         self._run_id = run_id
         self.step = step
@@ -168,7 +167,7 @@ class Key(Identity):
         state = await calls.fetch_state(call_id)
         if state is None or isinstance(state, Cancelled):
             return False
-        return self._has_same_key(await calls.fetch_tool_call(call_id, state.incarnation))
+        return self._legacy_call_has_our_key(await calls.fetch_tool_call(call_id, state.incarnation))
 
     async def is_ours(self, calls: CallLog, state: CallState) -> bool:
         """Return True: the key alone identifies the call."""

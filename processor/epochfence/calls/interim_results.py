@@ -6,25 +6,24 @@ When a booking times out, the model gets one of three interim results, and an `I
     "not done"                it is being undone, but that undo may fail (`says_not_done`)
     "may need an operator"    it is, or may be, escalated (`expects_escalation`)
 
-In a later turn, a *scan* reads the conversation's new records, and gathers updates for the model. If the booking has
-ended by then, that is reported. If not, the next scan is asked to revisit the record. The only progress that is
-reported before the end is an escalation, and only once.
+In a later turn, a *scan* of the conversation reports how the booking ended. Until then, each scan revisits the record,
+and the only progress that it reports is an escalation, once.
 """
 
 import math
 from collections.abc import Callable
 
-from epochfence.calls.call_states import CallState, has_no_effect
+from epochfence.calls.call_states import CallState, get_failure_kind, has_no_effect
 from epochfence.calls.conversation_calls import load_call
 from epochfence.calls.conversation_scan import ConversationRecord, ConversationScan, IsMissing, RequestRecord
 from epochfence.calls.conversations import LoggedCall
 from epochfence.calls.repetition_rules import is_final
 from epochfence.calls.rollback.holding import record_reuse
 from epochfence.calls.typed_ledger import LedgerRecord
-from epochfence.clients.outcomes import Cancelled, Committed, Escalated, Failed, Running
+from epochfence.clients.outcomes import Cancelled, Committed, Escalated, Running
 from epochfence.protocol.conventions.json_mapping import Fields
 from epochfence.protocol.conventions.ledgers import ConversationEntry, InterimReported, OutcomeReported, fit_into_label
-from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
+from epochfence.protocol.conventions.no_effect import NoEffectKind
 from epochfence.protocol.conventions.relations import CONVERSATION_LABEL, KEY_LABEL
 from epochfence.protocol.conventions.request_metadata import RequestView
 
@@ -56,9 +55,7 @@ async def report_outcomes(
             continue
         if isinstance(state, Committed) and await _check_and_subscribe_to_rollback(scan, state):
             rolled_back_elsewhere.append(interim)
-        elif outcome := await _load_outcome_or_defer(
-            scan, interim, state, is_escalation_reported=is_escalation_reported
-        ):
+        elif outcome := await _load_or_defer(scan, interim, state, is_escalation_reported=is_escalation_reported):
             outcomes.append(outcome)
     # A model that has already made a failed call again must not be advised to retry it.
     for outcome in outcomes:
@@ -80,8 +77,7 @@ def _index_interim_results(records: list[ConversationRecord]) -> dict[str, _Inte
 
 
 def _find_reported_escalations(scan: ConversationScan, records: list[ConversationRecord]) -> set[str]:
-    """Return the calls that, as the model was told, have gone or may go to an operator."""
-    # Either the interim result said so, or an earlier scan did.
+    """Return the calls that have gone or may go to an operator, as the interim result or an earlier scan has said."""
     return {
         record.entry.call_id
         for record in records
@@ -90,14 +86,14 @@ def _find_reported_escalations(scan: ConversationScan, records: list[Conversatio
     }
 
 
-async def _load_outcome_or_defer(
+async def _load_or_defer(
     scan: ConversationScan, interim: _InterimRecord, state: CallState | None, *, is_escalation_reported: bool
 ) -> LoggedCall | None:
     """Return the call if it has ended or is newly escalated. Until it ends, have the next scan revisit it."""
     state, undo = await scan.call_log.fetch_with_undo(state)
     if state is None or isinstance(state, Cancelled) or undo is not None:
         return None  # expired, never opened, or rolled back (which is reported separately)
-    if isinstance(state, Failed) and parse_no_effect_reason(state.payload).kind is NoEffectKind.DUPLICATE:
+    if get_failure_kind(state) is NoEffectKind.DUPLICATE:
         # Not a real failure: the call was redirected to an earlier duplicate, which may have an effect.
         return None
     has_ended = not isinstance(state, Running) and is_final(state)

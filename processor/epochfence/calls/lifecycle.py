@@ -1,21 +1,16 @@
 """Take one request for a tool to its outcome, so that repeating the request does not repeat the effect.
 
-Two replicas both request a booking with the deduplication key `order-42`. From the key, both derive the same call_id.
-(Without a key, it comes from the model's message, or is random.) In each replica, `Call.execute` does this:
+Two replicas both request a booking with the deduplication key `order-42`, from which both derive the same call_id.
+In each replica, `Call.execute` does this:
 
 1. Reserve a thread, queue behind conflicting calls, subscribe to the call_id, and try to open it in the shared log.
    The log elects one request to start the tool: the one that opened it, or, if that took so long that its sender may
    be gone, the first to ask afterwards. The starter takes its locks and runs the tool. The other request joins it.
 2. Wait until the state is no longer `Running`. A timeout aborts the call, and its undo follows in the background.
    Only with forward recovery does the wait go on, while a lookup or a retry tries to complete the call.
-3. The starter returns that outcome, even if an undo is pending. The other request goes by this table, as does a
-   starter whose run failed before the tool started:
-
-       succeeded (`Committed`), or left to an operator     return it
-       had no effect (`Failed`), or has been undone        go back to step 1 with the next call_id: a new *run*
-       is being undone                                     wait for the undo, and decide again; at a timeout, return it
-
-   Without a key or forward recovery, an aborted run is returned at once, whether undone or not.
+3. The starter returns that outcome, even if an undo is pending. The other request returns it too, unless the call has
+   left no effect and may be made again. It then goes back to step 1 with the next call_id, a new *run*. So does a
+   starter whose run failed before the tool started. See `outcome_reuse.py`.
 4. Record which outcome the caller received, so that the model can be told if it changes. An aborted run `is_final`
    only once it is fully undone, or an operator has kept its effect.
 
@@ -154,14 +149,13 @@ class Call:
 
         The stored labels determine whether it uses forward recovery, since the tool's options may have changed.
         """
-        self._opener.release_before_joining()  # the thread and resources were reserved for starting the tool
+        self._opener.release()  # the thread and resources were reserved for starting the tool
         if isinstance(state, Cancelled) or (not isinstance(state, Running) and is_final(state)):
             return None
-        is_aborted = not isinstance(state, Running)
         event = await self._call_log.fetch_tool_call(state.call_id, state.incarnation)
         is_forward_recovery = uses_forward_recovery(event.labels)
-        if is_aborted and not is_forward_recovery:
-            return None  # it can no longer succeed, and step 3 decides whether to wait for its undo
+        if not isinstance(state, Running) and not is_forward_recovery:
+            return None  # it is aborted and can no longer succeed. Step 3 decides whether to wait for its undo
         # At the timeout, forward recovery continues in this request. Any other run is aborted in the background.
         self._opener.subscribe(state.call_id, enforce_timeout=is_forward_recovery)
         return self._create_runner(state, event)
@@ -250,9 +244,7 @@ class Call:
         return OutcomeRecorder(self._services, self.request, self.advice_inputs, self.is_cancelled)
 
     # ---- cancellation ------------------------------------------------------------------------------------------------
-    # When the caller leaves, the runtime calls `mark_cancelled`, and drops the request if it `is_waiting`. It aborts an
-    # open run if `should_abort`, and otherwise calls `detach_forward_recovery`. For a caller that wants the current
-    # state as it leaves, it also calls `stop_waiting`.
+    # `RequestTasks.detach_caller` uses these when the caller leaves.
 
     @property
     def is_waiting(self) -> bool:

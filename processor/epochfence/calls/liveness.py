@@ -25,10 +25,9 @@ _ALREADY_PASSED_MS = 0
 async def fetch_alive_until_ms(call_log: CallLog, call: UnfinishedCall) -> int:
     """Return the time before which the call must not be aborted. With forward recovery, this may write to the log."""
     if call.recovers_forward:
-        alive_until_ms = await _protect_forward_recovery_and_fetch_deadline_ms(call_log, call)
-    else:
-        alive_until_ms = await _fetch_heartbeat_deadline_ms(call_log, call)
-    if call.tool.idempotent and not call.recovers_forward:
+        return await _protect_forward_recovery_and_fetch_deadline_ms(call_log, call)
+    alive_until_ms = await _fetch_heartbeat_deadline_ms(call_log, call)
+    if call.tool.idempotent:
         return max(alive_until_ms, await _fetch_retry_deadline_ms(call_log, call))
     return alive_until_ms
 
@@ -41,10 +40,9 @@ async def _protect_forward_recovery_and_fetch_deadline_ms(call_log: CallLog, cal
     """
     timeout_ms, max_timeout_ms = call.timeout_limits_ms
     opened_ms = call.opened_at_ms or 0
-    ref = call.ref
-    attempts, entry_count = await AttemptLedger(call_log, ref, initial_attempts(opened_ms, timeout_ms)).read()
+    attempts, entry_count = await AttemptLedger(call_log, call.ref, initial_attempts(opened_ms, timeout_ms)).read()
     if not entry_count:
-        await set_undo_barrier(call_log, ref)
+        await set_undo_barrier(call_log, call.ref)
     if attempts.outcome is not None:
         return _ALREADY_PASSED_MS  # forward recovery has ended
     active_until_ms = max(lease_end_ms(attempts), settled_at_ms(attempts, call.tool.settle_ms))

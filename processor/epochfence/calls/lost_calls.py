@@ -1,17 +1,15 @@
 """Find the calls whose results were lost from a chat history, so that the model does not repeat them.
 
 An agent books a flight, and crashes before it saves the result. The request is still in the conversation's ledger, an
-append-only list in the log. `fetch_updates` scans the entries that are new since the last scan's bookmark, and first
-calls `LostCallCollector.collect`. For each request whose result the history lacks, that waits for the call and its
-parents, and then decides:
+append-only list in the log. For each request whose result the history lacks, `LostCallCollector.collect` waits for the
+call and its parents, and then decides:
 
     it or a parent is still running     defer it to the next scan
     its effect may exist                report it in `updates.lost`
     it succeeded, but was rolled back   report it in `updates.lost_and_undone`
     otherwise                           no report, since it left no effect
 
-The scan then goes on to report the outcomes of calls that had returned "in progress", and finally rollbacks. It uses
-the returned `LostCalls` to skip the calls that were dealt with here.
+This is step 1 of `fetch_updates`, whose later steps use the returned `LostCalls` to skip the calls dealt with here.
 """
 
 import asyncio
@@ -52,8 +50,7 @@ class LostCalls(NamedTuple):
     def covers_outcome(self, scan: ConversationScan, in_progress: LedgerRecord[InterimReported]) -> bool:
         """Whether the scan should skip this call when it reports outcomes."""
         call_id = in_progress.entry.call_id
-        has_model_seen_in_progress = in_progress.number <= scan.old_bookmark.seen_count
-        if not has_model_seen_in_progress:
+        if in_progress.number > scan.old_bookmark.seen_count:  # the model has not seen "in progress"
             return call_id in self.handled_or_deferred_ids
         # `collect` omits calls without an effect. But a model that saw "in progress" must hear of a failure too.
         return any(lost.call.call_id == call_id for lost in scan.updates.lost)
@@ -117,8 +114,7 @@ class LostCallCollector:
             self._defer(request)
             return
         lost = await load_call(call_log, request, self._scan.conversation, state)
-        if lost is None:
-            # It never opened, has expired, or was opened by another conversation that used the same key.
+        if lost is None:  # it never opened, has expired, or was opened by another conversation with the same key
             return
         self._handled_or_deferred_ids.add(call_id)
         if lost.undo is not None:
@@ -137,10 +133,8 @@ class LostCallCollector:
         now_s = asyncio.get_running_loop().time
         age_s = (self._scan.head.now_ms - request.at_ms) / 1000
         # The ledger entry can precede its call, so first wait for the call to appear.
-        async with aclosing(call_log.watch_states(entry.call_id, now_s() + CALL_OPEN_TIMEOUT_S - age_s)) as states:
-            async for state in states:
-                if state is not None:
-                    break
+        open_deadline_s = now_s() + CALL_OPEN_TIMEOUT_S - age_s
+        await call_log.wait_for_state(entry.call_id, lambda state: state is not None, open_deadline_s)
         while True:
             deadline_s = now_s() + _REQUERY_INTERVAL_S
             state = await wait_while_running(call_log, entry.call_id, deadline_s)
@@ -164,9 +158,7 @@ class LostCallCollector:
                 if not isinstance(state, Compensating):
                     return state
                 attempt_outcome = await read_attempt_outcome(call_log, to_call_ref(state))
-                # No outcome is stored until the retries end.
-                is_retrying_or_accepting_late_result = attempt_outcome in (None, AttemptOutcome.KEPT)
-                if not is_retrying_or_accepting_late_result:
+                if attempt_outcome not in (None, AttemptOutcome.KEPT):  # the retries have ended without a result
                     return state
         assert isinstance(state, Compensating), "the wait has ended"
         return UnderWay(state.call_id, state.incarnation, state.epoch, state.reason)
@@ -193,9 +185,7 @@ async def _find_calls_known_by_key(
         entry = record.entry
         if isinstance(entry, CallRequested) and entry.call_id in shared_ids:
             is_other_request = record.number != position_by_id[entry.call_id]
-            was_handled_by_earlier_scan = (
-                record.number <= bookmark.seen_count and record.number not in bookmark.unreported
-            )
-            if is_other_request and (was_handled_by_earlier_scan or is_result_missing(entry) is False):
+            was_handled_earlier = record.number <= bookmark.seen_count and record.number not in bookmark.unreported
+            if is_other_request and (was_handled_earlier or is_result_missing(entry) is False):
                 known_ids.add(entry.call_id)
     return known_ids

@@ -83,21 +83,15 @@ async def complete_by_lookup(
             deadline_s=deadline_s,
             attempt=1,
         )
-        old_value = None if start is None else start.before
-        lookup_argument = build_lookup_argument(first_attempt, old_value, request.labels)
+        effect = build_lookup_argument(first_attempt, None if start is None else start.before, request.labels)
         try:
             result = await poll_lookup(
-                request.tool,
-                lookup_argument,
-                deadline_s=deadline_s,
-                may_appear_later=True,
-                should_continue=lambda: True,
+                request.tool, effect, deadline_s=deadline_s, may_appear_later=True, should_continue=lambda: True
             )
         except NoEffect as no_effect:
             # Failing the call promises that it has no effect, so first forbid a second attempt. If one has already
             # started, it may yet succeed: leave the call open for it.
-            is_only_attempt = await try_rule_out_second_attempt(shared_attempts)
-            if is_only_attempt:
+            if await try_rule_out_second_attempt(shared_attempts):
                 await call_log.planner.fail(open_state, no_effect.payload)
             return
         if result is not None:

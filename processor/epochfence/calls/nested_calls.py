@@ -10,14 +10,16 @@ Say `book_trip` calls `book_flight`:
 
 import asyncio
 from collections.abc import Container, Iterator
-from contextlib import aclosing, contextmanager
+from contextlib import contextmanager
+from typing import TypeGuard
 
+from epochfence.calls.call_states import CallState
 from epochfence.calls.request import Request, RunOutcome, Services
 from epochfence.calls.rollback.wait_limits import RollbackParent
 from epochfence.calls.run_opener import is_settled_or_escalated
 from epochfence.calls.run_state import HEARTBEAT_INTERVAL_MS, ToolExecution
 from epochfence.clients.function_runner import NoEffect
-from epochfence.clients.outcomes import Compensating, Running
+from epochfence.clients.outcomes import Compensating
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Logger
 from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
@@ -32,12 +34,10 @@ class InnerCallsStandError(EpochfenceError):
 async def roll_back_nested_calls(services: Services, execution: ToolExecution, no_effect: NoEffect) -> None:
     """Undo the nested calls of a tool that raised NoEffect. Raise InnerCallsStandError if one cannot be undone."""
     # A tool that only paused for user input, or never started, resumes as a new call that inherits the nested calls.
-    is_final_failure = parse_no_effect_reason(no_effect.payload).kind is NoEffectKind.REFUSED
-    if not is_final_failure:
+    if parse_no_effect_reason(no_effect.payload).kind is not NoEffectKind.REFUSED:
         return
-    original_call = execution.lineage
-    is_resumed = original_call.call_id != execution.call_id
-    parent = RollbackParent(execution.ref, nested_ledger_id=str(original_call), is_resumed=is_resumed)
+    is_resumed = execution.lineage.call_id != execution.call_id
+    parent = RollbackParent(execution.ref, nested_ledger_id=str(execution.lineage), is_resumed=is_resumed)
     may_have_run_in_other_process = execution.tool.finishes  # any replica may retry such a tool to finish its call
     may_have_unseen_calls = is_resumed or may_have_run_in_other_process
     if not execution.nested_call_ids and not may_have_unseen_calls:
@@ -58,13 +58,13 @@ async def wait_for_nested_undo(services: Services, request: Request, outcome: Ru
     if all(ancestor.resources.isdisjoint(request.resources) for ancestor in parent.chain):
         return outcome
     deadline_s = asyncio.get_running_loop().time() + services.wait_timeout_ms / 1000
-    states = services.call_log.watch_states(outcome.call_id, deadline_s, with_reason=True)
     with pause_deadlines(parent):
-        async with aclosing(states):
-            async for state in states:
-                if state is not None and not isinstance(state, Running) and is_settled_or_escalated(state):
-                    return state
-    return outcome
+        state = await services.call_log.wait_for_state(outcome.call_id, _is_undo_over, deadline_s, with_reason=True)
+    return state if _is_undo_over(state) else outcome
+
+
+def _is_undo_over(state: CallState | None) -> TypeGuard[RunOutcome]:
+    return state is not None and is_settled_or_escalated(state)
 
 
 @contextmanager

@@ -95,10 +95,10 @@ class OpenCalls:
     ) -> UnfinishedCall | None:
         """Add or update the dispatched call and return it, or None if its tool is not registered."""
         call_id = record.decision.call_id
-        token = FenceToken.from_dispatch(dispatch)
         tool = self.tools.get(dispatch.tool)
         if tool is None:
             return None
+        token = FenceToken.from_dispatch(dispatch)
         if call is None or call.token.incarnation != token.incarnation:  # a new call may reuse the id
             position = record.partition, record.offset
             call = UnfinishedCall(call_id, tool, token, position, dispatch.timeout_ms, dispatch.runner)
@@ -106,8 +106,11 @@ class OpenCalls:
         call.token = token
         if dispatch.action is Action.CALL:
             self._on_tool_dispatched(call, tool, record, dispatch.arguments)
-        else:
-            self._on_undo_dispatched(call, tool, record, dispatch.arguments)
+            return call
+        call.undo_decision = record
+        if is_new_undo_request(record.decision):  # e.g. by an operator, as opposed to an automatic retry
+            call.is_undo_refused = False
+        self.targets.add(call_id, compute_target(tool, dispatch.arguments))
         return call
 
     def _on_tool_dispatched(
@@ -121,20 +124,11 @@ class OpenCalls:
         if is_from_other_replica:
             self.targets.add(call.call_id, compute_target(tool, arguments))
 
-    def _on_undo_dispatched(
-        self, call: UnfinishedCall, tool: Tool, record: CommittedDecision, arguments: bytes | None
-    ) -> None:
-        call.undo_decision = record
-        if is_new_undo_request(record.decision):  # e.g. by an operator, as opposed to an automatic retry
-            call.is_undo_refused = False
-        self.targets.add(call.call_id, compute_target(tool, arguments))
-
     def _reopen(self, record: CommittedDecision) -> UnfinishedCall | None:
         """Track a dropped call again, because a late result arrived and its undo could not be dispatched.
 
-        Each dispatch uses one of the call's limited epochs, and none was left. An operator may exceed that limit, so
-        `CallSweeper` will ask for one more as an operator would. Return None if the result can be neither undone
-        nor kept.
+        Each dispatch uses one of the call's limited epochs, and none was left. `CallSweeper` will ask for an extra one.
+        Return None if the result can be neither undone nor kept.
         """
         decision = record.decision
         tool = self.tools.get(decision.tool or "")
@@ -201,8 +195,7 @@ class OpenCalls:
 
     def _legacy_detect_older_replica(self, call: UnfinishedCall, opened_ms: int) -> None:
         """If a tool uses forward recovery here but was called without it, record that an older replica is running."""
-        should_recover_forward = call.tool.finishes
-        if should_recover_forward and not call.recovers_forward and not is_undo(call.call_id):
+        if call.tool.finishes and not call.recovers_forward and not is_undo(call.call_id):
             self.older_replicas.record_call(call.tool.name, opened_ms)
 
 
@@ -212,10 +205,7 @@ def was_closed_before_undo(call: UnfinishedCall) -> bool:
 
 
 def compute_target(tool: Tool, arguments: bytes | None, precomputed: bytes | None = None) -> Target | None:
-    """Return the call's target, or None if its undo cannot affect other calls.
-
-    `precomputed` is the value of `Tool.target(arguments)`, if available.
-    """
+    """Return the call's target, or None if its undo cannot affect other calls. `precomputed` caches `tool.target`."""
     if tool.undo is None:
         return None
     value = precomputed or tool.target(arguments or b"")

@@ -21,10 +21,7 @@ _DEFAULT_IDEMPOTENCY_KEY = ""
 def build_opening_event(
     call_log: CallLog, request: Request, runs: RunSequence, idempotency_key: str | None
 ) -> ToolCall:
-    """Build the ToolCall for the current run. A call runs again, under a new call_id, if it has left no effect.
-
-    `idempotency_key` overrides the default.
-    """
+    """Build the ToolCall for the current run of the call. `idempotency_key` overrides the default."""
     identity = runs.identity
     call_id = identity.run_id(runs.number)
     tool = request.tool
@@ -75,7 +72,6 @@ def _build_labels(request: Request, runs: RunSequence) -> dict[str, str]:
         labels[relations.KEY_LABEL] = runs.identity.first_id
         labels[relations.KEY_RUN_LABEL] = str(runs.number)
     if request.tool.finishes:
-        labels[relations.FORWARD_RECOVERY_LABEL] = (
-            UndoAvailability.NO_UNDO if request.tool.undo is None else UndoAvailability.UNDO
-        ).value
+        availability = UndoAvailability.NO_UNDO if request.tool.undo is None else UndoAvailability.UNDO
+        labels[relations.FORWARD_RECOVERY_LABEL] = availability.value
     return labels

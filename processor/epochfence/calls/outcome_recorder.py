@@ -1,13 +1,10 @@
 """Record in a conversation which outcome a caller received, so that the model gets each final outcome exactly once.
 
-A booking times out, and the model is told that it is being undone. That outcome is only *interim*, so `InterimReported`
-records that the final one is still owed. If a repeated request delivers it, `OutcomeReported` cancels the debt.
+A booking times out, and the model is told that it is being undone, or is "in progress" if the tool `finishes` such
+calls (forward recovery). That outcome is only *interim*, and `InterimReported` makes a later turn report the final one.
+If a repeated request delivers the final one first, `OutcomeReported` prevents that report.
 
-The same goes for a tool that `finishes` a timed-out call (forward recovery), where the model first hears "in progress".
-
-An interim entry also notes what the model was told, so that later turns report only news. After "not done"
-(`says_not_done`), a successful undo is no news. After "may need an operator" (`expects_escalation`), an escalation is
-none.
+`says_not_done` and `expects_escalation` note what the model was told, so that `interim_results.py` does not repeat it.
 """
 
 from collections.abc import Iterable
@@ -28,8 +25,6 @@ from epochfence.protocol.conventions.relations import TRANSACTION
 
 @dataclass(frozen=True)
 class OutcomeRecorder:
-    """Records what one request hands to its caller."""
-
     services: Services
     request: Request
     advice_inputs: AdviceInputs
@@ -48,13 +43,12 @@ class OutcomeRecorder:
     def _may_follow_interim_outcome(self, call_result: CallResult) -> bool:
         """Whether an earlier request for this call may have received an interim outcome."""
         outcome, execution = call_result
-        has_own_execution = execution is not None
         was_kept_after_abort = isinstance(outcome, KeptAnswer | Kept)  # by a late result, or by an operator
-        if has_own_execution and not was_kept_after_abort:
-            return False  # this request started the call or took it over, and saw it end
-        is_aborted = not isinstance(outcome, Committed | Failed)
-        # With forward recovery, even a plain success or failure may have been reported as "in progress".
-        return is_aborted or self.request.tool.finishes
+        if execution is not None and not was_kept_after_abort:
+            return False  # this request ran the tool, and saw the call end
+        if isinstance(outcome, Committed | Failed):
+            return self.request.tool.finishes  # only forward recovery says "in progress" before a success or failure
+        return True  # the call was aborted
 
     def build_interim_entry(self, call_id: str, outcome: RunOutcome | None = None) -> InterimReported:
         """Build the entry for a caller that got an interim `outcome`. A cancelled caller got none."""
@@ -88,16 +82,12 @@ def _belongs_in_conversation(outcome: RunOutcome) -> bool:
 async def record_reported(
     call_log: CallLog, agent: str, conversation: str, reported_calls: Iterable[LoggedCall]
 ) -> None:
-    """Record the outcomes that reached the model without a request.
-
-    A later turn adds a chat message about the outcomes still owed, and about calls that a crash lost from the history.
-    """
+    """Record the outcomes that a later turn has reported in a chat message, and not as the result of a request."""
     ledger = call_log.ledger(ledgers.conversation(conversation))
     for reported in reported_calls:
         state = reported.state
         if isinstance(state, Committed | Kept) and uses_forward_recovery(reported.call.labels):
-            # Until the model knows of the success, an equal request counts as a retry, and shares this call.
-            # No request received the outcome, so there is no request metadata.
+            # This entry ends the deduplication: from here on, an equal request is a new call, and not a retry.
             await ledger.append(OutcomeReported(reported.call.call_id, agent, metadata=None))
         elif not isinstance(state, Running) and not is_final(state):
             # The outcome can still change, as with "is being undone". Have a later turn report how it ended.
@@ -110,6 +100,5 @@ def _build_interim_entry_for_lost_call(agent: str, conversation: str, reported: 
     assert isinstance(request, CallRequested), "only a missing call is reported in an interim state"
     interim = InterimReported(request.call_id, request.tool, agent, request.parent_id, request.metadata)
     effect = classify_effect(reported.state, reported.facts) if isinstance(reported.state, AbortedState) else None
-    return replace(
-        interim, expects_escalation=effect is ReportedEffect.ESCALATED, says_not_done=effect in NOT_DONE_EFFECTS
-    )
+    is_escalated = effect is ReportedEffect.ESCALATED
+    return replace(interim, expects_escalation=is_escalated, says_not_done=effect in NOT_DONE_EFFECTS)

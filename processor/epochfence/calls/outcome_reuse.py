@@ -18,11 +18,8 @@ decides what the second request does:
 There is one exception to advancing. Say hotel A failed, and the same *step* (model message) went on to book hotel B.
 A replay of that step must not book A too, so after such a *later effect* it gets A's failure again.
 
-A run that timed out is undone under its own call_id. A success stays `Committed`: it is rolled back by a separate
-*undo call*, and the table then applies to the state of that call.
-
-Requests with the same key share one success, and one caller's rollback must not undo what another relies on. So each
-acquires a *hold* on the success before returning it, as in reference counting.
+A success stays `Committed`. It is rolled back by a separate *undo call*, to whose state the table then applies.
+Requests with the same key share one success, so each acquires a *hold* on it, which keeps others from rolling it back.
 """
 
 from dataclasses import replace
@@ -50,8 +47,6 @@ class OutcomeReuse:
         self._services = services
         self._call_log = services.call_log
         self._request = request
-        self._parent = request.outer
-        self._uses_forward_recovery = request.tool.finishes
         self._runs = runs
         self._wait_for_others = wait
 
@@ -83,7 +78,7 @@ class OutcomeReuse:
         if isinstance(outcome, Committed):
             needs_hold = self._runs.has_deduplication_key and not has_hold
             return not needs_hold or await self._try_acquire_hold(outcome)
-        may_rerun = self._runs.has_deduplication_key or self._uses_forward_recovery
+        may_rerun = self._runs.has_deduplication_key or self._request.tool.finishes
         self._record_permanent_failure(EarlierRun(outcome, may_rerun=may_rerun))
         return True
 
@@ -107,7 +102,7 @@ class OutcomeReuse:
                 await self._hold_or_wait_for_undo_call(outcome)
             current_state, undo_call = await self._call_log.fetch_with_undo(outcome)
             return EarlierRun(outcome, undo=undo_call, is_expired=current_state is None, may_rerun=has_key)
-        if has_key or isinstance(outcome, Failed | Cancelled) or not self._uses_forward_recovery:
+        if has_key or isinstance(outcome, Failed | Cancelled) or not self._request.tool.finishes:
             return EarlierRun(outcome, may_rerun=has_key)
         # How forward recovery ended decides whether another run may follow.
         attempt_outcome = await read_attempt_outcome(self._call_log, to_call_ref(outcome))
@@ -136,8 +131,7 @@ class OutcomeReuse:
         earlier = replace(earlier, has_waited_for_undo=True)
         if state is None:  # it has expired from the log, so the last known state stands
             return earlier
-        has_undo_call = earlier.undo is not None
-        if has_undo_call and not isinstance(state, Cancelled):
+        if earlier.undo is not None and not isinstance(state, Cancelled):
             return replace(earlier, undo=state)
         assert not isinstance(state, Running), "an aborted call cannot be open"
         return replace(earlier, outcome=state)
@@ -162,12 +156,13 @@ class OutcomeReuse:
 
     async def _try_acquire_hold(self, success: Committed) -> bool:
         """Return False if the rollback of the success has already started."""
-        return await self._services.rollback.acquire_hold(success, self._request.conversation, self._parent)
+        return await self._services.rollback.acquire_hold(success, self._request.conversation, self._request.outer)
 
     def _record_permanent_failure(self, earlier: EarlierRun) -> None:
         """If another tool made this call, tell that parent when retrying it would only meet the same failure."""
-        if self._parent is not None and repetition_rules.is_permanent_failure(earlier):
-            self._parent.failed_nested_ids.add(earlier.outcome.call_id)
+        parent = self._request.outer
+        if parent is not None and repetition_rules.is_permanent_failure(earlier):
+            parent.failed_nested_ids.add(earlier.outcome.call_id)
 
 
 def _is_opened(state: CallState | None) -> bool:

@@ -114,7 +114,6 @@ class CallRecovery(RecoveryPolicy):
         return self._agent if all(name.startswith(self._agent) for name in self.open_calls.tools) else ""
 
     def apply(self, committed: CommittedDecision) -> None:
-        """Update the open calls, and everything else that follows the log."""
         for observe in self.observers:
             observe(committed.decision)
         self.later_calls.apply(committed)

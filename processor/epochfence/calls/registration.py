@@ -14,9 +14,7 @@ A request calls the methods in this order, skipping the lines that do not apply:
     1. another call on seat 12 blocks it        check_for_duplicate, and if it is none, record_wait_start
     2. it sends the event that opens the call   register_while_opening
     3. it is elected to start the tool          register_before_tool_starts
-       or it joins another request's call
-         having put off line 2                  register_joined_call
-         to finish it                           check_for_abandoned_duplicate
+       or it joins another request's call       register_joined_call; check_for_abandoned_duplicate to finish it
     4. it retries the tool, or takes it over    try_register
     5. it waits for the run's undo              record_wait_start
     6. it moves on to another run               reset_for_next_run, and back to line 1
@@ -42,11 +40,7 @@ from epochfence.protocol.conventions.no_effect import DUPLICATE_OF_FIELD
 
 
 class Registration:
-    """Registers one request's current run.
-
-    The request updates `runs` between lines 5 and 6, and also after line 2 if a different call has taken its id.
-    `runs.number` counts from 0, and `runs.identity.first_id` is the call_id of run 0.
-    """
+    """Registers one request's current run. `runs` can change between lines 5 and 6, and after 2 if the id is taken."""
 
     def __init__(self, services: Services, request: Request, runs: RunSequence) -> None:
         self._services = services
@@ -84,10 +78,7 @@ class Registration:
         return may_start
 
     async def try_register(self, call_id: str) -> bool:
-        """Register at most once, and return whether the tool may start.
-
-        OuterCallEndedError and SupersededError count as False.
-        """
+        """Register at most once, and return whether the tool may start: False if its parent or turn has ended."""
         if self._registration_task is None:
             self._registration_task = self._services.spawn(self._register_and_check(call_id))
         try:
@@ -123,7 +114,6 @@ class Registration:
         self.duplicate_of_id = None
 
     async def _register_and_check(self, call_id: str) -> bool:
-        """Register the call, and return whether the tool may start."""
         round_trips: list[Awaitable[Any]] = []
         if self._parent is not None:
             round_trips.append(self._register_with_parent(call_id, self._parent))
@@ -226,8 +216,7 @@ class Registration:
             conversation, head, entry, self._request.tool, self._runs.undone_previous_run_id
         )
         # This may be a background task, during which the request can find its id taken and choose another.
-        first_id_before_search = entry.base_id
-        if first_id_before_search == self._runs.identity.first_id:
+        if entry.base_id == self._runs.identity.first_id:
             self.duplicate_of_id = duplicate_of_id
 
     def build_duplicate_error(self) -> NoEffect:

@@ -1,8 +1,8 @@
 """Pure rules for whether a repeated request gets an earlier outcome or runs the tool again.
 
 After a crash, an agent repeats its last *step* (one model message), and requests `book` again. The log has each earlier
-*run* of that call under its own call_id. `lifecycle.py` visits them in order, and asks `choose_action` whether to
-return this run's outcome or go on to the next. The tool runs again only if the request gets past all of them.
+*run* of that call under its own call_id. `outcome_reuse.py` asks `choose_action` for each in turn whether to return its
+outcome or go on to the next. The tool runs again only if the request gets past all of them.
 """
 
 from dataclasses import dataclass, replace

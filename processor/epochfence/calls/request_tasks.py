@@ -52,7 +52,6 @@ class RequestTasks:
     def __init__(self, services: Services, overridable_abort: Callable[[str], None]) -> None:
         self._overridable_abort = overridable_abort
         self._services = services
-        self._tool_name_prefix = services.agent
         self._call_log = services.call_log
         self.task_by_call: dict[Call, asyncio.Task[CallResult]] = {}
         self.key_expiry_warning = _KeyExpiryWarning()
@@ -88,7 +87,7 @@ class RequestTasks:
         return [(tool, call_id) for tool, call_id in calls if self._is_user_tool(tool)]
 
     def _is_user_tool(self, tool: str) -> bool:
-        return tool.removeprefix(self._tool_name_prefix) not in (TRANSACTION, ROLLBACK)
+        return tool.removeprefix(self._services.agent) not in (TRANSACTION, ROLLBACK)
 
     async def _run(self, call: Call) -> CallResult:
         call_result = None
@@ -98,27 +97,21 @@ class RequestTasks:
             call.request.execute = stopwatch.execute
         try:
             await require_write_access(self._call_log.connection, Result)
-            uses_forward_recovery = call.request.tool.finishes
-            if uses_forward_recovery and not self._has_checked_ledgers:
+            if call.request.tool.finishes and not self._has_checked_ledgers:
                 await self._require_ledger_support()
             call_result = await (_run_in_span(call) if tracing.is_tracing() else call.execute())
-            if call.request.identity.is_key and call.request.tool.name != self._tool_name_prefix + TRANSACTION:
+            if call.request.identity.is_key and call.request.tool.name != self._services.agent + TRANSACTION:
                 self.key_expiry_warning.check(self._call_log.info.retention_ms)
             return call_result
         finally:
             del self.task_by_call[call]
             if stopwatch is not None:
-                tool = call.request.tool.name.removeprefix(self._tool_name_prefix)
-                stopwatch.record(
-                    self._call_log.source, tool, call, None if call_result is None else call_result.outcome
-                )
+                tool = call.request.tool.name.removeprefix(self._services.agent)
+                outcome = None if call_result is None else call_result.outcome
+                stopwatch.record(self._call_log.source, tool, call, outcome)
 
     async def _require_ledger_support(self) -> None:
-        """Fail before the tool runs if forward recovery could not record its attempts.
-
-        They go in a ledger, an append-only list in the log. During an upgrade, the log may still use an older protocol
-        version that has no ledgers. Querying any ledger reveals that.
-        """
+        """Fail before the tool runs if the log is too old for the ledger in which forward recovery records attempts."""
         dummy_ledger = self._call_log.ledger(attempts_ledger(CallRef("", 0)))
         await dummy_ledger.require_head('in_doubt="finish"')
         self._has_checked_ledgers = True
@@ -168,12 +161,11 @@ class RequestTasks:
                 if isinstance(state, Compensating | Escalated):
                     tool_call = await self._call_log.fetch_tool_call(call_id, state.incarnation)
                     state = await abort_call(self._call_log, state, tool_call)
+                break
             except ClusterError:
                 if self.is_closing:
                     raise
                 await asyncio.sleep(_CANCEL_RETRY_DELAY_S)
-            else:
-                break
         if isinstance(state, Committed):
             log.warning("a call was cancelled after its tool had answered, so its effect stands", call_id=call_id)
 

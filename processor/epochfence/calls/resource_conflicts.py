@@ -63,9 +63,8 @@ class ResourceConflicts:
         while True:
             free = [await self._wait_until_undoable(resources, name, undo, call, positions[name]) for name in names]
             for resource in free:
-                if not await resources.append_claim(
-                    resource, Claim(undo, positions[resource.name], undoes=call), keep_ms
-                ):
+                claim = Claim(undo, positions[resource.name], undoes=call)
+                if not await resources.append_claim(resource, claim, keep_ms):
                     break  # another call claimed it first, so check all of them again
             else:
                 return
@@ -89,16 +88,11 @@ class ResourceConflicts:
             if later_effect.call is None or later_effect.call in awaited:  # still in effect after the wait for its undo
                 raise PersonNeeded(RESOURCE_CHANGED_REASON)
             awaited.append(later_effect.call)
-            await self._wait_for_undo(later_effect.call)
+            undo_id = to_undo_id(later_effect.call.call_id)
+            await self._call_log.wait_for_state(undo_id, lambda state: not _is_running_or_undoing(state))
         if await _has_parent_effect(self._call_log, position, ids_to_undo=()):
             raise PersonNeeded(PARENT_EFFECT_REASON)
         return resource
-
-    async def _wait_for_undo(self, call: CallRef) -> None:
-        async with aclosing(self._call_log.watch_states(to_undo_id(call.call_id))) as states:
-            async for state in states:
-                if not _is_running_or_undoing(state):
-                    return
 
     async def _find_later_effect(
         self, name: str, writer: CallRef | None, call: CallRef, position: ClaimPosition, ids_to_undo: Collection[str]
@@ -112,11 +106,9 @@ class ResourceConflicts:
         while writer not in (call, position.previous):
             if writer is None:
                 return _LaterEffect(call=None)
-            if writer.call_id not in ids_to_undo:
-                may_have_effect = await self._call_log.may_have_effect(writer.call_id)
-                has_expired = may_have_effect is None
-                if may_have_effect or has_expired:
-                    return _LaterEffect(writer)
+            # `may_have_effect` is None for an expired call.
+            if writer.call_id not in ids_to_undo and await self._call_log.may_have_effect(writer.call_id) is not False:
+                return _LaterEffect(writer)
             writer_position = (await fetch_claim_positions(self._call_log, writer)).get(name)
             if writer_position is None:
                 return _LaterEffect(call=None)

@@ -102,8 +102,7 @@ class Ticket:
                 if has_advanced or any(map(self._is_running, ahead.call_ids)):
                     is_free = False
                 elif is_free:
-                    # The queue stayed stalled after the resource became free, so jump it.
-                    break
+                    break  # the queue stayed stalled after the resource became free, so jump it
                 else:
                     await wait_until_free()
                     is_free = True
@@ -111,8 +110,7 @@ class Ticket:
 
     async def _read_tickets_ahead(self, head: LedgerHead) -> TicketsAhead:
         ahead = TicketsAhead(head.count)
-        # Older entries may have been archived.
-        with suppress(LogError):
+        with suppress(LogError):  # older entries may have been archived
             async for record in self._ledger.iter_newest_first(head):
                 ahead.apply(record.number, record.entry)
                 if record.number - 1 <= max(ahead.last_served, head.count - _MAX_LOOKBACK_ENTRIES):

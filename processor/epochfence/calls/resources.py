@@ -109,13 +109,6 @@ class _LockSnapshot:
         return math.inf
 
 
-class _Blocker(NamedTuple):
-    """A holder that has not released the resource."""
-
-    call_id: str
-    expiry_ms: float
-
-
 class Resources:
     """Shared by one process's calls and undos."""
 
@@ -143,8 +136,8 @@ class Resources:
             lock = await self._read_lock(name)
             has_waited = False
             for holder in lock.get_holders(exempt_ids):
-                if (blocker := await self._check_holder(lock, holder)) is not None:
-                    await self._wait_for_release(blocker.call_id, blocker.expiry_ms, deadline_s)
+                if (expiry_ms := await self._check_holder(lock, holder)) is not None:
+                    await self._wait_for_release(holder.call_id, expiry_ms, deadline_s)
                     has_waited = True
             if has_waited:
                 continue  # another call may have claimed the resource meanwhile
@@ -159,8 +152,8 @@ class Resources:
         newest = await ledger.read_newest_record(head)
         return _LockSnapshot(name, ledger, head, None if newest is None else newest.entry)
 
-    async def _check_holder(self, lock: _LockSnapshot, holder: CallRef) -> _Blocker | None:
-        """Return the holder if it still blocks. For the claimant, also note in `lock` whether it left an effect."""
+    async def _check_holder(self, lock: _LockSnapshot, holder: CallRef) -> float | None:
+        """Return when the holder's claim expires, or None if it is released. Sets `lock.claimant_left_no_effect`."""
         if holder in self._succeeded:
             return None
         state = await self._call_log.fetch_state(holder.call_id)
@@ -169,7 +162,7 @@ class Resources:
         if is_settled(state):
             return None
         expiry_ms = await lock.read_expiry_ms(holder)
-        return None if await self._has_released(state, expiry_ms) else _Blocker(holder.call_id, expiry_ms)
+        return None if await self._has_released(state, expiry_ms) else expiry_ms
 
     async def _has_released(self, state: CallState | None, expiry_ms: float) -> bool:
         """Whether a holder in this state has released its resources.
@@ -182,9 +175,8 @@ class Resources:
             return True
         if not isinstance(state, Escalated | Compensated):
             return False
-        return (
-            self._call_log.now_ms() >= expiry_ms or await undo_refusals.fetch_reason(self._call_log, state) is not None
-        )
+        has_expired = self._call_log.now_ms() >= expiry_ms
+        return has_expired or await undo_refusals.fetch_reason(self._call_log, state) is not None
 
     async def _wait_for_release(self, call_id: str, expiry_ms: float, deadline_s: float) -> None:
         """Wait until the call releases the resource or a future `expiry_ms` passes. Raise BusyError at the deadline."""
@@ -321,8 +313,6 @@ class ResourceWait:
         if (resource := await self._check_resource(name)) is not None:
             return resource
         ticket = self._tickets[name] = self._queues.create_ticket(name, self._is_running)
-        # Wait for the earlier tickets to leave. If they stall and none of their calls is running, the ticket calls
-        # `wait_until_free`. If they still stall after that, their processes may have died, so it jumps the queue.
         await ticket.wait(call_id, wait_until_free, deadline_s)
         if ticket.has_waited:
             self._queues.record_contention(name)

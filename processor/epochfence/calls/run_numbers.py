@@ -1,6 +1,6 @@
 """Number the *runs* of a call: its successive executions, each under a call_id of its own.
 
-A call may be executed again if it left no effect, or if it has a business key and was undone. For example, the booking
+A call may run again if it left no effect, or if it has a deduplication key and was undone. For example, the booking
 "order-42" times out and is undone (run 0, whose id is the `first_id`). The next request for "order-42" opens run 1.
 """
 

@@ -11,14 +11,12 @@ Two replicas request `book(seat=12)`. In each, `RunOpener.open` does the followi
    are. `book(seat=14)` is not: the identity then raises, or rules out that id, and step 1 chooses another.
 
 A *deduplication key*, such as an order number, fixes the call_id. Any call under it is ours, whatever its arguments.
-
-A call that left no effect can be made again. Each such *run* has its own call_id, derived from that of run 0, so only
-run 0 needs steps 1 and 5.
+A call that left no effect can *run* again, under a call_id derived from that of run 0, so it skips steps 1 and 5.
 """
 
 import asyncio
 from collections.abc import Callable
-from contextlib import aclosing, nullcontext
+from contextlib import nullcontext
 from typing import NamedTuple
 
 from epochfence.calls.admission import Admission
@@ -71,7 +69,7 @@ class RunOpener:
         self._parent = request.outer
         self._runs = runs
         self.admission = admission
-        self._conversation_registration = registration
+        self._registration = registration
         self._wait = wait
         self.subscription: CallSubscription | None = None
         self._timeout_enforced_for_id: str | None = None
@@ -132,8 +130,8 @@ class RunOpener:
         # The deduplication key may be taken by another user's call, which this conversation must not roll back.
         must_compare_arguments_first = self._runs.identity.refuses_conflicts
         if not must_compare_arguments_first:
-            self._conversation_registration.register_while_opening(call_id)
-        event = self._build_event(idempotency_key)
+            self._registration.register_while_opening(call_id)
+        event = build_opening_event(self._call_log, self._request, self._runs, idempotency_key)
         response = await self._compete_to_start(driver, event)
         may_differ_by_chance = not response.is_identical_request and not self._runs.has_deduplication_key
         if may_differ_by_chance and isinstance(response.state, Running):
@@ -141,11 +139,9 @@ class RunOpener:
             # Compete again with the stored one, in case its sender never started the tool.
             stored_event = await self._call_log.fetch_tool_call(call_id, response.state.incarnation)
             if (stored_event.tool, stored_event.arguments) == (event.tool, event.arguments):
-                return await self._compete_to_start(driver, self._build_event(stored_event.idempotency_key))
+                event = build_opening_event(self._call_log, self._request, self._runs, stored_event.idempotency_key)
+                return await self._compete_to_start(driver, event)
         return response
-
-    def _build_event(self, idempotency_key: str | None) -> ToolCall:
-        return build_opening_event(self._call_log, self._request, self._runs, idempotency_key)
 
     async def _compete_to_start(self, driver: CallDriver, event: ToolCall) -> OpenResponse:
         loop = asyncio.get_running_loop()
@@ -157,8 +153,7 @@ class RunOpener:
             if (existing_state := error.standing) is None:
                 raise
             return OpenResponse(require_known(existing_state))
-        may_start_tool = driver.has_started
-        if not isinstance(state, Running) or not may_start_tool:
+        if not isinstance(state, Running) or not driver.has_started:
             return OpenResponse(state, event)
         was_opened_by_other_request = not state.opened_here
         is_start_delayed = was_opened_by_other_request or (loop.time() - sent_s) * 1000 > MAX_START_DELAY_MS
@@ -166,12 +161,12 @@ class RunOpener:
 
     async def _wait_for_admission(self, call_id: str) -> bool:
         """Wait for conflicting calls. Return False if admission must be tried again."""
-        if await self._conversation_registration.check_for_duplicate(call_id):
+        if await self._registration.check_for_duplicate(call_id):
             # The model has asked again, under a new call_id, for a booking that is being finished after a timeout.
             # This run will only point to that call and start no tool, so it cannot conflict.
             self.admission.release_without_running()
             return True
-        await self._conversation_registration.record_wait_start()
+        await self._registration.record_wait_start()
         self._wait.raise_if_cancelled()
         self._wait.is_blocked = True
         try:
@@ -195,28 +190,19 @@ class RunOpener:
         self.subscription = None
         self._timeout_enforced_for_id = None
 
-    def release_before_joining(self) -> None:
-        """Give up what `open` reserved for starting the tool. To await the outcome, the request subscribes anew."""
-        self.unsubscribe()
-        self.admission.release()
-
     def release(self) -> None:
-        """Give up whatever is still held, when the request is done with the run or fails. Safe to repeat."""
+        """Give up the subscription, and whatever `open` has reserved for starting the tool. Safe to repeat."""
         self.admission.release()
         self.unsubscribe()
 
 
 class CancellableWait:
-    """One request's waits for other calls to end. They share a single deadline.
-
-    The `Call` that owns the request sets `is_cancelled` when its caller leaves. It calls `restart_timeout` after
-    retrying its own tool, since that time was not spent waiting.
-    """
+    """One request's waits for other calls to end. They share a single deadline."""
 
     def __init__(self, services: Services, registration: Registration) -> None:
         self._services = services
-        self._conversation_registration = registration
-        self.is_cancelled = False
+        self._registration = registration
+        self.is_cancelled = False  # the caller has left
         self.is_blocked = False
         """Whether a wait is in progress. The request has no open call then, so its task is safe to cancel."""
         self.restart_timeout()
@@ -233,18 +219,12 @@ class CancellableWait:
 
     async def wait_for_state(self, call_id: str, predicate: Callable[[CallState | None], bool]) -> CallState | None:
         """Return the first state that satisfies `predicate`, or the last state seen before the wait deadline."""
-        await self._conversation_registration.record_wait_start()
-        state = None
+        await self._registration.record_wait_start()
         self.is_blocked = True
         try:
-            states = self._services.call_log.watch_states(call_id, self.deadline_s, with_reason=True)
-            async with aclosing(states):
-                async for state in states:
-                    if predicate(state):
-                        break
+            return await self._services.call_log.wait_for_state(call_id, predicate, self.deadline_s, with_reason=True)
         finally:
             self.is_blocked = False
-        return state
 
 
 def is_settled_or_escalated(state: CallState | None) -> bool:

@@ -6,14 +6,6 @@ it again needs a new id. So a call is a series of *runs*, numbered from 0, each 
 Old runs expire from the log, and their ids then look unused. For a call with a deduplication key, two facts are
 therefore stored for longer: the newest run's number, and which runs may have had an effect. The second matters because
 a reused call_id sends the tool's backend the same *idempotency key* as the expired run did.
-
-A request starts at run 0, and loops:
-
-    1. open the run in the log       load_newest_number (run 0), or fetch_inherited_idempotency_key (later runs)
-    2. if it starts the tool         mark_opened, then record_key_use
-       if another request did        warn_if_expired_key_is_reused, then mark_opened if it has to await the outcome
-    3. if it sees the run fail       withdraw_key_use
-    4. return the outcome, or else   advance, and go back to 1
 """
 
 from epochfence.calls import used_keys

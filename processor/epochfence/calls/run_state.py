@@ -118,10 +118,7 @@ class Lineage(NamedTuple):
 
 
 class ToolExecution:
-    """Use it only on the connection's event loop, except for the thread-safe `heartbeat`.
-
-    `record_heartbeat` publishes a heartbeat to the other replicas.
-    """
+    """Use only on the connection's event loop, except for `heartbeat`. `record_heartbeat` notifies other replicas."""
 
     def __init__(
         self,
@@ -198,8 +195,7 @@ class ToolExecution:
     def is_too_late_to_start(self) -> bool:
         if self.has_final_outcome:
             return True
-        retries_past_deadline = self.tool.finishes
-        return self.is_aborted if retries_past_deadline else self.is_late
+        return self.is_aborted if self.tool.finishes else self.is_late  # forward recovery retries past the deadline
 
     async def raise_if_too_late(self) -> None:
         """Raise NoAnswer to stop a lookup that is no longer needed, just before it starts."""
@@ -233,8 +229,7 @@ class ToolExecution:
 
     def pause(self) -> None:
         """Stop the clock for one heartbeat interval. Called repeatedly while the tool waits for a nested undo."""
-        retries_past_deadline = self.tool.finishes
-        if self.is_aborted or (self.is_late and not retries_past_deadline):
+        if self.is_aborted or (self.is_late and not self.tool.finishes):  # forward recovery retries past the deadline
             return
         self.deadline.pause(HEARTBEAT_INTERVAL_MS / 1000)
         self._record_heartbeat(self)
@@ -281,5 +276,4 @@ class RunningCall(ToolRun):
         self.run.heartbeat()
 
 
-# `RunningCall` is the released name and must stay. Internal code uses `ExecutionContext`.
-ExecutionContext = RunningCall
+ExecutionContext = RunningCall  # `RunningCall` is the released name and must stay.

@@ -249,9 +249,8 @@ class Calls:
     async def _undo_if_succeeded(self, call_result: CallResult) -> CallResult:
         outcome, execution = call_result  # `execution` is None if this request only reused another's result
         if isinstance(outcome, Committed) and execution is not None:
-            report = await self.undo(
-                execution.call_id, wait=False, asking=[ancestor.call_id for ancestor in execution.chain]
-            )
+            asking = [ancestor.call_id for ancestor in execution.chain]
+            report = await self.undo(execution.call_id, wait=False, asking=asking)
             if report.undone:
                 outcome = Compensating(outcome.call_id, outcome.incarnation, outcome.epoch, reason=TAKEN_BACK)
         return CallResult(outcome, execution)

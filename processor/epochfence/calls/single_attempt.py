@@ -55,7 +55,7 @@ class SingleAttempt:
         self._services = services
         self._call_log = services.call_log
         self._request = request
-        self._writes_before_start = prerequisites  # takes locks and stores the old value, for a later undo
+        self._prerequisites = prerequisites
         self._tool_call = tool_call
         self.execution = execution
         self._subscription = subscription
@@ -68,7 +68,7 @@ class SingleAttempt:
         locks_resources = LOCK_COUNT_LABEL in tool_call.labels  # only attempt 1 takes locks and reads the old value
         if execution.tool.idempotent and not locks_resources:
             self._attempt_ledger = create_attempt_ledger(services, execution.tool.timeout_ms, to_call_ref(open_state))
-        self._outcome_reporter = services.create_driver(subscription)
+        self._driver = services.create_driver(subscription)  # reports the result or the timeout to the log
 
     def start_first_attempt(self, resources_to_lock: list[FreeResource], *, is_start_delayed: bool) -> None:
         """Start the tool in the background, after locking `resources_to_lock` for it.
@@ -76,8 +76,7 @@ class SingleAttempt:
         Other processes assume that the first lease began when the call opened, which saves a write. Pass
         `is_start_delayed` if the tool starts later than that, so that the lease is written to the log.
         """
-        thread_slot = self._writes_before_start.admission.hand_over_slot()
-        self.execution.assign_slot(thread_slot)
+        self.execution.assign_slot(self._prerequisites.admission.hand_over_slot())
         self._start_attempt(attempt_number=1, resources_to_lock=resources_to_lock, is_start_delayed=is_start_delayed)
 
     async def wait(self, state: CallState) -> RunOutcome:
@@ -85,26 +84,23 @@ class SingleAttempt:
         open_calls = self._services.open_calls
         try:
             if isinstance(state, Running):
-                state = require_known(
-                    await self._outcome_reporter.wait_for_outcome(self._open_state, self._get_deadline_s)
-                )
+                state = require_known(await self._driver.wait_for_outcome(self._open_state, self._get_deadline_s))
         finally:
-            del self._outcome_reporter  # break the reference cycle, which is costly to garbage-collect
+            del self._driver  # break the reference cycle, which is costly to garbage-collect
             if self._has_own_attempt and isinstance(state, Committed | Failed):
                 open_calls.executions.pop(self.execution.call_id, None)
             elif self._has_own_attempt:
                 # The tool may still be running, and the undo needs its late result, so keep the execution. Index
                 # the call by what it acts on, so that a duplicate call waits for the undo.
                 self.execution.apply(ExecutionEvent.ABORTED)
-                open_calls.targets.add(
-                    self.execution.call_id, compute_target(self.execution.tool, self._tool_call.arguments)
-                )
+                target = compute_target(self.execution.tool, self._tool_call.arguments)
+                open_calls.targets.add(self.execution.call_id, target)
         assert not isinstance(state, Running), "the run has ended"
         return state
 
     async def join(self) -> RunOutcome:
         """Wait for a call started by another request, and try to complete it in case that process has died."""
-        self._writes_before_start.admission.release_slot()
+        self._prerequisites.admission.release_slot()
         query = build_state_query(self.execution.call_id, self._call_log.source, self._call_log.connection.now_ms())
         state = require_known(await self._subscription.submit(query, self._call_log.answer_timeout_ms))
         if isinstance(state, Running) and state.token != self._open_state.token:
@@ -143,7 +139,7 @@ class SingleAttempt:
 
     async def _take_over(self, ledger: AttemptLedger) -> None:
         self._takeover = Takeover(
-            self._services, self._request, self._writes_before_start, self._tool_call, self.execution, ledger
+            self._services, self._request, self._prerequisites, self._tool_call, self.execution, ledger
         )
         acquired = await self._takeover.acquire_lease()
         if acquired is None:
@@ -163,7 +159,7 @@ class SingleAttempt:
         self._has_own_attempt = True
         self._services.open_calls.executions[self.execution.call_id] = self.execution
         run_attempt = partial(self._run_attempt, resources_to_lock, is_start_delayed)
-        self._outcome_reporter.start(self._tool_call, run_attempt, self._open_state, attempt_number)
+        self._driver.start(self._tool_call, run_attempt, self._open_state, attempt_number)
 
     async def _run_attempt(
         self, resources_to_lock: list[FreeResource], is_start_delayed: bool, attempt_info: ToolRun
@@ -201,7 +197,7 @@ class SingleAttempt:
         """
         try:
             # A takeover passes here too, with nothing to lock.
-            old_value = await self._writes_before_start.prepare_first_attempt(self.execution, resources_to_lock)
+            old_value = await self._prerequisites.prepare_first_attempt(self.execution, resources_to_lock)
             result = await execute_with_lookup(self._request, context, old_value)
         except NoEffect as no_effect:
             is_only_attempt = context.attempt <= 1 and await try_rule_out_second_attempt(self._attempt_ledger)

@@ -2,7 +2,7 @@
 
 Call A reserves seat 12, times out and is undone. Call B reserves it again. After a restart, A's late result triggers
 another undo, which would cancel B's seat: both have the same *target* (by default, tool and arguments). The new process
-has never seen B, so `CallRecovery` first asks `find_duplicates`. One search serves a whole burst of such undos:
+has never seen B, so `LaterCallFinder` first asks `find_duplicates`. One search serves a whole burst of such undos:
 
 1. `_search_log` scans for the targets of all aborted calls, since any of them may be asked about next.
 2. It scans again to cache the calls opened with those targets. Two passes keep unrelated calls out of memory.
@@ -88,8 +88,7 @@ class SkippedCalls:
         self._search_task = None
         self._cache_expiry_ms = self._connection.now_ms() + _CACHE_TTL_MS
         if not search.cancelled():
-            # Retrieve the exception, or asyncio would log it when no waiter is left.
-            search.exception()
+            search.exception()  # retrieve it, or asyncio would log it when no waiter is left
 
     async def _search_log(self) -> None:
         uncached = [query for query in self._pending_queries if not self._is_cached(*query)]

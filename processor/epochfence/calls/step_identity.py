@@ -57,12 +57,7 @@ class StepSlots:
 
 
 class StepIdentity(Identity):
-    """Identifies a call by its slot in a step. Identical calls have the same `fingerprint`.
-
-    The runtime tries to open a call with the id that `choose` has put in `first_id`. If the id is taken, and `is_ours`
-    says that it is by another call, the runtime calls `choose` again. Otherwise it confirms the slot with `opened`.
-    It holds the lock from `choosing` throughout each such try.
-    """
+    """Identifies a call by its slot in a step. Identical calls have the same `fingerprint`. See `Identity` for use."""
 
     def __init__(
         self, slots: StepSlots, fingerprint: Hashable, is_same: IsSame, doubt_about: AmbiguityCheck = lambda _: None

@@ -3,9 +3,7 @@
 Replicas send events to a central processor, which answers each with a decision. On a Timeout event, it raises the
 call's *epoch*, a counter: it then rejects the tool's result and orders an undo. A sweep handles three cases:
 
-1. Never started. A caller asks to open a call, and may start the tool only if the decision comes within a time limit
-   that its event states. After an outage, the decision comes too late: the call is open, but nobody runs the tool.
-   The sweep closes it without an undo.
+1. Never started. The call opened after its caller had stopped waiting, so it is closed without an undo.
 2. Overdue. Replica A dies during a booking with a 30 s timeout. At 32 s, replica B finds no heartbeat and sends the
    Timeout. The processor's own watchdog would do so too, but too late for a short-lived program.
 3. Out of epochs. A late success arrives after the call has reached `max_epochs`, so the processor cannot order its
@@ -86,10 +84,8 @@ class CallSweeper:
             return False
         if self._open_calls.is_local(call.call_id):
             return False  # this process is running it, waiting for it, or has already timed it out
-        # Either the decision's recorded latency exceeds the caller's limit, or a caller in this process gave up.
-        has_caller_missed_decision = may_have_unused_start_right(open_decision)
-        if not has_caller_missed_decision:
-            return False
+        if not may_have_unused_start_right(open_decision):
+            return False  # the decision came within the caller's limit, and no caller in this process gave up
         # Leave the first half of the timeout for a repeated request to start the tool.
         return self._call_log.now_ms() >= (call.opened_at_ms or 0) + call.timeout_ms // 2
 
@@ -113,9 +109,10 @@ class CallSweeper:
         return self._call_log.now_ms() >= max(overdue_at_ms, call.next_check_ms)
 
     async def _request_new_epoch(self, call: UnfinishedCall) -> None:
-        await (
-            self._request_extra_epoch(call) if call.has_late_result_but_no_epoch else self._time_out_unless_alive(call)
-        )
+        if call.has_late_result_but_no_epoch:
+            await self._request_extra_epoch(call)
+        else:
+            await self._time_out_unless_alive(call)
 
     async def _time_out_unless_alive(self, call: UnfinishedCall) -> None:
         # Fetching also syncs the log's clock, so local clock skew cannot abort another process's call.

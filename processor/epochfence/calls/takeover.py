@@ -10,6 +10,7 @@ through the log. Say process A runs a tool with an 8 s timeout, and process B ge
 """
 
 import asyncio
+from dataclasses import dataclass
 from functools import partial
 
 from epochfence.calls.finishing import attempt_state
@@ -25,27 +26,16 @@ from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.events import ToolCall
 
 
+@dataclass(eq=False)
 class Takeover:
-    """`tool_call` is the event that opened the call, and `execution` is the in-process state of the waiting request."""
-
-    def __init__(
-        self,
-        services: Services,
-        request: Request,
-        prerequisites: Prerequisites,
-        tool_call: ToolCall,
-        execution: ToolExecution,
-        ledger: AttemptLedger,
-    ) -> None:
-        self._services = services
-        self._call_log = services.call_log
-        self._request = request
-        self._prerequisites = prerequisites
-        self._tool_call = tool_call
-        self._execution = execution
-        self._ledger = ledger
-        self.deadline_s = 0.0
-        """If a third process wins, its attempt's deadline, and otherwise in the past. `acquire_lease` updates it."""
+    services: Services
+    request: Request
+    prerequisites: Prerequisites
+    tool_call: ToolCall  # the event that opened the call
+    execution: ToolExecution  # the waiting request's state in this process
+    ledger: AttemptLedger
+    deadline_s: float = 0.0
+    """If a third process wins, its attempt's deadline, and otherwise in the past. `acquire_lease` updates it."""
 
     async def acquire_lease(self) -> AttemptSnapshot | None:
         """Compete for the next attempt whenever a lease expires. Return None if this request cannot take over.
@@ -54,48 +44,44 @@ class Takeover:
         """
         while (expired := await self._wait_for_lease_expiry()) is not None:
             acquired = None
-            thread_slot = self._services.request_slot(self._request, is_retry=True)
-            self._execution.assign_slot(thread_slot)
+            thread_slot = self.services.request_slot(self.request, is_retry=True)
+            self.execution.assign_slot(thread_slot)
             try:
                 if thread_slot is not None:
                     await thread_slot.wait()
-                if not await self._prepare_retry():
+                if self.execution.rejects_nested_calls:  # this call or a parent has ended
                     return None
-                acquired = await AttemptLease(self._call_log, self._ledger, self._execution).acquire_next(expired)
+                if not await self.prerequisites.prepare_retry(self.execution):
+                    return None
+                acquired = await AttemptLease(self.services.call_log, self.ledger, self.execution).acquire_next(expired)
             except ClusterError:
                 return None
             finally:
                 if acquired is None:
-                    self._execution.release_slot()
+                    self.execution.release_slot()
             if acquired is not None:
                 return acquired
         return None
 
-    async def _prepare_retry(self) -> bool:
-        """Return False if this call or a parent has ended, or a rollback or a conflicting call forbids a retry."""
-        return not self._execution.rejects_nested_calls and await self._prerequisites.prepare_retry(self._execution)
-
     async def _wait_for_lease_expiry(self) -> AttemptSnapshot | None:
         """Return the recorded attempts once the lease has expired, or None if this request cannot take over."""
         while True:
-            snapshot = await retry(self._ledger.read)
-            age_ms = self._call_log.now_ms() - self._tool_call.occurred_at_ms
+            snapshot = await retry(self.ledger.read)
+            age_ms = self.services.call_log.now_ms() - self.tool_call.occurred_at_ms
             expires_ms = attempt_state.takeover_allowed_at_ms(snapshot.attempts, age_ms=age_ms)
             if expires_ms is None:
                 return None  # an outcome is recorded, or the backend may have forgotten the idempotency key
-            if self._execution.call_id in self._services.open_calls.executions:
+            if self.execution.call_id in self.services.open_calls.executions:
                 return None  # the tool is running in this very process
-            if not self._call_log.info.has_ledgers:
+            if not self.services.call_log.info.has_ledgers:
                 return None  # an upgrade is under way, and the processor cannot store leases yet
-            remaining_ms = (
-                attempt_state.deadline_ms(snapshot.attempts, self._execution.tool.settle_ms) - self._call_log.now_ms()
-            )
-            self.deadline_s = asyncio.get_running_loop().time() + remaining_ms / 1000
-            if not self._execution.tool.has_attempt_after(snapshot.attempts.started_count):
+            deadline_ms = attempt_state.deadline_ms(snapshot.attempts, self.execution.tool.settle_ms)
+            self.deadline_s = asyncio.get_running_loop().time() + (deadline_ms - self.services.call_log.now_ms()) / 1000
+            if not self.execution.tool.has_attempt_after(snapshot.attempts.started_count):
                 return None  # `max_attempts` is reached
-            if self._call_log.now_ms() >= expires_ms:
+            if self.services.call_log.now_ms() >= expires_ms:
                 return snapshot
-            await asyncio.sleep((expires_ms - self._call_log.now_ms() + 1) / 1000)
+            await asyncio.sleep((expires_ms - self.services.call_log.now_ms() + 1) / 1000)
 
 
 def create_attempt_ledger(services: Services, timeout_ms: int, call: CallRef) -> AttemptLedger:

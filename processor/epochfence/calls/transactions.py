@@ -123,14 +123,12 @@ class Transaction:
         self._prepare_repetition(call_result.outcome, outer)
         return None
 
-    def _build_identity(
-        self, conversation: str | None, parent: ToolExecution | None, step: str, occurrence: int
-    ) -> Key:
+    def _build_identity(self, conversation: str | None, outer: ToolExecution | None, step: str, occurrence: int) -> Key:
         parts = [self._services.agent + self.name]
         if conversation:
             parts.append(conversation)
-        if parent is not None:
-            parts.append(str(parent.lineage))
+        if outer is not None:
+            parts.append(str(outer.lineage))
         if step:
             parts.append(step)
         if occurrence:
@@ -147,8 +145,7 @@ class Transaction:
         """Nest the block's calls in the committed transaction, so that they find their stored results."""
         self.is_repeated = True
         self.outer = ToolExecution(self._tool, committed.call_id, parent, self._services.record_heartbeat)
-        # Stored results are found by the call's id and log offset (incarnation). Only a call that resumes another
-        # passes `lineage`, to use the id and offset of that one.
+        # Stored results are found by the call's id and log offset (incarnation).
         self.outer.mark_opened(committed.incarnation, lineage=None)
         self.outer.has_transaction_exited = True  # rejects new nested calls
 
@@ -242,9 +239,8 @@ class Transaction:
             not_undone = next(iter(report.not_undone), None)
             # `state` predates the undos, so derive the final one: rolled back (Compensated), unless the transaction's
             # own undo did not complete and needs an operator (Escalated).
-            outcome_type: type[Compensated | Escalated] = Compensated
-            if not_undone is not None and not_undone.call_id == state.call_id:
-                outcome_type = Escalated
+            needs_operator = not_undone is not None and not_undone.call_id == state.call_id
+            outcome_type = Escalated if needs_operator else Compensated
             final_state = outcome_type(state.call_id, state.incarnation, state.epoch, reason=state.reason)
             return CallResult(final_state, call_result.run), not_undone
         return call_result, None

@@ -1,9 +1,7 @@
 """Resolve the calls that are still in flight when a transaction is about to commit.
 
-A transaction is a `with` block whose tool calls, such as booking a flight and a hotel, are rolled back together.
-
-A call that is still in flight could take effect after the commit, although the block has carried on without it, e.g.
-by booking another hotel. So before a commit, `drain` resolves each such call:
+A transaction is a `with` block whose tool calls are rolled back together. A call in flight could take effect after the
+commit, although the block has carried on without it, e.g. by booking another hotel. So `drain` first resolves it:
 
 | the call | example | what happens |
 |---|---|---|
@@ -80,8 +78,7 @@ class BlockCalls:
             pending = [task for task in (*awaited, *self._rollback_tasks) if not task.done()]
             if pending:
                 await asyncio.wait([*pending, transaction_task], return_when=asyncio.FIRST_COMPLETED)
-                # Let the finished call's caller resume, since it may start another call.
-                await asyncio.sleep(0)
+                await asyncio.sleep(0)  # let the finished call's caller resume, since it may start another call
                 continue
             unobserved = self._find_unobserved_calls()
             if not unobserved:

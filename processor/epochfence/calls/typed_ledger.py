@@ -101,6 +101,9 @@ class TypedLedger(Generic[EntryType]):
         parsed = map(self._parse, await self._client.entries(head, after))
         return [record for record in parsed if record is not None]
 
+    async def fetch_records(self, after: int = 0) -> list[LedgerRecord[EntryType]]:
+        return await self.read_records(await self.fetch_head(), after)
+
     async def read_append_times_ms(self, head: LedgerHead, after: int) -> list[int]:
         """Return when each entry after position `after` was appended, including entries of unknown types."""
         return [raw.at_ms for raw in await self._client.entries(head, after)]

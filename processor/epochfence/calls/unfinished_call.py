@@ -1,8 +1,7 @@
 """What a replica knows about a tool call that is open or not yet fully undone.
 
 It is built from the decisions that a central processor writes to the log. Each time the processor dispatches the tool
-or its undo, the call uses up one of a limited number of *epochs*. In every replica, a background task (`CallSweeper`)
-scans these records for calls that never started, are overdue or have run out of epochs.
+or its undo, the call uses up one of a limited number of *epochs*.
 """
 
 import asyncio

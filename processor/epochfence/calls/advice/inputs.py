@@ -36,28 +36,23 @@ async def load_request_inputs(
     inputs = await load_call_inputs(services, request.tool, state, execution)
     if execution is None:
         inputs = replace(inputs, error=await _read_error(services.call_log, state))
-    has_deduplication_key = request.identity.is_key
-    if has_deduplication_key:
+    if request.identity.is_key:
         # A repeat finds this call by its key, and runs the tool again if a lookup has ruled out an effect.
         return replace(inputs, deduplicates_repeats=True, reruns_if_no_effect=request.tool.lookup is not None)
     # Without a key, a duplicate must have the same conversation and parent call, and a retry may get a new parent.
-    has_parent = request.outer is not None
-    uses_forward_recovery = request.tool.finishes
-    is_deduplicated = uses_forward_recovery and request.conversation is not None and not has_parent
+    is_deduplicated = request.tool.finishes and request.conversation is not None and request.outer is None
     # Only without a key can a repeat be a new call. If this one had a single attempt and no nested calls, the model
     # can see all that it did by checking the backend first.
-    return replace(
-        inputs, deduplicates_repeats=is_deduplicated, is_standalone=execution is not None and is_standalone(execution)
-    )
+    can_be_checked = execution is not None and is_standalone(execution)
+    return replace(inputs, deduplicates_repeats=is_deduplicated, is_standalone=can_be_checked)
 
 
 async def load_call_inputs(
     services: Services, tool: Tool, state: AbortedState, execution: ToolExecution | None = None
 ) -> AdviceInputs:
     """Return the facts about the call's effect, which are the same for all requests."""
-    is_undone_success = state.reason == TAKEN_BACK
-    if is_undone_success:
-        return AdviceInputs()  # the rules advise from that reason alone
+    if state.reason == TAKEN_BACK:
+        return AdviceInputs()  # a success was rolled back, and the rules advise from that reason alone
     call_log = services.call_log
     attempts = Attempts()
     uses_forward_recovery = tool.finishes
@@ -86,9 +81,8 @@ async def _has_lookup_ruled_out_effect(call_log: CallLog, state: AbortedState, a
 def _compute_max_effect_delay_ms(tool: Tool, state: AbortedState) -> int:
     """Return for how long after the abort the request may still take effect."""
     has_timed_out = state.reason.startswith("deadline")
-    grace_period_ms, backend_delay_ms = tool.linger_ms, tool.settle_ms
-    max_time_left_ms = grace_period_ms if has_timed_out else tool.timeout_ms
-    return max_time_left_ms + backend_delay_ms
+    max_time_left_ms = tool.linger_ms if has_timed_out else tool.timeout_ms  # until the tool's last request
+    return max_time_left_ms + tool.settle_ms
 
 
 async def _read_error(call_log: CallLog, state: AbortedState) -> ErrorSummary | None:
@@ -120,27 +114,20 @@ async def _can_undo_automatically(
         return tool.undo is not None and not execution.key_has_earlier_effect
     if tool.undo is None:
         return False
-    if not _is_undo_pending(state):
-        return True  # skip the reads below: in these states the advice does not depend on the prediction
+    if has_no_effect(state) or isinstance(state, Escalated | UnderWay):
+        return True  # no undo is pending, so the advice does not depend on the prediction
     call_log = services.call_log
     labels = (await call_log.fetch_tool_call(*to_call_ref(state))).labels
-    key_has_earlier_effect = KEY_LABEL in labels and await has_earlier_effect(call_log, to_call_ref(state))
-    if key_has_earlier_effect:
+    if KEY_LABEL in labels and await has_earlier_effect(call_log, to_call_ref(state)):
         return False
     return await _can_undo_nested_calls(call_log, services.open_calls.tools, state, visited={state.call_id})
-
-
-def _is_undo_pending(state: AbortedState) -> bool:
-    is_being_retried = isinstance(state, UnderWay)
-    return not (has_no_effect(state) or isinstance(state, Escalated) or is_being_retried)
 
 
 async def _read_nested_calls(call_log: CallLog, parent: OpenedState) -> list[ledgers.NestedCallEntry]:
     labels = (await call_log.fetch_tool_call(*to_call_ref(parent))).labels
     # A tool that stopped to ask for input resumes as a new call, which inherits the first one's list of nested calls.
     list_owner = labels.get(RESUMED_FROM_LABEL, str(to_call_ref(parent)))
-    ledger = call_log.ledger(ledgers.nested_calls(list_owner))
-    return [record.entry for record in await ledger.read_records(await ledger.fetch_head())]
+    return [record.entry for record in await call_log.ledger(ledgers.nested_calls(list_owner)).fetch_records()]
 
 
 async def _can_undo_nested_calls(
