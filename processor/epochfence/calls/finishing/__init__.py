@@ -5,13 +5,12 @@ charge is undone. This package completes it instead: it waits for a late result,
 `lookup` function, or retries with the same idempotency key.
 
 - `rules`, `retry_rules`: the decision logic, as pure functions.
-- `success_window`: how much longer a call without a result can still succeed.
 - `attempt_state`, `attempt_ledger`: the attempt state that replicas share through the log.
 - `lease`: the right to run an attempt. Also used by `idempotent` tools that are undone when in doubt.
 - `retry_loop`: runs lookups and retries for a `waiting_caller`, based on what the `call_observer` has read.
 - `attempt_launcher`, `attempt`, `attempt_report`: start one attempt, run it, and record how it ended.
 - `retry_schedule`, `lookup_runner`: the backoff after an error, and between lookups.
-- `reconciler`: takes over once the call is fenced. It keeps a late result or lets the undo start.
+- `reconciler`: takes over once the call is aborted. It keeps a late result or lets the undo start.
 - `duplicate_calls`: gives a model that repeats a call the result of the original, using `duplicate_index`.
 - `client_retries`, `deliveries`, `delivery_ledger`, `outcome_watcher`, `remote_attempt`: the same for the MCP proxy.
 """

@@ -4,21 +4,7 @@ A payment raises a connection error, so it is *in doubt*: it may or may not have
 tool's `lookup` (a search of the backend), can still complete it. An *attempt* holds a lease, which shows other replicas
 that it is alive. It invokes the tool once, or again to wait out an error. Every invocation counts for `max_attempts`.
 
-Each error gets a verdict. NO_EFFECT: the tool raised `NoEffect`, and nothing earlier is in doubt. REFUSED: the backend
-rejected a request, say with a 400, but the tool may have done part of its work. Otherwise, IN_DOUBT.
-`choose_failure_action` then takes the first row that applies:
-
-    NO_EFFECT from a rate limit (*)                  REPEAT         invoke the tool again within this attempt
-    NO_EFFECT                                        FAIL           the call fails
-    the error is permanent                           GIVE_UP        the call is undone, or goes to an operator
-    REFUSED by a lagging read, and no lookup (*)     REPEAT         only for an idempotent tool
-    REFUSED, and no earlier attempt is in doubt      GIVE_UP
-    `max_attempts` is reached                        STOP_WAITING   the caller returns, and leaves the call in doubt
-    REFUSED, and the tool has no lookup              STOP_WAITING
-    REFUSED                                          LOOKUP_ONLY    the caller searches for the earlier attempt's result
-    IN_DOUBT                                         CONTINUE       the caller may start another attempt
-
-    (*) if the error can be waited out, and `max_attempts` is not reached
+After an error, `retry_rules.py` chooses a `FailureAction`. REPEAT is handled here, and the others by the caller.
 """
 
 import asyncio
@@ -182,8 +168,7 @@ class ToolAttempt:
             return False
         self._invocation_count += 1
         try:
-            return await self._caller.try_prepare_repeat() and await self._lease.extend_for_repeat(
-                self._context.attempt
-            )
+            may_repeat = await self._caller.try_prepare_repeat()
+            return may_repeat and await self._lease.extend_for_repeat(self._context.attempt)
         except ClusterError:
             return False

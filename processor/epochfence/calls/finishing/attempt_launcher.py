@@ -34,11 +34,7 @@ from epochfence.system.bulkhead import ThreadSlot
 
 
 class AttemptLauncher:
-    """Serves one `caller`, the code that awaits the result.
-
-    Each write to the log also updates `state_cache`, which saves `RetryLoop` from reading it back. `lookups` searches
-    the backend for a lost result, which is due whenever an attempt ends.
-    """
+    """Serves one `caller`. Each write to the log also updates `state_cache`, so `RetryLoop` need not read it back."""
 
     def __init__(
         self,
@@ -52,8 +48,7 @@ class AttemptLauncher:
         self._services = services
         self._caller = caller
         self._execution = caller.execution  # the running attempt's task, deadline and slot
-        self._first_slot_reservation = caller.prerequisites.admission
-        self._duplicate_detector = caller.prerequisites.registration
+        self._prerequisites = caller.prerequisites
         self._call = call
         self._opening_event = opening_event
         self._state_cache = state_cache
@@ -74,7 +69,7 @@ class AttemptLauncher:
     def start_first_attempt(self, resources_to_lock: list[FreeResource], *, is_start_delayed: bool) -> None:
         """`is_start_delayed` is true if opening the call was slow, or if an earlier request opened it."""
         self._state_cache.may_have_started = True  # so the call can no longer be closed as "never started"
-        slot = self._first_slot_reservation.hand_over_slot()
+        slot = self._prerequisites.admission.hand_over_slot()
         self._spawn(self._run_first_attempt(resources_to_lock, is_start_delayed=is_start_delayed), slot)
 
     async def _run_first_attempt(self, resources_to_lock: list[FreeResource], *, is_start_delayed: bool) -> None:
@@ -84,32 +79,22 @@ class AttemptLauncher:
             return
         try:
             # This takes the locks, and returns the backend's old value, which a lookup or an undo may need.
-            self._state_cache.before_state = await self._caller.prerequisites.prepare_first_attempt(
-                self._execution, resources_to_lock
-            )
+            before_state = await self._prerequisites.prepare_first_attempt(self._execution, resources_to_lock)
         except NoEffect as not_started:
             await fail_without_effect(self._services, self._call, self.build_context(attempt_number=1), not_started)
-        else:
-            await self._run_attempt(1, is_earlier_attempt_in_doubt=False)
+            return
+        self._state_cache.before_state = before_state
+        await self._run_attempt(1, is_earlier_attempt_in_doubt=False)
 
     async def join_existing_call(self) -> None:
         """Use instead of `start_first_attempt` if another caller has opened the call under the same call_id."""
-        self._first_slot_reservation.release_slot()
-        self._forbid_retries_if_target_differs()
-        await self._fail_if_abandoned_duplicate()
-
-    def _forbid_retries_if_target_differs(self) -> None:
-        """If the call was opened for seat 12 and our caller asks for seat 14, the undo would miss a retry's effect."""
+        self._prerequisites.admission.release_slot()
+        # If the call was opened for seat 12 and our caller asks for seat 14, the undo would miss a retry's effect.
         target_of = self._execution.tool.target
         logged_arguments = self._opening_event.arguments or b""
         self._caller.wants_retries &= target_of(self._caller.request.arguments) == target_of(logged_arguments)
-
-    async def _fail_if_abandoned_duplicate(self) -> None:
-        """Fail the call if it only repeats an earlier one with another call_id, whose result is used instead.
-
-        The process that opened it would normally do so, but may have died.
-        """
-        error = await self._duplicate_detector.check_for_abandoned_duplicate(self._execution.call_id)
+        # Fail the call if it duplicates an earlier one. The process that opened it would do so, but may have died.
+        error = await self._prerequisites.registration.check_for_abandoned_duplicate(self._execution.call_id)
         if error is not None:
             await fail_without_effect(self._services, self._call, self.build_context(attempt_number=1), error)
 
@@ -124,7 +109,7 @@ class AttemptLauncher:
         if slot is not None and not slot.is_held:
             slot.granted.add_done_callback(self._caller.waiter.wake)  # `RetryLoop` calls again if a retry is still safe
             return
-        if not await self._caller.prerequisites.prepare_retry(self._execution):
+        if not await self._prerequisites.prepare_retry(self._execution):
             self._caller.wants_retries = False
             return
         acquired = await self._new_lease().acquire_next(self._state_cache.snapshot)
@@ -170,7 +155,7 @@ class AttemptLauncher:
         )
         self.latest_attempt = attempt
         action = await attempt.run()
-        self._lookups.schedule_at(self._call.call_log.now_ms())
+        self._lookups.schedule_at(self._call.call_log.now_ms())  # a search for a lost result is due at once
         self.backoff_until_ms = attempt.schedule.backoff_until_ms or 0
         # CONTINUE follows a success, or an error that a retry may overcome. All other actions rule out a retry.
         if action is not FailureAction.CONTINUE:

@@ -65,11 +65,8 @@ class AttemptLedger:
     async def compare_and_set(self, snapshot: AttemptSnapshot, updated: Attempts) -> bool:
         """Store `updated` if the ledger has not changed since `snapshot`. Return whether it was stored."""
         stored = updated
-        if (
-            self.uses_forward_recovery
-            and not snapshot.entry_count
-            and not await set_undo_barrier(self._call_log, self._call_ref)
-        ):
+        needs_barrier = self.uses_forward_recovery and not snapshot.entry_count
+        if needs_barrier and not await set_undo_barrier(self._call_log, self._call_ref):
             # The barrier keeps 0.3.0 replicas from undoing the call. One has already begun, so it cannot be completed.
             stored = replace(snapshot.attempts, outcome=AttemptOutcome.ROLLED_BACK)
         keep_ms = UNDO_KEEP_MS if self.uses_forward_recovery else self._call_log.info.open_call_keep_ms

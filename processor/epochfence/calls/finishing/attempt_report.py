@@ -30,10 +30,7 @@ _ALREADY_PASSED_MS = 0
 
 
 class AttemptReporter:
-    """Reports on the attempt that was called with `context`.
-
-    If the caller later runs out of retries or time, it aborts the call with this attempt's `error_reason`.
-    """
+    """Reports on the attempt that was called with `context`."""
 
     def __init__(self, services: Services, call: OpenedCall, context: ExecutionContext, lease: AttemptLease) -> None:
         self._services = services
@@ -41,7 +38,7 @@ class AttemptReporter:
         self._context = context
         self._execution = context.run
         self._lease = lease
-        self.error_reason = ""
+        self.error_reason = ""  # the reason for the abort, if the caller later runs out of retries or time
 
     def log_and_format_error(self, error: BaseException) -> str:
         reason = warn_unknown_outcome("a tool", self._context.tool, self._context.call_id, error)
@@ -91,10 +88,7 @@ class AttemptReporter:
     async def _record_attempt_end(
         self, schedule: RetrySchedule, effect_possible_until_ms: int, *, give_up: bool = False
     ) -> Attempts:
-        """Release the lease, and store until when other replicas must leave the call open.
-
-        That is while this attempt can still take effect, and while its caller waits to retry.
-        """
+        """Release the lease. Other replicas must leave the call open while this attempt can act or be retried."""
         attempt_number = self._context.attempt
         until_ms = max(effect_possible_until_ms, schedule.keep_open_until_ms(self._call.options))
 

@@ -85,10 +85,7 @@ def mark_given_up(attempts: Attempts, attempt_number: int) -> Attempts:
 
 
 def set_outcome(attempts: Attempts, outcome: AttemptOutcome, result_seq: int | None = None) -> Attempts:
-    """Set the outcome. The first one is final, except that a rollback overrides UNKNOWN.
-
-    For KEPT, `result_seq` is the sequence number of the log's decision that carries the result.
-    """
+    """The first outcome is final, except that a rollback overrides UNKNOWN. `result_seq` locates a KEPT result."""
     overrides = outcome is AttemptOutcome.ROLLED_BACK and attempts.outcome is AttemptOutcome.UNKNOWN
     if attempts.outcome is not None and not overrides:
         return attempts

@@ -39,10 +39,8 @@ class CallStateCache:
 
     async def apply_decision(self, state: CallState, record: CommittedDecision) -> CallState:
         decision = record.decision
-        is_other_call_with_same_id = decision.incarnation != self._call.ref.incarnation
-        is_state_query = decision.is_question
-        if is_other_call_with_same_id or is_state_query:
-            return state
+        if decision.incarnation != self._call.ref.incarnation or decision.is_question:
+            return state  # it concerns another call with the same id, or only answers a state query
         self.is_cancelled |= is_cancellation(decision)
         # The log reacts to a late result by dispatching an undo, with that result attached.
         self.has_late_result |= decision.dispatch is not None and decision.dispatch.evidence is not None
@@ -50,16 +48,12 @@ class CallStateCache:
 
     async def refresh(self) -> None:
         """Read the call's start record and attempts. If the call was cancelled, first forbid further attempts."""
-        await self._forbid_attempts_if_cancelled()
+        # This process's index of all open calls also knows of a cancellation from before we subscribed.
+        indexed = self._open_calls.calls.get(self._call.ref.call_id)
+        if self.is_cancelled or (indexed is not None and indexed.is_cancelled):
+            await self._call.ledger.set_outcome(AttemptOutcome.ROLLED_BACK)
         if not self.may_have_started:
             start = await self._call.read_start_record()
             self.may_have_started = start is not None
             self.before_state = None if start is None else start.before
         self.snapshot = await self._call.ledger.read()
-
-    async def _forbid_attempts_if_cancelled(self) -> None:
-        """Retries are decided from the record of attempts, so a cancellation has to be copied there."""
-        # This process's index of all open calls also knows of a cancellation from before we subscribed.
-        indexed = self._open_calls.calls.get(self._call.ref.call_id)
-        if self.is_cancelled or (indexed is not None and indexed.is_cancelled):
-            await self._call.ledger.set_outcome(AttemptOutcome.ROLLED_BACK)

@@ -9,9 +9,6 @@ apart, the replicas share a *ledger*, an append-only list in the log:
 3. If it is not there, A may still be running it or may have died. So before B starts the tool, it calls
    `record_request` for the repeat, and then `reconcile_duplicates`.
 4. If the original is undelivered or still running, B answers with its outcome, and calls `mark_delivered`.
-
-The ledger has only hashes: `digest` of the request, `account_digest` of the client's credentials, and `identity_digest`
-of their non-secret part, which survives a token's renewal but which different users may share.
 """
 
 import asyncio
@@ -46,11 +43,7 @@ def _parse_call(call_id: str, tool: str, requested_at_s: float, stored: Delivery
 
 
 class DeliveryTracker:
-    """One replica's view of an agent's deliveries. If the log is too old for ledgers, it sees only its own.
-
-    `watcher` loads each call's `status` from the log: RUNNING, then SUCCEEDED or FAILED, or UNKNOWN if it is overdue.
-    It only reads `undelivered`, but calls `mark_undelivered` if an outcome changes after this replica has reported it.
-    """
+    """One replica's view of an agent's deliveries. If the log is too old for ledgers, it sees only its own."""
 
     def __init__(self) -> None:
         self.undelivered: dict[str, TrackedOutcome] = {}
@@ -59,7 +52,7 @@ class DeliveryTracker:
         self._latest_peer_call_by_account: dict[str, TrackedOutcome] = {}
         self._ledger = DeliveryLedger()
         self._read_lock = asyncio.Lock()
-        self.watcher = OutcomeWatcher(self.undelivered, self.mark_undelivered)
+        self.watcher = OutcomeWatcher(self.undelivered, self.mark_undelivered)  # keeps each call's `status` current
 
     @asynccontextmanager
     async def connected(self, call_log: CallLog, agent: str) -> AsyncIterator[None]:
@@ -81,13 +74,10 @@ class DeliveryTracker:
         await self._read_up_to(head)
         self.flag_previous_call_if_different(call.account_digest, call.digest)
         call.entry_number = 0 if head is None else head.count  # None: the log does not support ledgers
-        self._republish_old_undelivered()
-
-    def _republish_old_undelivered(self) -> None:
-        """Append old undelivered calls again, to keep them in the read window of replicas that start later."""
-        for call in list(self.undelivered.values()):
-            if call.entry_number < self._ledger.read_position - _READ_WINDOW // 2:
-                self.mark_undelivered(call)
+        # Append old undelivered calls again, to keep them in the read window of replicas that start later.
+        for old_call in list(self.undelivered.values()):
+            if old_call.entry_number < self._ledger.read_position - _READ_WINDOW // 2:
+                self.mark_undelivered(old_call)
 
     def mark_undelivered(self, call: TrackedOutcome) -> "asyncio.Task[None]":
         """Record that no client has the call's outcome. Call this again whenever a stored field changes."""

@@ -101,11 +101,11 @@ class DeliveryLedger:
             self._ledger_incarnation = head.incarnation
             self.read_position = 0
         first_number = max(self.read_position, head.count - max_count) + 1
-        records: list[LedgerRecord[ConversationEntry]] = []
         # Skip the read if the only new entry is our own, which the log has just accepted.
         last_number = head.count - 1 if head.accepted else head.count
         if first_number > last_number:
-            return records
+            return []
+        records = []
         with suppress(LogError):  # older entries may be deleted
             async for record in self._ledger.iter_newest_first(head):
                 records.append(record)

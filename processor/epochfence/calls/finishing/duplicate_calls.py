@@ -10,11 +10,10 @@ C are identical calls that the model made in that order.
 """
 
 import asyncio
-from contextlib import aclosing
 from hashlib import sha256
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.call_states import CallState, has_no_effect, to_call_ref
+from epochfence.calls.call_states import CallState, get_failure_kind, has_no_effect, to_call_ref
 from epochfence.calls.finishing.attempt_ledger import read_attempt_outcome
 from epochfence.calls.finishing.attempt_state import LEASE_MARGIN_MS
 from epochfence.calls.finishing.duplicate_index import DuplicateIndex, RequestRecord
@@ -24,10 +23,10 @@ from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.tools import Tool
 from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.ledgers import LedgerHead
-from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed, KeptAnswer, Running
+from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, KeptAnswer, Running
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRequested
-from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
+from epochfence.protocol.conventions.no_effect import NoEffectKind
 from epochfence.system.bounded_dict import BoundedDict
 
 _MAX_CACHED_CONVERSATIONS = 10_000
@@ -95,7 +94,8 @@ class DuplicateDetector:
                 state = await self._wait_while_running(earlier, tool)
             if await self._is_model_owed_result(state, index, tool):
                 return earlier.entry
-            if not _failed_before_start(state):
+            has_failed_before_start = get_failure_kind(state) in (NoEffectKind.DUPLICATE, NoEffectKind.NOT_STARTED)
+            if not has_failed_before_start:
                 break  # an older call counts only if it was abandoned: see `_find_any_abandoned`
         return None
 
@@ -115,8 +115,7 @@ class DuplicateDetector:
         index = self._get_index(conversation, head.incarnation)
         index.last_used_ms = head.now_ms
         self._evict_idle_indexes(head.now_ms)
-        is_request_newest_entry = head.accepted  # `head` is the response to appending it
-        if is_request_newest_entry and head.count == index.entry_count + 1:
+        if head.accepted and head.count == index.entry_count + 1:  # accepted: `head` answers the append of `request`
             index.apply(LedgerRecord(head.count, head.now_ms, request))  # the only new entry, so skip the read
         else:
             ledger = self._call_log.ledger(ledgers.conversation(conversation))
@@ -180,12 +179,10 @@ class DuplicateDetector:
         call_id = earlier.entry.call_id
         remaining_ms = earlier.at_ms + tool.timeout_ms + LEASE_MARGIN_MS - self._call_log.now_ms()
         until_s = asyncio.get_running_loop().time() + remaining_ms / 1000
-        state = None
-        async with aclosing(self._call_log.watch_states(call_id, until_s)) as states:
-            async for state in states:
-                if not isinstance(state, Running) or call_id in self._open_calls.executions:
-                    break
-        return state
+        executions = self._open_calls.executions
+        return await self._call_log.wait_for_state(
+            call_id, lambda state: not isinstance(state, Running) or call_id in executions, until_s
+        )
 
     async def _is_model_owed_result(self, state: CallState | None, index: DuplicateIndex, tool: Tool) -> bool:
         """Whether the model has not been told the outcome, and the card is charged or may end up charged."""
@@ -199,8 +196,3 @@ class DuplicateDetector:
             # False once the retries have ended with proof that there is no charge, or with the decision to undo it.
             return effect_may_remain(to_recovery_options(tool), outcome)
         return isinstance(state, Running)
-
-
-def _failed_before_start(state: CallState | None) -> bool:
-    kind = parse_no_effect_reason(state.payload).kind if isinstance(state, Failed) else None
-    return kind in (NoEffectKind.DUPLICATE, NoEffectKind.NOT_STARTED)

@@ -99,7 +99,7 @@ class DuplicateIndex:
         return call_id in self.abandoned and self.abandoned[call_id] < record.number
 
     def duplicates_since_abandoned(self, request: CallRequested, abandoned_id: str) -> list[RequestRecord]:
-        """Newest first."""
+        """Return the other calls requested since `abandoned_id` was abandoned, newest first."""
         abandoned_number = self.abandoned.get(abandoned_id, self.entry_count)
         duplicates = self.requests_by_key.get(_to_match_key(request), [])
         later = (record for record in reversed(duplicates) if record.number > abandoned_number)

@@ -59,7 +59,6 @@ class AttemptLease:
         self._ledger = ledger
         self._execution = execution
         self._max_timeout_s = execution.tool.longest_ms / 1000
-        self._max_effect_delay_ms = execution.tool.settle_ms
         self._duration_ms = lease_duration_ms(
             execution.tool.timeout_ms, uses_forward_recovery=ledger.uses_forward_recovery
         )
@@ -81,7 +80,7 @@ class AttemptLease:
         """Claim the attempt that follows `snapshot` and restart the timeout. Return None if the tool must not run."""
         lease = self._new_unconfirmed_lease()
         self._execution.deadline.restart(max_timeout_s=self._max_timeout_s)
-        started = attempt_state.start_attempt(snapshot.attempts, lease.expires_ms, self._max_effect_delay_ms)
+        started = attempt_state.start_attempt(snapshot.attempts, lease.expires_ms, self._execution.tool.settle_ms)
         updated = self._with_effect_deadline(started, self._duration_ms)
         if not await self._ledger.compare_and_set(snapshot, updated):
             return None
@@ -147,4 +146,4 @@ class AttemptLease:
         latest_deadline_s = self._execution.deadline.latest_s(duration_ms / 1000)
         remaining_s = latest_deadline_s - asyncio.get_running_loop().time()
         deadline_ms = self._call_log.now_ms() + round(remaining_s * 1000)
-        return attempt_state.extend_effect_deadline(attempts, deadline_ms + self._max_effect_delay_ms)
+        return attempt_state.extend_effect_deadline(attempts, deadline_ms + self._execution.tool.settle_ms)

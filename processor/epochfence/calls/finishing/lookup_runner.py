@@ -1,8 +1,7 @@
 """Search the backend for the result of a timed-out payment, using the `lookup` function that the tool's author wrote.
 
-The payment can still appear up to `settle_ms` after its timeout, so the search is repeated with a backoff. The loop
-that recovers the call passes `with_lookup_times(...)` to `rules.next_step`, and calls `run` if a lookup is due. When an
-attempt of the tool ends, `schedule_at` restarts the backoff.
+The payment can still appear up to `settle_ms` after its timeout, so the search is repeated with a backoff.
+`rules.next_step` decides from `with_lookup_times` when one is due, and `schedule_at` restarts the backoff.
 """
 
 from dataclasses import replace

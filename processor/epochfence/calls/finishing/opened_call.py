@@ -75,7 +75,10 @@ class OpenedCall:
         else:
             if decision.reason is not Reason.OVERSIZED:
                 return
-        await self._forbid_retries_and_abort(ReasonCode.RESULT_TOO_LARGE)
+        # Store UNKNOWN before the abort, so that nobody retries for a result that cannot be logged.
+        attempts = await retry(partial(self.ledger.set_outcome, AttemptOutcome.UNKNOWN))
+        if attempts.outcome is not AttemptOutcome.KEPT:  # KEPT: a replica had already kept another attempt's result
+            await self.send_unknown(ReasonCode.RESULT_TOO_LARGE)
 
     async def send_no_effect(self, payload: bytes | None) -> None:
         """Report that the call failed without an effect. An oversized payload is omitted."""
@@ -92,20 +95,10 @@ class OpenedCall:
         """
         await self._send(Outcome.UNKNOWN, payload=None, reason=reason, execution_id=new_id())
 
-    async def _forbid_retries_and_abort(self, reason: str) -> None:
-        """Like `send_unknown`, but first store UNKNOWN, so that nobody retries for a result that cannot be logged.
-
-        The first stored outcome wins. If a replica has already kept another attempt's result, there is nothing to do.
-        """
-        attempts = await retry(partial(self.ledger.set_outcome, AttemptOutcome.UNKNOWN))
-        if attempts.outcome is not AttemptOutcome.KEPT:
-            await self.send_unknown(reason)
-
     async def _send(self, outcome: Outcome, payload: bytes | None, reason: str, execution_id: str) -> Decision:
         """Send a Result. If the call has been aborted, its epoch is stale and the processor rejects it as late."""
         call_log = self.call_log
         call_id, incarnation = self.ref  # the incarnation distinguishes reuses of an id
-        now_ms = call_log.connection.now_ms()
         event = Result(
             event_id=new_id(reason),  # the event has no field for a reason, so it travels in the id
             call_id=call_id,
@@ -115,7 +108,7 @@ class OpenedCall:
             outcome=outcome,
             payload=payload,
             source=call_log.source,
-            occurred_at_ms=now_ms,
+            occurred_at_ms=call_log.connection.now_ms(),
         )
         with call_log.connection.watch(call_id) as watch:
             submit = partial(submit_event, call_log.connection, watch, event, call_log.answer_timeout_ms)

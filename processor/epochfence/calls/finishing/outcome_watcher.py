@@ -12,11 +12,12 @@ from functools import partial
 from typing import Protocol
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.call_states import CallState, OpenedState, has_no_effect, is_settled
+from epochfence.calls.call_states import CallState, OpenedState, has_no_effect, is_settled, to_call_ref
+from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_attempts
+from epochfence.calls.finishing.attempt_state import LEASE_MARGIN_MS, has_ended_without_result, lease_end_ms
 from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.success_window import fetch_remaining_ms
 from epochfence.clients.cluster_retries import retry
-from epochfence.clients.outcomes import Cancelled, Committed, Failed
+from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Failed, Running
 
 DELIVERY_RETENTION_S = 24 * 3600
 
@@ -119,7 +120,11 @@ class OutcomeWatcher:
     async def _update_status(self, call: TrackedOutcome, state: CallState | None) -> float | None:
         """Derive the status from the call's state. If it stays RUNNING, return the seconds until it is overdue."""
         if state is None or isinstance(state, Cancelled):  # no record, or cancelled before it opened
-            self._handle_missing_call(call)
+            # An undelivered call was in the log once, so it has expired. Any other counts as never started.
+            call.arguments = call.arguments or b""  # counts as loaded, so that it is not read again
+            if call.status is EffectStatus.RUNNING:
+                has_expired = call.call_id in self._undelivered_call_ids
+                call.set_outcome(EffectStatus.UNKNOWN if has_expired else EffectStatus.FAILED)
             return None
         tool_call = await self.call_log.fetch_tool_call(state.call_id, state.incarnation)
         call.arguments = tool_call.arguments
@@ -136,17 +141,18 @@ class OutcomeWatcher:
             return await self._time_out_if_overdue(call, state, tool_call.occurred_at_ms)
         return None
 
-    def _handle_missing_call(self, call: TrackedOutcome) -> None:
-        """An undelivered call was in the log once, so it has expired from there. Any other counts as never started."""
-        call.arguments = call.arguments or b""  # counts as loaded, so that it is not read again
-        if call.status is EffectStatus.RUNNING:
-            has_expired = call.call_id in self._undelivered_call_ids
-            call.set_outcome(EffectStatus.UNKNOWN if has_expired else EffectStatus.FAILED)
-
     async def _time_out_if_overdue(self, call: TrackedOutcome, state: OpenedState, opened_at_ms: int) -> float | None:
-        """Return the seconds that the call has left. If it has none, its replica may have died: set UNKNOWN."""
-        remaining_ms = await fetch_remaining_ms(self.call_log, state, opened_at_ms, call.timeout_ms)
-        if remaining_ms > 0:
+        """Return the seconds that the call has left. If it has none, set UNKNOWN.
+
+        A replica's death does not show in the state of its calls. So a result is expected only until the attempt's
+        lease has ended, and no request can take effect any more.
+        """
+        initial = initial_attempts(opened_at_ms, call.timeout_ms)
+        attempts, _ = await AttemptLedger(self.call_log, to_call_ref(state), initial).read()
+        result_due_ms = max(lease_end_ms(attempts), attempts.lands_until_ms + LEASE_MARGIN_MS)
+        remaining_ms = result_due_ms - self.call_log.now_ms()
+        may_succeed = isinstance(state, Running | Compensating) and not has_ended_without_result(attempts)
+        if may_succeed and remaining_ms > 0:
             return remaining_ms / 1000
         if call.status is EffectStatus.RUNNING:  # another task may have resolved it during the read
             call.set_outcome(EffectStatus.UNKNOWN)

@@ -49,7 +49,7 @@ class Reconciler:
         self._call_log = call.call_log
         self._dispatch = guard.dispatch
         self._has_late_result = guard.dispatch.evidence is not None
-        self._attempt_store = call.ledger
+        self._attempt_ledger = call.ledger
         self._nested_calls = call.call_log.ledger(ledgers.nested_calls(nested_calls_id))
         self._lookups = LookupRunner(call.call_log, call.tool)
 
@@ -61,7 +61,7 @@ class Reconciler:
         """
         while True:
             was_running = self._is_tool_running_locally()
-            snapshot = await self._attempt_store.read()
+            snapshot = await self._attempt_ledger.read()
             if snapshot.attempts.outcome is None:
                 await self._advance(snapshot, effect, was_running=was_running)
             elif snapshot.attempts.outcome is AttemptOutcome.KEPT:
@@ -83,7 +83,7 @@ class Reconciler:
         # Once a call is cancelled, or closed as failed or undone, a caller may rely on it having no effect.
         is_unwanted = current_state.is_cancelled or was_closed_before_undo(current_state)
         if is_unwanted or _is_legacy_replica_undoing(nested_calls_head):
-            await self._attempt_store.set_outcome(AttemptOutcome.ROLLED_BACK)
+            await self._attempt_ledger.set_outcome(AttemptOutcome.ROLLED_BACK)
             return
         inputs = RecoveryInputs(
             snapshot.attempts,
@@ -120,7 +120,7 @@ class Reconciler:
         # The dispatch carries the late result, so its sequence number tells readers where to find that.
         result_seq = logged_dispatch.decision.seq if action is RecoveryAction.KEEP else None
         updated = attempt_state.set_outcome(snapshot.attempts, rules.OUTCOME_BY_ACTION[action], result_seq)
-        await self._attempt_store.compare_and_set(snapshot, updated)
+        await self._attempt_ledger.compare_and_set(snapshot, updated)
 
     async def _run_lookup(self, effect: Effect, snapshot: AttemptSnapshot, *, is_conclusive: bool) -> None:
         """Run `lookup`, and log what it finds as a late result. Unless `is_conclusive`, errors are ignored.
@@ -130,9 +130,8 @@ class Reconciler:
         try:
             result = await self._lookups.run(effect, snapshot.attempts.started_count)
         except NoEffect:
-            await self._attempt_store.update(
-                partial(attempt_state.mark_no_effect, attempt_number=snapshot.attempts.started_count)
-            )
+            transition = partial(attempt_state.mark_no_effect, attempt_number=snapshot.attempts.started_count)
+            await self._attempt_ledger.update(transition)
         except NoAnswer:
             raise
         except Exception as error:

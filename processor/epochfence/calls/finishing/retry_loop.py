@@ -4,18 +4,8 @@ An idempotent `charge_card` raises ConnectionError, so the card may or may not b
 charge. After a backoff, attempt 2 resends the request with the same key, and the caller never sees the error.
 
 The caller that opened the call in the event log uses `start_first_attempt` and `wait`. Any other, perhaps in another
-process, uses `join`. Once an attempt has failed or is overdue, the loop does what `rules.next_step` says:
-
-    KEEP                    a result exists, so wait until the log has accepted it
-    LOOKUP                  the tool has a lookup, and its backoff has passed
-    RETRY_IDEMPOTENT        the card may be charged, but the key makes a retry safe, and its backoff has passed
-    RETRY_AFTER_NO_EFFECT   a lookup found no charge when no request could take effect any more
-    CLOSE_NO_EFFECT         likewise, but this caller cannot retry. Or the tool never started
-    WAIT                    an attempt is running, or one of the above is not due yet
-    UNDO, ESCALATE          no retry or lookup is left. UNDO if the tool has an undo, or a rollback asks for it
-
-For CLOSE_NO_EFFECT, UNDO and ESCALATE, the loop aborts the call, and a background task does the rest. The first two are
-stored beforehand, so that no process starts another attempt.
+process, uses `join`. Once an attempt has failed or is overdue, the loop does what `rules.next_step` says: wait, look
+the result up, retry, or give up. To give up, it aborts the call, and a background task does the rest.
 
 The log reports the call as `Running`, and then as `Committed` (succeeded) or `Failed`. An aborted call is instead
 `Compensating`, and then `Compensated` or `Escalated` to an operator. An abort is not the end: if a result turns up
@@ -27,7 +17,7 @@ Times in `_s` use the event loop's clock, and those in `_ms` the log's.
 import asyncio
 import math
 
-from epochfence.calls.call_states import CallState, is_settled, require_known
+from epochfence.calls.call_states import CallState, require_known
 from epochfence.calls.finishing import attempt_state, rules
 from epochfence.calls.finishing.attempt_launcher import AttemptLauncher
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_attempts
@@ -39,12 +29,13 @@ from epochfence.calls.finishing.rules import RecoveryAction, RecoveryInputs, can
 from epochfence.calls.finishing.waiting_caller import WaitingCaller
 from epochfence.calls.lookup_polling import build_lookup_argument
 from epochfence.calls.prerequisites import Prerequisites
+from epochfence.calls.repetition_rules import is_final
 from epochfence.calls.request import Request, RunOutcome, Services
 from epochfence.calls.resources import FreeResource
 from epochfence.calls.run_state import ExecutionPhase, ToolExecution
 from epochfence.clients.call_state import CallSubscription
 from epochfence.clients.function_runner import NoEffect
-from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated, Failed, Running, UnderWay
+from epochfence.clients.outcomes import Compensated, Compensating, Escalated, Running, UnderWay
 from epochfence.clients.round_trip import build_state_query, new_id
 from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
 from epochfence.protocol.conventions.finishing import ResultSource
@@ -58,10 +49,7 @@ _NEVER_MS = 2**62
 
 
 class RetryLoop:
-    """Each pass reads the call's state from the `CallStateCache`, and has the `AttemptLauncher` start a due retry.
-
-    The `WaitingCaller` has the deadline for the whole wait, and `execution` has that of the current attempt.
-    """
+    """`caller` has the deadline for the whole wait, and `execution` has that of the current attempt."""
 
     def __init__(
         self,
@@ -110,7 +98,7 @@ class RetryLoop:
     async def _run_loop(self, state: CallState) -> RunOutcome:
         while True:
             state = await self._state_cache.apply_queued_decisions(state)
-            if not isinstance(state, Running) and _is_final(state):
+            if not isinstance(state, Running) and is_final(state):
                 self.caller.mark_call_ended()
                 return state
             if isinstance(state, Running) and self._is_attempt_on_time:
@@ -184,8 +172,7 @@ class RetryLoop:
         if not (self._launcher.is_attempt_running and isinstance(state, Running)):
             await self._state_cache.refresh()
         if was_running and not open_calls.is_tool_running(call_id):
-            # The attempt finished during the first read, which may therefore be stale.
-            await self._state_cache.refresh()
+            await self._state_cache.refresh()  # the attempt finished during the first read, which may thus be stale
         inputs = RecoveryInputs(
             self._state_cache.snapshot.attempts,
             self._call.call_log.now_ms(),
@@ -249,11 +236,6 @@ class RetryLoop:
         state = require_known(await self._subscription.submit(event, call_log.answer_timeout_ms))
         assert not isinstance(state, Running), "an event of the live epoch has ended it"
         return state
-
-
-def _is_final(state: RunOutcome) -> bool:
-    """Whether neither the tool nor its undo has work left, or the log has accepted a success or a failure."""
-    return is_settled(state) or isinstance(state, Committed | Failed)
 
 
 def _as_under_way(state: RunOutcome) -> RunOutcome:

@@ -56,17 +56,14 @@ class RecoveryInputs:
 
 
 class RecoveryAction(Enum):
-    WAIT = auto()
+    WAIT = auto()  # an attempt is running, or the next action is not due yet
     LOOKUP = auto()
-    RETRY_IDEMPOTENT = auto()
-    """Resend with the same key, although an earlier attempt may have had an effect."""
-    RETRY_AFTER_NO_EFFECT = auto()
-    KEEP = auto()
-    """Accept the result and keep the effect."""
-    CLOSE_NO_EFFECT = auto()
-    UNDO = auto()
-    ESCALATE = auto()
-    """Hand the call to an operator. No outcome is recorded, so a late result is still kept."""
+    RETRY_IDEMPOTENT = auto()  # an earlier attempt may have had an effect, but the key makes a retry safe
+    RETRY_AFTER_NO_EFFECT = auto()  # a lookup found nothing after the call had settled
+    KEEP = auto()  # a result exists, so accept it and keep the effect
+    CLOSE_NO_EFFECT = auto()  # the tool never started, or it had no effect and no caller can retry
+    UNDO = auto()  # no retry or lookup is left, or a rollback asks for it
+    ESCALATE = auto()  # there is no undo either. No outcome is recorded, so a late result is still kept
 
 
 class RecoveryStep(NamedTuple):
@@ -116,7 +113,12 @@ def _retry_or_close(inputs: RecoveryInputs) -> RecoveryStep:
 
 def _resolve_doubt(options: RecoveryOptions, inputs: RecoveryInputs, *, is_running: bool) -> RecoveryStep:
     """Choose the earliest action that could reveal the outcome. If nothing can, undo or escalate rather than guess."""
-    schedule = _schedule_actions(options, inputs, is_running=is_running)
+    due_ms_by_action = {
+        RecoveryAction.LOOKUP: _schedule_lookup(options, inputs, is_running=is_running),
+        RecoveryAction.RETRY_IDEMPOTENT: _schedule_retry(options, inputs, is_running=is_running),
+        RecoveryAction.WAIT: _schedule_recheck(options, inputs, is_running=is_running),
+    }
+    schedule = {action: due_ms for action, due_ms in due_ms_by_action.items() if due_ms is not None}
     if schedule:
         action, due_ms = min(schedule.items(), key=lambda item: item[1])
         return RecoveryStep(action) if due_ms <= inputs.now_ms else RecoveryStep(RecoveryAction.WAIT, due_ms)
@@ -124,18 +126,6 @@ def _resolve_doubt(options: RecoveryOptions, inputs: RecoveryInputs, *, is_runni
         return RecoveryStep(RecoveryAction.WAIT)
     can_undo = options.has_undo or inputs.has_nested_calls
     return RecoveryStep(RecoveryAction.UNDO if can_undo else RecoveryAction.ESCALATE)
-
-
-def _schedule_actions(
-    options: RecoveryOptions, inputs: RecoveryInputs, *, is_running: bool
-) -> dict[RecoveryAction, int]:
-    """Map each action that could still resolve the call to its due time."""
-    due_ms_by_action = {
-        RecoveryAction.LOOKUP: _schedule_lookup(options, inputs, is_running=is_running),
-        RecoveryAction.RETRY_IDEMPOTENT: _schedule_retry(options, inputs, is_running=is_running),
-        RecoveryAction.WAIT: _schedule_recheck(options, inputs, is_running=is_running),
-    }
-    return {action: due_ms for action, due_ms in due_ms_by_action.items() if due_ms is not None}
 
 
 def _schedule_lookup(options: RecoveryOptions, inputs: RecoveryInputs, *, is_running: bool) -> int | None:

@@ -1,23 +1,50 @@
 """The caller that awaits a tool call while it is being retried: how long it waits, and whether it still wants retries.
 
-Say the caller of `charge_card` waits up to 80 s in all, and the backend answers "retry in 10 s". The attempt:
-
-1. asks `can_wait_ms(10_000)`. After 75 s, for example, that is False, and the tool is not repeated;
-2. sleeps for the 10 s;
-3. calls `wait_for_thread` and then `try_prepare_repeat`, and runs the tool again if both return True.
-
-Meanwhile the caller's own task, in `RetryLoop`, sleeps on `waiter` until the call changes or `deadline_s` passes.
-Nothing here interrupts a tool that is already running.
+Say the caller of `charge_card` waits up to 80 s in all, and after 75 s the backend answers "retry in 10 s".
+`can_wait_ms(10_000)` is then False, so the tool is not repeated. Nothing here interrupts a tool that is running.
 """
 
 import asyncio
 import math
+from collections.abc import Coroutine
+from typing import Any
 
 from epochfence.calls.finishing.call_observer import CallStateCache
-from epochfence.calls.finishing.interruptible_wait import InterruptibleWait
 from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.request import Request, Services
 from epochfence.calls.run_state import ToolExecution
+from epochfence.system.asyncio_compat import TimeLimit, timeout_at
+
+
+class InterruptibleWait:
+    """One wait at a time. It is interrupted by `wake`, or when an attempt of the call finishes in this process."""
+
+    def __init__(self, services: Services, call_id: str) -> None:
+        self._services = services
+        self._call_id = call_id
+        self._loop = asyncio.get_running_loop()
+        self._time_limit: TimeLimit | None = None
+
+    async def wait_for(self, coroutine: Coroutine[Any, Any, Any], until_s: float) -> Any:
+        """Return the coroutine's result, or None if `until_s` (event loop time) passes or the wait is interrupted."""
+        execution = self._services.open_calls.executions.get(self._call_id)
+        task = execution.task if execution is not None and execution.is_running else None
+        if task is not None:
+            task.add_done_callback(self.wake)
+        try:
+            async with timeout_at(until_s) as self._time_limit:
+                return await coroutine
+        except TimeoutError:
+            return None
+        finally:
+            self._time_limit = None
+            if task is not None:
+                task.remove_done_callback(self.wake)
+
+    def wake(self, _: object = None) -> None:
+        """Interrupt the current wait. The unused argument lets this serve as a done callback."""
+        if self._time_limit is not None and not self._time_limit.expired():
+            self._time_limit.reschedule(self._loop.time())
 
 
 class WaitingCaller:
@@ -35,12 +62,11 @@ class WaitingCaller:
         self.prerequisites = prerequisites
         self.execution = execution
         self.wants_retries = True
-        self.waiter = InterruptibleWait(services, execution)
+        self.waiter = InterruptibleWait(services, execution.call_id)  # where `RetryLoop` sleeps until the call changes
         self._services = services
         self._state_cache = state_cache
         self._loop = asyncio.get_running_loop()
-        max_wait_ms = execution.tool.longest_ms
-        self._base_deadline_s = self._loop.time() + max_wait_ms / 1000
+        self._base_deadline_s = self._loop.time() + execution.tool.longest_ms / 1000
 
     @property
     def deadline_s(self) -> float:
@@ -84,5 +110,5 @@ class WaitingCaller:
         has_call_or_parent_ended = self.execution.rejects_nested_calls
         if not self.wants_retries or is_cancelled or has_call_or_parent_ended:
             return False
-        # The last check fails if a rollback has begun, or if the call conflicts with another one.
+        # `prepare_retry` fails if a rollback has begun, or if the call conflicts with another one.
         return self._loop.time() < self.deadline_s and await self.prerequisites.prepare_retry(self.execution)
