@@ -49,7 +49,7 @@ async def test_a_noted_success_whose_decision_is_archived_is_forgotten_and_not_a
     await pass_time(replica, 120)
     assert await planner_of(replica, success).rollback_index.fetch_state("a") == success
     replica.connection.decision = AsyncMock(side_effect=LogError("deleted"))
-    assert await planner_of(replica, success).read_call(RollbackCandidate("a")) is SkipReason.EXPIRED
+    assert await planner_of(replica, success).reader.read_or_cancel(RollbackCandidate("a")) is SkipReason.EXPIRED
 
 
 @scenario(retention_ms=60_000)
@@ -59,9 +59,9 @@ async def test_an_open_undo_names_its_forgotten_success_until_its_opening_is_del
     fleet.undo.replies = [HANGS]
     await replica.calls.undo("a", wait=False)
     await pass_time(replica, 100)
-    assert (await planner_of(replica).read_call(RollbackCandidate("a"))).state == success
+    assert (await planner_of(replica).reader.read_or_cancel(RollbackCandidate("a"))).state == success
     delete_opening(replica, to_undo_id("a"))
-    assert await planner_of(replica).read_call(RollbackCandidate("a")) is SkipReason.EXPIRED
+    assert await planner_of(replica).reader.read_or_cancel(RollbackCandidate("a")) is SkipReason.EXPIRED
 
 
 @scenario(retention_ms=60_000)
@@ -82,4 +82,6 @@ async def test_a_noted_key_is_forgotten_once_its_holds_may_be(fleet, seconds, is
     replica = await fleet.replica()
     success = await replica.book("a", identity=Key("a"))
     await pass_time(replica, 7 * DAY_S + seconds)
-    assert (await planner_of(replica, success).read_call(RollbackCandidate("a")) is SkipReason.EXPIRED) == is_forgotten
+    assert (
+        await planner_of(replica, success).reader.read_or_cancel(RollbackCandidate("a")) is SkipReason.EXPIRED
+    ) == is_forgotten

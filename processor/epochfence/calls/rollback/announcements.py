@@ -47,9 +47,7 @@ class UndoAnnouncer:
     async def _announce(self, call: ToolCall) -> None:
         # The call may belong to another agent, whose name is then both its runner and the prefix of its tool.
         agent_prefix = f"{call.runner}/" if call.tool.startswith(f"{call.runner}/") else self._agent_prefix
-        conversations = set()
-        if CONVERSATION_LABEL in call.labels:
-            conversations.add(call.labels[CONVERSATION_LABEL])
+        conversations = {call.labels[CONVERSATION_LABEL]} if CONVERSATION_LABEL in call.labels else set()
         if (holds := self._holds_by_id.get(call.call_id)) is not None:
             conversations |= holds.conversations
         entry = CallRolledBack(call.call_id, call.tool, agent_prefix)

@@ -11,14 +11,20 @@ If either may be lost, the call is skipped as EXPIRED, rather than undone twice 
 """
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.call_states import CallState, OpenedState, has_no_effect, require_known, to_call_ref
+from epochfence.calls.call_states import (
+    OpenedState,
+    get_failure_kind,
+    has_no_effect,
+    require_known,
+    to_call_ref,
+)
 from epochfence.calls.rollback.plan_types import LoadedCall, RollbackCandidate, SkipReason
 from epochfence.calls.rollback.pointers import RollbackIndex
-from epochfence.clients.outcomes import Cancelled, Committed, Failed
+from epochfence.clients.outcomes import Cancelled, Committed
 from epochfence.errors import LogError
 from epochfence.protocol.conventions import holds
 from epochfence.protocol.conventions.ledgers import OPEN_CALL_KEEP_MS
-from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
+from epochfence.protocol.conventions.no_effect import NoEffectKind
 
 
 class CallReader:
@@ -41,7 +47,8 @@ class CallReader:
         if isinstance(state, SkipReason):  # the index knows that it is already undone, or cannot be recovered
             return state
         # A call that is suspended for user input has no effect of its own, but the calls that it made may have.
-        if isinstance(state, Cancelled) or (has_no_effect(state) and not _is_suspended(state)):
+        is_suspended = get_failure_kind(state) is NoEffectKind.INPUT_REQUIRED
+        if isinstance(state, Cancelled) or (has_no_effect(state) and not is_suspended):
             return SkipReason.NO_EFFECT
         return await self._read_if_safe_to_undo(state)
 
@@ -60,8 +67,7 @@ class CallReader:
         if self._call_log.is_within_retention(success.call.occurred_at_ms):
             return False
         if success.call.call_id in self._index.result_seqs:
-            # The index has already ruled out an earlier undo, which leaves only the holds.
-            return await self._may_have_lost_holds(success)
+            return await self._may_have_lost_holds(success)  # the index has already ruled out an earlier undo
         # A partition expires calls only when it processes an event, so the first read may have returned a call that
         # was due to expire. `fetch_with_undo` reads it again if it finds no undo.
         current_state, _ = await self._call_log.fetch_with_undo(success.state)
@@ -74,10 +80,4 @@ class CallReader:
         head = await self._call_log.ledger(holds.ledger(to_call_ref(success.state))).fetch_head()
         if head is None:  # the log is too old to store holds, so there are none
             return False
-        # A missing list is ambiguous: either there never were any holds, or they have expired.
-        list_exists = head.incarnation is not None
-        return not list_exists
-
-
-def _is_suspended(state: CallState) -> bool:
-    return isinstance(state, Failed) and parse_no_effect_reason(state.payload).kind is NoEffectKind.INPUT_REQUIRED
+        return head.incarnation is None  # the list is missing: either there never were any holds, or they have expired

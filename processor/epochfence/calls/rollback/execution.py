@@ -78,11 +78,9 @@ class RollbackExecutor:
     async def execute_plan(
         self, loader: PlanLoader, parent: RollbackParent | None = None, *, retry_escalated: bool = True
     ) -> list[tuple[UndoStep, UndoResult]]:
-        """Load a plan and execute its steps, retrying while the log is unavailable.
+        """Load a plan and execute its steps, newest call first, retrying while the log is unavailable.
 
-        There is one step per call, newest first. `parent` is the call whose nested calls these are, or None for the
-        rollback of a conversation.
-
+        `parent` is the call whose nested calls these are, or None for the rollback of a conversation.
         `retry_escalated` also retries undos that were left to an operator, e.g. for fear of overwriting a later write.
         """
         steps = await retry(loader.load_steps)
@@ -95,12 +93,10 @@ class RollbackExecutor:
         wait_limits_s = None
         try:
             if parent is None:
-                await retry(
-                    partial(_wait_for_parents_with_same_lock, self._call_log, steps, loader.scope.requester_ids)
-                )
+                requester_ids = loader.scope.requester_ids
+                await retry(partial(_wait_for_parents_with_same_lock, self._call_log, steps, requester_ids))
             else:
-                # An undo may need a resource that `parent` has locked, so an unlimited wait could deadlock. When a
-                # limit runs out, that undo stays pending and the next step starts.
+                # An undo may need a resource that `parent` has locked, so an unlimited wait could deadlock.
                 wait_limits_s = await retry(partial(fetch_wait_limits_s, self._call_log, parent, steps))
             executor = StepExecutor(self._context, loader, parent, wait_limits_s, retry_escalated=retry_escalated)
             return await executor.execute_all(steps)
@@ -158,10 +154,7 @@ class RollbackExecutor:
         return build_report([result, *shared_results])
 
     async def wait_until_undone(self, aborted: Compensating | Escalated) -> RollbackReport:
-        """Wait for the undo of an aborted transaction: a block of calls that is logged as their parent call.
-
-        The report also lists the shared calls that it held.
-        """
+        """Wait for the undo of an aborted transaction, and report it together with the shared calls that it held."""
         call = await self._call_log.fetch_tool_call(aborted.call_id, aborted.incarnation)
         blocker = await wait_for_undo(self._call_log, self._call_log.watch_states(call.call_id), call)
         shared_results = await wait_for_shared_undos_of_transaction(self._context, LoadedCall(aborted, call))
@@ -195,11 +188,7 @@ class RollbackExecutor:
 async def _wait_for_parents_with_same_lock(
     call_log: CallLog, steps: Sequence[UndoStep], requester_ids: Collection[str]
 ) -> None:
-    """Wait for the running parents of the calls to undo, if they locked the same resource.
-
-    The undo of a nested call could otherwise overwrite its parent's writes. Parents that requested this rollback
-    (`requester_ids`) or are themselves being undone are exempt.
-    """
+    """Wait for running parents that locked the same resource as a call to undo, whose undo could erase their writes."""
     to_undo = select_calls_to_undo(steps)
     exempt_ids = {*requester_ids, *(loaded.call.call_id for loaded in to_undo)}
     nested = [loaded for loaded in to_undo if PARENT_LABEL in loaded.call.labels]

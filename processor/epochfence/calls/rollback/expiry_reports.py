@@ -67,7 +67,7 @@ async def find_expired_meanwhile(
 async def _fetch_started_ms(call_log: CallLog, entry_range: RollbackRange) -> int:
     """Fetch the time of the range's last entry, the rollback's own."""
     ledger = call_log.ledger(ledgers.conversation(entry_range.conversation))
-    records = await ledger.read_records(await ledger.fetch_head(), entry_range.until_entry - 1)
+    records = await ledger.fetch_records(after=entry_range.until_entry - 1)
     return records[0].at_ms if records else 0
 
 

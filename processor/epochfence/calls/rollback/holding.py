@@ -8,11 +8,12 @@ A and B may be in different processes, and a booking that A is about to undo mus
 
     B reuses the result (`record_reuse`)       A releases the last hold (`HoldsLedger.update`)
     1. Append a hold.                          1. Read the ledger.
-    2. Check `_WithheldFlag`.                  2. Set `_WithheldFlag`.
+    2. Check the *withheld flag*.              2. Set the withheld flag.
     3. If it is set, read the ledger.          3. Append the release, unless the ledger has grown since step 1.
 
 If B's hold is appended first, A's step 3 fails. A reads again and finds that its hold is no longer the last. If A's
-release is appended first, the flag is already set, so B reads the release and does not use the result.
+release is appended first, the flag is already set, so B reads the release and does not use the result. The flag spares
+B from reading a long ledger in the usual case. It is an empty ledger, which is set by closing it.
 
 A ledger request returns a `head`: the entry count, and whether the request was accepted. It returns None during an
 upgrade, while the log does not support ledgers yet.
@@ -37,27 +38,11 @@ from epochfence.protocol.conventions.holds import (
     HoldsEntry,
     HoldState,
 )
-from epochfence.protocol.conventions.ledgers import UNDO_KEEP_MS, CallRef, NestedCallEntry, fit_into_label
+from epochfence.protocol.conventions.ledgers import UNDO_KEEP_MS, NestedCallEntry, fit_into_label
 from epochfence.protocol.conventions.relations import PARENT_LABEL
 
 HoldsUpdate = Callable[[HoldState], HoldRelease | ForcedUndo | None]
-"""Given the current holds, returns the entry to append, or None once they reflect the desired change.
-
-A's update returns `HoldRelease(A, rollback_id, is_last=True)` if A is the only holder, and None once A is not a holder.
-"""
-
-
-class _WithheldFlag:
-    """Spares B from reading a long ledger in the usual case. It is stored as an empty ledger that is open or closed."""
-
-    def __init__(self, call_log: CallLog, ref: CallRef) -> None:
-        self._ledger = call_log.ledger(holds.withheld_flag(ref))
-
-    async def set(self) -> None:
-        await self._ledger.close(keep_ms=UNDO_KEEP_MS)
-
-    async def is_set(self) -> bool:
-        return await self._ledger.is_closed()
+"""Given the current holds, returns the entry to append, or None once they reflect the desired change."""
 
 
 async def record_reuse(
@@ -74,7 +59,7 @@ async def record_reuse(
     if conversation is not None or holder is not None:
         hold = holds.RepeatRequest(conversation and fit_into_label(conversation), holder)
         head = await ledger.append(hold)
-    if not await _WithheldFlag(call_log, to_call_ref(success)).is_set():
+    if not await call_log.ledger(holds.withheld_flag(to_call_ref(success))).is_closed():
         return HoldState()
     records = await ledger.read_records(head or await ledger.fetch_head())
     # `parent_id` affects only the set of holders, which is not needed here.
@@ -106,7 +91,7 @@ class HoldsLedger:
         self._call_log = call_log
         self._loaded = loaded
         self._ledger = call_log.ledger(holds.ledger(to_call_ref(loaded.state)))
-        self._withheld_flag = _WithheldFlag(call_log, to_call_ref(loaded.state))
+        self._withheld_flag = call_log.ledger(holds.withheld_flag(to_call_ref(loaded.state)))
         self._original_caller_id = loaded.call.labels.get(PARENT_LABEL)
         self._is_preview = is_preview
         self._entries: list[HoldsEntry] = []
@@ -114,11 +99,7 @@ class HoldsLedger:
         """None if the ledger must be read: initially, and after an unacknowledged append."""
 
     async def update(self, *updates: HoldsUpdate) -> HoldState:
-        """Apply the updates in order, and return the resulting holds.
-
-        Each update is evaluated again after every append. It returns None if its entry is now in the ledger. If another
-        writer got there first, it builds a new entry from the holds as they are now.
-        """
+        """Apply the updates in order, and return the resulting holds. An update that loses a race is evaluated anew."""
         if self._entry_count is None:
             await self._read()
         for update in updates:
@@ -146,7 +127,7 @@ class HoldsLedger:
             await self._record_fully_released(entry.rollback_id)
         if isinstance(entry, ForcedUndo) or entry.is_last:
             # Set the flag before the entry, because `record_reuse` reads the entries only if the flag is set.
-            await self._withheld_flag.set()
+            await self._withheld_flag.close(keep_ms=UNDO_KEEP_MS)
         head = await self._ledger.append(entry, expect=expected_count)
         # Without ledgers nobody else can have recorded a hold, so there is no conflict.
         if head is None or head.accepted:

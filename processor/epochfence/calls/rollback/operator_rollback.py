@@ -4,15 +4,14 @@ Suppose an agent booked a flight and then a hotel, and an operator wants both un
 tools' undo functions. It can only store the request in the log, and watch while a running agent or proxy undoes the
 hotel and then the flight. The command calls these methods of `OperatorRollback`, in order:
 
-1. `select_call` or `select_conversation` chooses the calls (`RollbackScope`). A conversation's rollback is stored as
-   a range of its requests (`RollbackRange`), from which the agent works out the same calls.
+1. `select_call` or `select_conversation` chooses the calls.
 2. `preview` plans their undos, newest call first, and predicts from the log how each will go.
 3. `apply` stores the request, and then polls one undo after the other.
 
 Each call goes from `UndoStep` (its planned undo) to `PreviewRow` (plus a `Forecast`) to `UndoStatusLine` (the output).
 """
 
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator
 from datetime import datetime
 
 from epochfence.calls.call_log import CallLog
@@ -20,7 +19,7 @@ from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.rollback.execution import RollbackExecutor
 from epochfence.calls.rollback.expiry_reports import build_reused_id_steps, fetch_history_cutoff
 from epochfence.calls.rollback.plan_loader import PlanLoader
-from epochfence.calls.rollback.plan_types import PlanInputs, RollbackCandidate, RollbackScope, ScopeKind, SkipReason
+from epochfence.calls.rollback.plan_types import RollbackCandidate, RollbackScope, ScopeKind, SkipReason
 from epochfence.calls.rollback.ranges import RollbackRange, load_scope
 from epochfence.calls.rollback.reruns import fetch_latest_call_id
 from epochfence.calls.rollback.rollback_store import RollbackStore, new_rollback_id
@@ -153,9 +152,7 @@ class OperatorRollback:
     ) -> tuple[str, list[PreviewRow]]:
         """Store a conversation's rollback for an agent to pick up. Return its id and the updated rows."""
         store = RollbackStore(self._call_log, self._agent_prefix)
-        stored = await store.find_matching_rollback(entry_range)
-        if stored is None:
-            stored = await store.submit(entry_range, new_rollback_id())
+        stored = await store.find_matching_rollback(entry_range) or await store.submit(entry_range, new_rollback_id())
         scope = await load_scope(self._call_log, self._agent_prefix, stored.entry_range, stored.call_id)
         if scope is None:  # the conversation has expired
             return stored.call_id, rows
@@ -172,16 +169,10 @@ class OperatorRollback:
                 row = await self._forecaster.build_row(step, self._row_by_id)
             rows.append(row)
         planned_ids = {step.call_id for step in steps}
-        already_undone = [
+        already_undone = [  # they had an effect at the preview, and have none now
             row._replace(forecast=Forecast.UNDONE)
             for row in previewed
-            if _was_undone_since_preview(row, planned_ids, loader.inputs)
+            if row.step.call_id not in planned_ids and loader.inputs.calls.get(row.step.call_id) is SkipReason.NO_EFFECT
         ]
         expired = await self._forecaster.build_rows(build_reused_id_steps(scope, steps))
         return already_undone + rows + expired
-
-
-def _was_undone_since_preview(previewed: PreviewRow, planned_ids: Collection[str], inputs: PlanInputs) -> bool:
-    """It had an effect at the preview, and has none now."""
-    call_id = previewed.step.call_id
-    return call_id not in planned_ids and inputs.calls.get(call_id) is SkipReason.NO_EFFECT

@@ -10,12 +10,6 @@ release undoes the visa.
 A tool can be *suspended* to ask for user input. It has no effect itself, but its nested calls may. It resumes as a new
 call, which inherits them.
 
-The walk starts from what `scope.kind` says:
-
-    CONVERSATION  the selected calls of a conversation
-    NESTED_CALLS  the nested calls of a parent that is being undone
-    ONE_CALL      a call named by its id, which is undone even if others hold it
-
 Where the walk needs a read or a write, it queues it in `pending`, gets None and skips the branch. The caller performs
 that I/O and plans again from scratch, until nothing is pending. Every write depends only on inputs that can no longer
 change, so planning is safe to repeat after a crash or to run in two processes at once.
@@ -93,8 +87,6 @@ def _to_nodes(
 
 
 class _PlanBuilder:
-    """One pass over the inputs."""
-
     def __init__(self, scope: RollbackScope, inputs: PlanInputs) -> None:
         self._scope = scope
         self._inputs = inputs
@@ -112,7 +104,7 @@ class _PlanBuilder:
             # Load the running calls that asked for this rollback: `check_shareable_ancestor` exempts their parts.
             self._reader.get_call(RollbackCandidate(call_id))
         if self._scope.kind is ScopeKind.NESTED_CALLS:
-            self._plan_nested_calls(self._scope.parent_ledger_id, _Position(), is_ordered=True)
+            self._plan_nested_calls(self._scope.rollback_id, _Position(), is_ordered=True)  # the parent's ledger id
         for node in self._selected.values():
             self._plan_selected_call(node)
         self._queue_fully_released()

@@ -23,8 +23,6 @@ from epochfence.protocol.conventions.relations import PARENT_LABEL
 
 
 class AncestorCheck(Enum):
-    """The results of `check_shareable_ancestor` other than a blocker."""
-
     UNBLOCKED = auto()
     NEEDS_READ = auto()
 

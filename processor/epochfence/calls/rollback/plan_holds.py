@@ -1,13 +1,11 @@
 """Plan which holds on a shared call a rollback releases, and explain why a shared call stays. Does no I/O.
 
 Two `book_trip` calls that each call `buy_visa` with the same deduplication key share one visa. Each trip *holds* it
-until the trip is rolled back, and the last release undoes it. A `Blocker` is the reason why a call is not undone.
+until the trip is rolled back, and the last release undoes it. The trip that opened the visa call is listed among the
+holders as ORIGINAL_CALLER, and later trips by their call_id.
 
-The first trip, which opened the visa call, is among the holders from the start, as the constant ORIGINAL_CALLER. Later
-trips are listed by their call_id.
-
-`reader` returns None for what has not been read yet, and queues the read in `reader.pending`, as is done for writes.
-While anything is queued, the caller discards the plan, performs the I/O and plans again.
+`reader` returns None for what has not been read yet. Reads and writes are queued in `reader.pending`, and the caller
+plans again once it has performed them.
 """
 
 from collections.abc import Callable, Sequence
@@ -101,12 +99,9 @@ def find_retained_shared_calls(steps: Sequence[UndoStep], inputs: PlanInputs) ->
     retained = []
     for candidate in chain.from_iterable(inputs.nested_calls.values()):
         loaded = inputs.calls.get(candidate.call_id)
-        if (
-            candidate.call_id in seen
-            or not isinstance(loaded, LoadedCall)
-            or not loaded.has_deduplication_key
-            or loaded.is_suspended  # it stopped to ask for user input, and has no effect
-        ):
+        if candidate.call_id in seen or not isinstance(loaded, LoadedCall):
+            continue
+        if not loaded.has_deduplication_key or loaded.is_suspended:  # a call that waits for user input has no effect
             continue
         seen.add(candidate.call_id)
         blocker = find_permanent_blocker(loaded) or find_hold_blocker(inputs.holds.get(candidate.call_id))

@@ -1,21 +1,15 @@
 """Finds out from the log which calls a rollback has to undo.
 
 That cannot be read in one go. To roll back `book_trip`, one must read that call, then its list of nested calls, then
-the `book_flight` listed there, which may have nested calls too. The rules are in `plan.build_plan`, which does no I/O.
-So whoever executes or previews a rollback calls `PlanLoader.load_steps`, which loops:
-
-1. `build_plan` plans as far as `inputs` allow, and lists the reads and writes that it still needs.
-2. `_perform_io` does those and adds their results to `inputs`.
+the `book_flight` listed there, which may have nested calls too. So `load_steps` alternates between `plan.build_plan`,
+which plans as far as `inputs` allow, and `_perform_io`, which does the reads and writes that the plan still needs.
 
 The writes keep the plan valid. For example, the trip's list is closed, so that no nested call can start after it was
 read. Such append-only lists in the log are called *ledgers*. A closed ledger is thus the sign that its parent's undo
 has started. A preview only simulates the writes.
 
-If two trips call `buy_visa` with the same deduplication key, they share one call, and each has a *hold* on it. Rolling
-back a trip releases its hold. The plan that leaves the call *fully released* must undo it.
-
-The log expires a finished call after `retention_ms`, possibly before a slow rollback reaches it. The record with its
-result can still be read by its sequence number (`result_seq`), which `RollbackIndex` saves.
+Trips that share a call through a deduplication key each have a *hold* on it: see `holding.py`. A call that has expired
+from the log can still be read by the sequence number of its result (`result_seq`): see `pointers.py`.
 """
 
 from collections.abc import Sequence
@@ -59,12 +53,7 @@ class PlanLoader:
         self.inputs = PlanInputs()
         self.rollback_index = RollbackIndex(call_log, scope)
         self.retention = PlanRetention(call_log, scope, self.rollback_index)  # renewed while the steps are executed
-        self._reader = CallReader(call_log, self.rollback_index, is_preview=is_preview)
-
-    @property
-    def _plan_id(self) -> str:
-        """Identifies the plan across restarts: a rollback's id, a parent's ledger id, or empty for a single call."""
-        return self.scope.rollback_id
+        self.reader = CallReader(call_log, self.rollback_index, is_preview=is_preview)
 
     async def load_steps(self) -> list[UndoStep]:
         """Return the final steps of the plan, newest call first."""
@@ -78,9 +67,8 @@ class PlanLoader:
     async def _perform_io(self, pending: PendingIO) -> None:
         await run_in_batches(pending.calls.values(), self._load_call)
         await run_in_batches(pending.ledgers_to_close, self._close_nested_ledger)
-        await run_in_batches(
-            pending.ledgers_to_read.keys() - pending.ledgers_to_close.keys(), self._read_has_undo_started
-        )
+        ledgers_to_read = pending.ledgers_to_read.keys() - pending.ledgers_to_close.keys()
+        await run_in_batches(ledgers_to_read, self._read_has_undo_started)
         await run_in_batches(pending.releases.items(), self._release_holds)
         if pending.should_read_fully_released:
             await self._read_fully_released()
@@ -90,34 +78,24 @@ class PlanLoader:
 
     # ---- calls -------------------------------------------------------------------------------------------------------
 
-    async def read_call(self, candidate: RollbackCandidate) -> LoadedCall | SkipReason:
-        """Read a call without adding it to the plan. Except in a preview, cancel one that has not reached the log."""
-        return await self._reader.read_or_cancel(candidate)
-
     async def _load_call(self, candidate: RollbackCandidate) -> None:
-        loaded = await self.read_call(candidate)
+        loaded = await self.reader.read_or_cancel(candidate)
         if isinstance(loaded, LoadedCall):
-            await self._load_resuming_run(loaded)
-        else:
-            self._mark_fully_released_list_stale()
+            # A tool that paused for user input continues as a new call, which inherits its nested calls. The plan
+            # must not undo them along with the paused call.
+            run = await find_resuming_run(self._call_log, self.reader, loaded)
+            if run is not None:
+                self.inputs.resumed_by[run.nested_ledger_id] = run
+        elif self.scope.rollback_id:
+            # Before a crash, this plan may have released a shared call and undone its holder. The holder, now skipped,
+            # no longer leads to that call, so the next round must run `_read_fully_released`.
+            self.inputs.is_fully_released_list_stale = True
         self.inputs.calls[candidate.call_id] = loaded
-
-    async def _load_resuming_run(self, loaded: LoadedCall) -> None:
-        """Record which call, if any, has taken over the nested calls of a tool that paused for user input.
-
-        The tool continues as a new call, which inherits the ledger of nested calls. The plan
-        would otherwise undo them along with the paused call, although the new one relies on them.
-        """
-        run = await find_resuming_run(self._call_log, self._reader, loaded)
-        if run is not None:
-            self.inputs.resumed_by[run.nested_ledger_id] = run
 
     def _add_to_index(self, call_id: str, result_seq: int) -> None:
         """Index a call that is unread or appeared to have expired, and make the plan read it again."""
-        if call_id not in self.rollback_index.result_seqs and self.inputs.calls.get(call_id) in (
-            None,
-            SkipReason.EXPIRED,
-        ):
+        is_unread_or_expired = self.inputs.calls.get(call_id) in (None, SkipReason.EXPIRED)
+        if is_unread_or_expired and call_id not in self.rollback_index.result_seqs:
             self.rollback_index.add(call_id, result_seq)
             self.inputs.calls.pop(call_id, None)
 
@@ -139,10 +117,8 @@ class PlanLoader:
         candidate_by_id = self._legacy_list_nested_calls(ledger_id) if head is None else {}
         for record in await ledger.read_records(head):
             nested = record.entry
-            was_opened_by_parent = partial(_has_parent, nested.parent_id)
-            candidate = RollbackCandidate(
-                nested.call_id, nested.tool, record.at_ms, was_opened_by_parent, record.number
-            )
+            is_original = partial(_has_parent, nested.parent_id)
+            candidate = RollbackCandidate(nested.call_id, nested.tool, record.at_ms, is_original, record.number)
             candidate_by_id.setdefault(nested.call_id, candidate)
             if nested.result_seq is not None:
                 self._add_to_index(nested.call_id, nested.result_seq)
@@ -158,22 +134,14 @@ class PlanLoader:
 
     async def _release_holds(self, released: tuple[str, list[holds.Holder]]) -> None:
         call_id, holders = released
-        updates = [partial(holds.build_release, holder=holder, rollback_id=self._plan_id) for holder in holders]
+        rollback_id = self.scope.rollback_id
+        updates = [partial(holds.build_release, holder=holder, rollback_id=rollback_id) for holder in holders]
         await self._update_holds(call_id, *updates)
-
-    def _mark_fully_released_list_stale(self) -> None:
-        """Make the next round run `_read_fully_released`, because a listed call turned out to be missing.
-
-        This plan may have released the visa, undone the trip and crashed. The trip then no longer leads it to the visa.
-        """
-        if self._plan_id:
-            self.inputs.is_fully_released_list_stale = True
 
     async def _read_fully_released(self) -> None:
         """Load the calls whose last hold this plan has released, and which it must therefore undo."""
-        ledger = self._call_log.ledger(holds.fully_released_ledger(self._plan_id))
         candidates = []
-        for record in await ledger.read_records(await ledger.fetch_head()):
+        for record in await self._call_log.ledger(holds.fully_released_ledger(self.scope.rollback_id)).fetch_records():
             released = record.entry
             candidates.append(RollbackCandidate(released.call_id, released.tool))
             if released.result_seq is not None:
@@ -188,12 +156,9 @@ class PlanLoader:
             self._holds_ledgers[call_id] = HoldsLedger(self._call_log, loaded, is_preview=self._is_preview)
         self.inputs.holds[call_id] = await self._holds_ledgers[call_id].update(*updates)
 
-    # ---- logs without ledgers ----------------------------------------------------------------------------------------
-    # During an upgrade from an old release, the log may not support ledgers yet. Ledger requests then return None.
-
     def _legacy_list_nested_calls(self, ledger_id: str) -> dict[str, RollbackCandidate]:
-        """Return the nested calls that this process has seen. It knows only those of the parent being undone."""
-        if ledger_id != self._plan_id:
+        """For a log too old to have ledgers, return the nested calls that this process has seen."""
+        if ledger_id != self.scope.rollback_id:  # not the parent being undone
             return {}
         numbered_ids = enumerate(self._local_call_ids, 1)
         return {call_id: RollbackCandidate(call_id, entry_number=number) for number, call_id in numbered_ids}

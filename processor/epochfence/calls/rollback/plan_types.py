@@ -121,11 +121,6 @@ class RollbackScope(NamedTuple):
     expired_with_reused_id: Sequence[RollbackCandidate] = ()
     """Selected calls that have expired, and whose ids now belong to newer calls. They can only be reported."""
 
-    @property
-    def parent_ledger_id(self) -> str:
-        """Valid only for NESTED_CALLS."""
-        return self.rollback_id
-
 
 class UndoStep(NamedTuple):
     """A call to undo, or one that cannot be undone because of `blocker`. `loaded` is None if it has expired."""
@@ -154,9 +149,8 @@ class UndoStep(NamedTuple):
     def order(self) -> Order:
         """The position that is logged with the undo, so that an audit can verify the order."""
         assert self.loaded is not None, "a forgotten call is not undone"
-        return Order(
-            self.loaded.state.incarnation, self.candidate.entry_number if self.order_group else 0, self.order_group
-        )
+        entry_number = self.candidate.entry_number if self.order_group else 0
+        return Order(self.loaded.state.incarnation, entry_number, self.order_group)
 
 
 @dataclass

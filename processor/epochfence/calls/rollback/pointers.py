@@ -35,13 +35,7 @@ from epochfence.protocol.conventions.relations import parse_success_seq, to_undo
 
 
 class RollbackIndex:
-    """The index of one rollback, used in this order:
-
-    1. Planning calls `load`, then `fetch_state` for each call, and `add` for pointers that it comes across.
-    2. Before the first undo, and periodically after that, `PlanRetention` calls `index_finished_call` for each planned
-       call that has ended, such as the flight, and then `save`.
-    3. If the rollback aborts a running call, it calls `record_aborted`.
-    """
+    """The index of one rollback. Planning calls `load`, `fetch_state` and `add`. `PlanRetention` fills and saves it."""
 
     def __init__(self, call_log: CallLog, scope: RollbackScope) -> None:
         self._call_log = call_log
@@ -53,8 +47,7 @@ class RollbackIndex:
         self._saved_in_other_ledgers: dict[str, int] = {}
         self._earlier_result_seqs: dict[str, int] | None = None  # read once, when a call is first found missing
         self.calls_with_expired_undo: list[CallRef] = []
-        """Undos expire too, so starting one also writes a long-lived marker to the log. For these calls, only that
-        marker still prevents a second undo. Step 2 renews it."""
+        """Undos expire too. For these calls, only a marker (see `undo_markers.py`) still prevents a second undo."""
 
     async def load(self) -> None:
         """Load what a conversation's rollback saved before a restart."""
@@ -76,9 +69,7 @@ class RollbackIndex:
     async def save(self) -> None:
         """Append the unsaved part of the index to its ledger, and extend its lifetime."""
         stored = self._saved_in_other_ledgers | self._saved_in_own_ledger
-        unsaved = {
-            call_id: result_seq for call_id, result_seq in self.result_seqs.items() if stored.get(call_id) != result_seq
-        }
+        unsaved = {call_id: seq for call_id, seq in self.result_seqs.items() if stored.get(call_id) != seq}
         if self._ledger is None or not (unsaved or self._saved_in_own_ledger):
             return
         head = await self._ledger.fetch_head(keep_ms=UNDO_KEEP_MS)
@@ -173,7 +164,7 @@ def _get_index_ledger(call_log: CallLog, rollback_id: str) -> TypedLedger[Rollba
 
 async def _read_index(ledger: TypedLedger[RollbackIndexEntry]) -> dict[str, int]:
     result_seqs: dict[str, int] = {}
-    for record in await ledger.read_records(await ledger.fetch_head()):
+    for record in await ledger.fetch_records():
         result_seqs.update(record.entry.result_seqs)
     return result_seqs
 

@@ -86,7 +86,6 @@ async def load_scope(
     # Every undo is announced in the ledger first, so the other calls need no query for an existing undo.
     to_undo = [call._replace(may_have_undo_call=call.call_id in rolled_back_ids) for call in selected]
     # Earlier rollbacks saved the log positions of their calls, through which this one can still find expired calls.
-    # A position is no longer valid once its call was requested again, since the id may now mean a new call.
     other_rollbacks = [other for other in find_rollbacks_with_valid_positions(records) if other != rollback_id]
     expired_with_reused_id = [
         to_listed_call(record, entry_range.conversation)
@@ -129,20 +128,10 @@ def to_listed_call(record: LedgerRecord[CallRequested], conversation: str) -> Ro
             return False
         if CONVERSATION_LABEL in call.labels:
             return call.labels[CONVERSATION_LABEL] == label
-        return _is_legacy_unshared_call(call)
+        # Version 0.2.0 wrote no labels, but the ids of the calls that belong to one conversation start with "step".
+        return call.call_id.startswith("step")
 
-    return RollbackCandidate(
-        entry.call_id,
-        entry.tool,
-        at_ms=record.at_ms,
-        is_original_request=was_created_by_conversation,
-        entry_number=record.number,
-    )
-
-
-def _is_legacy_unshared_call(call: ToolCall) -> bool:
-    """Version 0.2.0 wrote no labels, but the ids of the calls that belong to one conversation start with "step"."""
-    return call.call_id.startswith("step")
+    return RollbackCandidate(entry.call_id, entry.tool, record.at_ms, was_created_by_conversation, record.number)
 
 
 def find_first_requests(

@@ -2,16 +2,16 @@
 
 A call_id has only one result. If `book_flight` fails without an effect and is requested again, it therefore *reruns* as
 a new call, whose id is built from the first id and a run number. A tool that was suspended to ask for user input
-resumes in the same way. Each run has the first id and its own number in its labels.
+resumes in the same way. Each run of a call with a deduplication key has the first id and its own number in its labels.
 """
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.call_states import CallState
+from epochfence.calls.call_states import get_failure_kind
 from epochfence.calls.rollback.call_reader import CallReader
 from epochfence.calls.rollback.plan_types import LoadedCall, RollbackCandidate, SkipReason
 from epochfence.calls.run_numbers import build_run_id
 from epochfence.clients.outcomes import Failed
-from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
+from epochfence.protocol.conventions.no_effect import NoEffectKind
 from epochfence.protocol.conventions.relations import KEY_LABEL, KEY_RUN_LABEL, RESUMED_FROM_LABEL
 
 
@@ -39,18 +39,13 @@ async def find_resuming_run(call_log: CallLog, reader: CallReader, loaded: Loade
         run = await reader.read_or_cancel(RollbackCandidate(next_id))
     if not isinstance(run, LoadedCall) or run.is_suspended:
         return None
-    resumes_another = RESUMED_FROM_LABEL in run.call.labels
-    return run if resumes_another else None
+    return run if RESUMED_FROM_LABEL in run.call.labels else None
 
 
 async def _fetch_next_run_id(call_log: CallLog, suspended: LoadedCall) -> str:
     """The next run may belong to another conversation."""
     first_id = suspended.call.labels[KEY_LABEL]
     run_number = int(suspended.call.labels[KEY_RUN_LABEL]) + 1
-    while _failed_before_start(await call_log.fetch_state(build_run_id(first_id, run_number))):
+    while get_failure_kind(await call_log.fetch_state(build_run_id(first_id, run_number))) is NoEffectKind.NOT_STARTED:
         run_number += 1
     return build_run_id(first_id, run_number)
-
-
-def _failed_before_start(state: CallState | None) -> bool:
-    return isinstance(state, Failed) and parse_no_effect_reason(state.payload).kind is NoEffectKind.NOT_STARTED

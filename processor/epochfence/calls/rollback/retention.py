@@ -3,8 +3,7 @@
 Say the log retains calls for a day, and cancelling a hotel fails for three. The flight that is next in line must still
 be there afterwards. So `renew` runs before the first undo, and then periodically. It handles two kinds of data:
 
-- A finished call's lifetime cannot be extended. Instead, `RollbackIndex` saves the sequence number of the record with
-  its result, by which it can still be read.
+- A finished call's lifetime cannot be extended. Instead, `RollbackIndex` saves where in the log its result is.
 - Everything else is in *ledgers*, append-only lists in the log. Each renewal keeps them for at least 30 more days.
 
 A log that keeps calls until they are archived (not `expires_by_time`) needs none of this, because archiving stops at
@@ -35,9 +34,7 @@ class PlanRetention:
         self._call_log = call_log
         self._rollback_id = scope.rollback_id
         self._index = rollback_index
-        self._ids_with_no_undo_started = {
-            candidate.call_id for candidate in scope.selected if not candidate.may_have_undo_call
-        }
+        self._ids_without_undo = {candidate.call_id for candidate in scope.selected if not candidate.may_have_undo_call}
         """As of when planning began. This saves the first renewal one query each."""
 
     async def renew_periodically(self, inputs: PlanInputs) -> None:
@@ -52,12 +49,18 @@ class PlanRetention:
             return
         loaded_calls = [loaded for loaded in inputs.calls.values() if isinstance(loaded, LoadedCall)]
         await run_in_batches(loaded_calls, self._retain_call)
-        await self._extend_nested_call_lists(inputs)
-        await self._extend_list_of_shared_calls_to_undo(inputs)
-        await self._extend_undo_markers()
-        self._index_calls_without_effect(inputs)
+        nested_lists = [ledgers.nested_calls(ledger_id) for ledger_id, calls in inputs.nested_calls.items() if calls]
+        await run_in_batches(nested_lists, self._extend)
+        # The rollback has this list only if it was the last to release a call that several callers shared.
+        if any(call_holds.final_release is not None for call_holds in inputs.holds.values()):
+            await self._extend(holds.fully_released_ledger(self._rollback_id))
+        # An undo is logged as a call, and expires too. Then only its marker prevents a second undo.
+        await run_in_batches(self._index.calls_with_expired_undo, partial(mark_undo_started, self._call_log))
+        for call_id, loaded in inputs.calls.items():
+            if loaded is SkipReason.NO_EFFECT:  # once expired, it would otherwise be reported as not undone
+                self._index.result_seqs.setdefault(call_id, NOTHING_TO_UNDO)
         await self._index.save()
-        self._ids_with_no_undo_started.clear()
+        self._ids_without_undo.clear()
 
     async def _retain_call(self, loaded: LoadedCall) -> None:
         """Index the call if it has ended, and extend the ledgers that its undo will read."""
@@ -82,29 +85,10 @@ class PlanRetention:
         for resource in locked_resources:
             await self._extend(ledgers.resource_claims(resource))
 
-    async def _extend_nested_call_lists(self, inputs: PlanInputs) -> None:
-        non_empty = [ledgers.nested_calls(ledger_id) for ledger_id, calls in inputs.nested_calls.items() if calls]
-        await run_in_batches(non_empty, self._extend)
-
-    async def _extend_list_of_shared_calls_to_undo(self, inputs: PlanInputs) -> None:
-        """The rollback has this list only if it was the last to release a call that several callers shared."""
-        if any(call_holds.final_release is not None for call_holds in inputs.holds.values()):
-            await self._extend(holds.fully_released_ledger(self._rollback_id))
-
-    async def _extend_undo_markers(self) -> None:
-        """An undo is logged as a call, and expires too. Then only its marker prevents a second undo."""
-        await run_in_batches(self._index.calls_with_expired_undo, partial(mark_undo_started, self._call_log))
-
     async def _add_missing_undo_marker(self, ref: CallRef) -> None:
         """Version 0.3.0 starts undos without setting the marker."""
-        if ref.call_id not in self._ids_with_no_undo_started and await has_undo_call(self._call_log, ref.call_id):
+        if ref.call_id not in self._ids_without_undo and await has_undo_call(self._call_log, ref.call_id):
             await mark_undo_started(self._call_log, ref)
-
-    def _index_calls_without_effect(self, inputs: PlanInputs) -> None:
-        """Once expired, they would otherwise be reported as calls that could not be undone."""
-        for call_id, loaded in inputs.calls.items():
-            if loaded is SkipReason.NO_EFFECT:
-                self._index.result_seqs.setdefault(call_id, NOTHING_TO_UNDO)
 
     async def _extend(self, ledger: ledgers.Ledger[Any]) -> LedgerHead | None:
         """Extend a ledger's lifetime, which the log does as part of a request for its head (its current end)."""

@@ -40,8 +40,6 @@ from epochfence.protocol.conventions.ledgers import CallRequested
 log = Logger()
 
 _RENEWAL_INTERVAL_S = 24 * 3600
-
-
 _TURN_HINT = (
     "Nothing was undone. Pass an id that was given as `turn`, or name the last call to keep: `after=call_id`, with a "
     "call_id from `fence.calls_of(conversation)`"
@@ -99,11 +97,9 @@ async def select_after_call(
 async def select_after_turn(
     call_log: CallLog, agent: str, conversation: str, turn: TurnId | None, requester_ids: Iterable[str]
 ) -> RollbackRange | None:
-    """Select the calls after a chat turn, or those of all turns if `turn` is None. Raises UsageError.
+    """Select the calls after a chat turn (one user message), or those of all turns for None. Raises UsageError.
 
     Return None if `turn` is None and the agent has no entries, as when a chat's first message never arrived.
-
-    A *turn* is one user message with the calls made in response.
     """
     require_type(str, conversation=conversation)
     last_kept_turn = None if turn is None else hash_turn_id(conversation, validate_turn_id("after_turn", turn))
@@ -138,7 +134,6 @@ async def select_after_turn(
 
 
 async def report_empty_conversation(call_log: CallLog, conversation: str) -> RollbackReport:
-    """Warn and build the report when `select_after_turn` has returned None."""
     log.warning(
         "a rollback has undone nothing, because the log knows no turn of its conversation",
         what_to_do="nothing, if its first message never arrived. Otherwise check the conversation's id",

@@ -48,8 +48,7 @@ async def _wait_and_report(
     executor = StepExecutor(context, preview)
     results = []
     for step in await preview.load_steps():
-        has_expired = step.loaded is None
-        if has_expired or step.call_id in excluded_ids:
+        if step.loaded is None or step.call_id in excluded_ids:  # None: the call has expired
             continue
         if step.blocker is not None and step.blocker.reason is NotUndoneReason.HELD:
             results.append(UndoResult(step.call_id, step.tool, step.blocker))

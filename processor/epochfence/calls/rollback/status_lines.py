@@ -2,9 +2,6 @@
 
 A `PreviewRow` has a call's planned undo (`step`) and a prediction of how it will go (`forecast`). For example, the
 forecast BEHIND_NEWER_UNDO is printed as "to undo", because "it waits for the undo of a later call".
-
-A tool's nested calls are undone with it. But parents that use the same deduplication key share one nested call. Each
-*holds* it, and it is undone with its last holder.
 """
 
 from enum import StrEnum
@@ -92,15 +89,11 @@ def _build_single_call_line(selected: PreviewRow, rows: list[PreviewRow], inputs
     """Build the selected call's line, warning if a nested call will stay or if others still need the call."""
     if selected.forecast is Forecast.NESTED_CALL_BLOCKED:
         nested = next(describe_forecast(row) for row in rows if row.is_blocked and not row.is_held)
-        return build_line(
-            selected, CANNOT_UNDO, f"its inner call {nested.call_id} stays: {nested.reason}. {_PARTIAL_UNDO_HINT}"
-        )
+        reason = f"its inner call {nested.call_id} stays: {nested.reason}. {_PARTIAL_UNDO_HINT}"
+        return build_line(selected, CANNOT_UNDO, reason)
     holds = inputs.holds.get(selected.step.call_id)
-    if (
-        selected.forecast is Forecast.WILL_UNDO
-        and holds is not None
-        and (other_holders := holds.holders - {ORIGINAL_CALLER})
-    ):
+    other_holders = () if holds is None else holds.holders - {ORIGINAL_CALLER}
+    if selected.forecast is Forecast.WILL_UNDO and other_holders:
         held = Blocker(NotUndoneReason.HELD, min(holder.call_id for holder in other_holders))
         return build_line(selected, TO_UNDO, f"{held}. This undo does not take back that call or transaction")
     return describe_forecast(selected)

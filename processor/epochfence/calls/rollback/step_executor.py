@@ -68,11 +68,7 @@ class UndoContext(NamedTuple):
 
 
 class StepExecutor:
-    """Executes the steps that `loader` has planned.
-
-    If they are the nested calls of a `parent`, an undo may need a resource that the parent has locked. `wait_limits_s`
-    has a timeout, by call_id, for each undo that could deadlock in this way.
-    """
+    """Executes the steps that `loader` has planned. For the nested calls of a `parent`, see `wait_limits.py`."""
 
     def __init__(
         self,
@@ -88,7 +84,7 @@ class StepExecutor:
         self._call_log = context.call_log
         self._loader = loader
         self._parent = parent
-        self._wait_limits_s = wait_limits_s or {}
+        self._wait_limits_s = wait_limits_s or {}  # by call_id, for each undo that could deadlock with `parent`
         self._wait = wait
         self._retry_escalated = retry_escalated
         self._announcer = UndoAnnouncer(context.call_log, context.agent_prefix, loader.inputs.holds)
@@ -109,11 +105,9 @@ class StepExecutor:
         return step_results
 
     async def execute(self, step: UndoStep) -> UndoResult | None:
-        """Undo one call, and return its entry for the report:
+        """Undo one call, and return its entry for the report, or None if it never had an effect.
 
-        - None if the call never had an effect, so the report omits it;
-        - a result with a blocker if the call cannot be undone;
-        - a result without one if it is undone, or if its undo is stored and is not awaited any longer.
+        An entry without a blocker means that the call is undone, or that its undo is stored and no longer awaited.
         """
         if step.loaded is None or step.blocker is not None:  # an expired call cannot be loaded
             return UndoResult(step.call_id, step.tool, step.blocker)
@@ -153,7 +147,7 @@ class StepExecutor:
     async def _refresh_call(self, loaded: LoadedCall) -> LoadedCall | SkipReason:
         if isinstance(loaded.state, Committed) and self._call_log.is_within_retention(loaded.call.occurred_at_ms):
             return loaded
-        return await self._loader.read_call(RollbackCandidate(loaded.call.call_id))
+        return await self._loader.reader.read_or_cancel(RollbackCandidate(loaded.call.call_id))
 
     async def _undo_and_wait(self, step: UndoStep) -> Blocker | None:
         """Start the undo, and return its blocker, if any. The first case that applies decides how long to wait:
@@ -172,9 +166,8 @@ class StepExecutor:
         if could_deadlock:
             # The next undo may start before this one ends. Exempt the logged `step.order` from the audit's check.
             step = step._replace(order_group=UNORDERED)
-        with CallSubscription(
-            self._call_log.connection, to_undo_id(loaded.call.call_id), with_reason=False
-        ) as subscription:
+        undo_id = to_undo_id(loaded.call.call_id)
+        with CallSubscription(self._call_log.connection, undo_id, with_reason=False) as subscription:
             try:
                 undo_state = await self._ensure_undo_started(step, subscription)
             except ReusedIdError:

@@ -1,8 +1,4 @@
-"""Predict from the log how each undo of a planned rollback will go, for the preview of `epochfence undo`.
-
-The plan has one `UndoStep` per call. Its `loaded` is the logged call, or None if that has expired. Its `blocker` is a
-reason not to undo the call that was already known during planning.
-"""
+"""Predict from the log how each undo of a planned rollback will go, for the preview of `epochfence undo`."""
 
 from collections.abc import Collection
 from enum import Enum, auto
@@ -49,17 +45,8 @@ class PreviewRow(NamedTuple):
 
     @property
     def is_held(self) -> bool:
-        """Whether the call stays because something outside this rollback still needs it.
-
-        Parents that make a nested call with the same deduplication key share one call. Each *holds* it, as in a
-        reference count, and it is undone with its last holder.
-        """
+        """Whether the call stays because a parent outside this rollback shares it through a deduplication key."""
         return self.blocker is not None and self.blocker.reason is NotUndoneReason.HELD
-
-
-def is_undo_complete(undo_state: CallState | None) -> bool:
-    """An undo's state describes the effect of the original call."""
-    return has_no_effect(undo_state)
 
 
 class UndoForecaster:
@@ -90,10 +77,10 @@ class UndoForecaster:
 
     async def build_row(self, step: UndoStep, ids_to_undo: Collection[str]) -> PreviewRow:
         """Forecast one step. `ids_to_undo` are the newer calls that will be undone before it."""
-        if step.loaded is None or step.blocker is not None:
+        if step.loaded is None or step.blocker is not None:  # it has expired, or planning has ruled out its undo
             return PreviewRow(step, Forecast.BLOCKED, step.blocker)
         undo = await self.fetch_undo_state(step.loaded)
-        if is_undo_complete(undo):
+        if has_no_effect(undo):
             forecast = Forecast.UNDONE
         elif isinstance(undo, Kept):
             return PreviewRow(step, Forecast.BLOCKED, Blocker(NotUndoneReason.KEPT_BY_OPERATOR), undo)
@@ -119,7 +106,7 @@ class UndoForecaster:
             Compensating          the undo is due or running
             Escalated             it needs an operator
             Kept                  an operator chose to keep the effect
-            `is_undo_complete`    nothing is left to undo
+            `has_no_effect`       nothing is left to undo: an undo's state describes the original call's effect
         """
         state: CallState | None = loaded.state
         if not isinstance(state, Committed):  # it may have changed since it was loaded

@@ -3,8 +3,6 @@
 When a running call is aborted, the log dispatches its *compensation*: a durable job that runs the undo function in
 any process that has the tool. To get such a job for other work, such as undoing a call that has already succeeded, a
 rollback opens a *dummy call* and aborts it at once.
-
-`subscription.submit` writes an event for one call, and returns the call's resulting state.
 """
 
 import asyncio
@@ -23,6 +21,7 @@ from epochfence.calls.call_states import (
     require_known,
     to_call_ref,
 )
+from epochfence.calls.cancellation import send_timeout
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason
 from epochfence.clients.call_state import CallSubscription
 from epochfence.clients.operator import NothingToResolveError, Operator
@@ -32,7 +31,7 @@ from epochfence.clients.round_trip import CallConflictError, new_id
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.failed_undos import has_no_undo
-from epochfence.protocol.events import Timeout, ToolCall
+from epochfence.protocol.events import ToolCall
 from epochfence.protocol.vocabulary import Cause
 
 PICKUP_TIMEOUT_S = 10.0
@@ -65,7 +64,7 @@ async def open_dummy_call(call_log: CallLog, call: ToolCall, subscription: CallS
 
 async def abort_dummy_call(call_log: CallLog, state: CallState, subscription: CallSubscription) -> CallState:
     """Abort a call opened by `open_dummy_call`, unless another process already has."""
-    return await _send_timeout(call_log, state, Cause.CANCELLED, subscription) if isinstance(state, Running) else state
+    return await send_timeout(call_log, state, Cause.CANCELLED, subscription) if isinstance(state, Running) else state
 
 
 async def retry_escalated_undo(call_log: CallLog, undo: Escalated) -> None:
@@ -80,16 +79,7 @@ async def escalate_undo(call_log: CallLog, call_id: str) -> None:
     state = await call_log.fetch_state(call_id)
     with CallSubscription(call_log.connection, call_id, with_reason=False) as subscription:
         while isinstance(state, Compensating):
-            state = await _send_timeout(call_log, state, Cause.WATCHDOG, subscription)
-
-
-async def _send_timeout(
-    call_log: CallLog, state: OpenedState, cause: Cause, subscription: CallSubscription
-) -> CallState:
-    """End the call's current attempt (epoch), and return the resulting state."""
-    now_ms = call_log.connection.now_ms()
-    event = Timeout(new_id(), state.call_id, state.epoch, state.incarnation, cause, call_log.source, now_ms)
-    return require_known(await subscription.submit(event, call_log.answer_timeout_ms))
+            state = await send_timeout(call_log, state, Cause.WATCHDOG, subscription)
 
 
 async def wait_for_undo(
@@ -122,10 +112,8 @@ async def wait_for_pickup(call_log: CallLog, undo_state: CallState, timeout_s: f
     if isinstance(undo_state, Cancelled) or is_settled(undo_state):  # settled: no work is left
         return True
     until_s = asyncio.get_running_loop().time() + timeout_s
-    async with aclosing(call_log.watch_states(undo_state.call_id, until_s)) as states:
-        async for state in states:
-            if is_settled(state):
-                return True
+    if is_settled(await call_log.wait_for_state(undo_state.call_id, is_settled, until_s)):
+        return True
     return await fetch_last_undo_attempt(call_log, undo_state) is not None
 
 

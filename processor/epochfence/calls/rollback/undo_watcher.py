@@ -11,7 +11,7 @@ import asyncio
 
 from epochfence.calls import undo_refusals
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.call_states import CallState, is_settled, to_call_ref
+from epochfence.calls.call_states import CallState, has_no_effect, is_settled, to_call_ref
 from epochfence.calls.rollback.reports import NotUndoneReason
 from epochfence.calls.rollback.status_lines import (
     CANNOT_UNDO,
@@ -23,7 +23,7 @@ from epochfence.calls.rollback.status_lines import (
     UNDONE,
     UndoProgress,
 )
-from epochfence.calls.rollback.undo_forecast import PreviewRow, UndoForecaster, is_undo_complete
+from epochfence.calls.rollback.undo_forecast import PreviewRow, UndoForecaster
 from epochfence.calls.rollback.undo_requests import PICKUP_TIMEOUT_S
 from epochfence.clients.cluster_retries import retry_delays_s
 from epochfence.clients.outcomes import Cancelled, Escalated, Kept
@@ -58,9 +58,8 @@ class UndoWatcher:
             is_pickup_overdue = clock() - started_s >= min(PICKUP_TIMEOUT_S, wait_s)
             if isinstance(undo_state, Escalated):
                 # An undo that was already escalated at the preview may yet be retried because of this command.
-                may_be_retried = (
-                    undo_state == self._undo_at_preview and not is_rollback_finished and not is_pickup_overdue
-                )
+                is_unchanged = undo_state == self._undo_at_preview
+                may_be_retried = is_unchanged and not is_rollback_finished and not is_pickup_overdue
                 if not may_be_retried and (reason := await self._fetch_permanent_failure(undo_state, lease_count)):
                     return CANNOT_UNDO, reason
             if is_pickup_overdue and not lease_count and not await self._has_agent_started(undo_state):
@@ -68,9 +67,8 @@ class UndoWatcher:
             if clock() - started_s >= wait_s:
                 break
             await asyncio.sleep(min(delay_s, 1))
-        return _describe_unfinished(
-            is_escalated=isinstance(undo_state, Escalated), was_attempted=len(seen_lease_counts) > 1
-        )
+        was_attempted = len(seen_lease_counts) > 1
+        return _describe_unfinished(is_escalated=isinstance(undo_state, Escalated), was_attempted=was_attempted)
 
     async def _is_rollback_finished(self) -> bool:
         return self._rollback_id is not None and is_settled(await self._call_log.fetch_state(self._rollback_id))
@@ -96,7 +94,7 @@ class UndoWatcher:
 
 
 def _describe_if_ended(undo_state: CallState | None, *, is_rollback_finished: bool) -> tuple[UndoProgress, str] | None:
-    if is_undo_complete(undo_state):
+    if has_no_effect(undo_state):  # an undo's state describes the original call's effect
         return UNDONE, ""
     if isinstance(undo_state, Kept):
         return CANNOT_UNDO, NotUndoneReason.KEPT_BY_OPERATOR.value
