@@ -28,7 +28,6 @@ from epochfence.clients.round_trip import new_id
 from epochfence.errors import EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Logger
-from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.conventions.relations import get_group_kind, is_undo, to_undo_id
 from epochfence.protocol.conventions.resolutions import Closer, parse_resolution
 from epochfence.protocol.decisions import Decision, Dispatch
@@ -44,8 +43,6 @@ FollowUp = Coroutine[Any, Any, None]
 _REPORT_WINDOW_MS = 24 * 3_600_000
 """Only problems this recent are reported, because a process may reread the whole log at startup."""
 _MAX_UNDO_CALLS = 10_000
-
-
 _CLOCK_SKEW_MS = 500
 
 
@@ -114,10 +111,9 @@ class LegacyReplicaMonitor:
 
     async def _report_if_unwanted_undo(self, call: UnfinishedCall) -> None:
         """This version logs the barrier and an outcome before it undoes such a call. Older ones do not."""
-        ref = CallRef(call.call_id, call.token.incarnation)
         with suppress(EpochfenceError):
-            has_outcome = await read_attempt_outcome(self._call_log, ref) is not None
-            if has_outcome and await has_undo_barrier(self._call_log, ref):
+            has_outcome = await read_attempt_outcome(self._call_log, call.ref) is not None
+            if has_outcome and await has_undo_barrier(self._call_log, call.ref):
                 return
             if self._call_log.is_within_retention(call.opened_at_ms):  # otherwise those entries may just have expired
                 log.error(
@@ -134,8 +130,7 @@ def _is_closed_by_undo(decision: Decision) -> bool:
 
 def _is_closed_early(call: UnfinishedCall, execution: ToolExecution, closed_at_ms: int) -> bool:
     """Whether 0.2.0, or a replica with a shorter `settle`, closed the call while its request could still land."""
-    has_ended_without_result = execution.phase is ExecutionPhase.IN_DOUBT
-    if not has_ended_without_result or not _must_wait_for_final_undo(call):
+    if execution.phase is not ExecutionPhase.IN_DOUBT or not _must_wait_for_final_undo(call):
         return False
     return closed_at_ms + _CLOCK_SKEW_MS < _final_undo_due_ms(call)
 
@@ -173,11 +168,9 @@ def _must_wait_for_final_undo(call: UnfinishedCall) -> bool:
     has_late_result = undo.evidence is not None
     if has_late_result or call.had_no_effect:
         return False  # a known outcome can end the wait early
-    is_transaction_or_rollback = get_group_kind(call.call_id, call.tool.name) is not None
-    if is_transaction_or_rollback:
-        return False  # it only groups other calls, and sends no request of its own
-    recovers_forward = call.tool.in_doubt == "finish"  # such a tool is retried, with a deadline for each attempt
-    return call.tool.undo is not None and not recovers_forward
+    if get_group_kind(call.call_id, call.tool.name) is not None:
+        return False  # a transaction or a rollback only groups other calls, and sends no request of its own
+    return call.tool.undo is not None and not call.tool.finishes  # with forward recovery, each attempt has a deadline
 
 
 def _final_undo_due_ms(call: UnfinishedCall) -> int:

@@ -22,8 +22,7 @@ async def set_undo_barrier(call_log: CallLog, call_ref: CallRef) -> bool:
 
 
 async def has_undo_barrier(call_log: CallLog, call_ref: CallRef) -> bool:
-    lease_ledger = call_log.ledger(ledgers.undo_leases(call_ref))
-    return _starts_with_barrier(await lease_ledger.read_records(await lease_ledger.fetch_head()))
+    return _starts_with_barrier(await call_log.ledger(ledgers.undo_leases(call_ref)).fetch_records())
 
 
 def _starts_with_barrier(leases: list[LedgerRecord[UndoLeaseEntry]]) -> bool:

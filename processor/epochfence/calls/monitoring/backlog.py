@@ -86,8 +86,7 @@ class Backlog:
 
 def _describe_transition(view: CallView, decision: Decision) -> BacklogChange | None:
     """Describe the state that a call has just entered. Escalations are logged by the alerting code instead."""
-    is_in_doubt = view.state is State.RUNNING  # because `apply` skips healthy calls
-    if is_in_doubt:
+    if view.state is State.RUNNING:  # `apply` skips healthy calls
         return BacklogChange("a call is in doubt", is_problem=True, reason=view.given_up_why)
     if view.state is State.BEING_UNDONE:
         if view.has_needed_a_person:

@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 
-from epochfence.calls.monitoring.backlog import Backlog, BacklogChange
+from epochfence.calls.monitoring.backlog import Backlog
 from epochfence.calls.monitoring.log_probe import LogProbe
 from epochfence.calls.record_hints import explain_fields
 from epochfence.calls.runtime import CallRuntime
@@ -108,12 +108,9 @@ class Monitor:
         if change is None:
             return
         # Do not log the historical decisions that are replayed at startup, except for this process's own calls.
-        should_log = self._recovery.caught_up.is_set() or decision.call_id in self._runtime.unfinished.executions
-        if should_log:
-            self._log_change(change, decision)
-
-    def _log_change(self, change: BacklogChange, decision: Decision) -> None:
-        """Log a change. Every replica sees it, so only the one responsible for the call logs it as a warning."""
+        if not self._recovery.caught_up.is_set() and decision.call_id not in self._runtime.unfinished.executions:
+            return
+        # Every replica sees the change, so only the one responsible for the call logs it as a warning.
         is_warning = change.is_problem and self._runtime.unfinished.is_local(decision.call_id)
         emit = log.warning if is_warning else log.info
         details = {} if change.reason is None else {"why": change.reason}

@@ -17,7 +17,7 @@ Rollbacks and transactions are logged as calls too. They only group other calls,
 """
 
 from collections import defaultdict
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 
 from epochfence.calls import undo_refusals
@@ -31,6 +31,7 @@ from epochfence.calls.run_state import ExecutionEvent, ExecutionPhase, ToolExecu
 from epochfence.calls.tools import PersonNeeded, Tool, UndoFailedError
 from epochfence.calls.undoing.guard import UndoGuard
 from epochfence.calls.undoing.nested_undo import NestedUndoResult, undo_nested_calls
+from epochfence.calls.undoing.rules import UndoStage
 from epochfence.calls.undoing.stage_coordinator import StageCoordinator
 from epochfence.calls.undoing.stage_runner import StageRunner
 from epochfence.calls.undoing.tool_progress import ToolProgress
@@ -74,10 +75,8 @@ class CompensationRunner:
         except PersonNeeded as error:
             call = guard.get_call_or_raise_if_obsolete()
             if error.reason != ReasonCode.NO_UNDO:  # a tool without an undo function has not refused anything
-                ref = guard.call_ref
-                await retry(
-                    partial(undo_refusals.record_reason, self._call_log, ref, dispatch.token.epoch, error.reason)
-                )
+                ref, epoch = guard.call_ref, dispatch.token.epoch
+                await retry(partial(undo_refusals.record_reason, self._call_log, ref, epoch, error.reason))
             call.is_undo_refused = True  # in memory, so that this replica skips the backoff
             raise
 
@@ -97,33 +96,20 @@ class CompensationRunner:
         await CompensationAttempt(self._services, self._rollbacks, slots, guard, tool, target).run()
 
 
+@dataclass(eq=False)
 class CompensationAttempt:
-    """One replica's pass through the four steps.
+    """One replica's pass through the four steps."""
 
-    The guard and its dispatch normally refer to the target. To undo a call that has succeeded, they refer to a
-    placeholder call that the rollback has opened.
-    """
-
-    def __init__(
-        self,
-        services: Services,
-        rollbacks: Rollbacks,
-        slots: UndoSlots,
-        guard: UndoGuard,
-        tool: Tool,
-        target: UndoTarget,
-    ) -> None:
-        self._services = services
-        self._call_log = services.call_log
-        self._rollbacks = rollbacks
-        self._slots = slots
-        self._guard = guard
-        self._dispatch = guard.dispatch
-        self._tool = tool
-        self._target = target
+    services: Services
+    rollbacks: Rollbacks
+    slots: UndoSlots
+    guard: UndoGuard
+    """Refers to the target, or, if that has succeeded, to a placeholder call that the rollback has opened."""
+    tool: Tool
+    target: UndoTarget
 
     async def run(self) -> None:
-        guard, tool, target = self._guard, self._tool, self._target
+        guard, tool, target = self.guard, self.tool, self.target
         # The undo function checks once more, just before it sends its request, that the undo is still wanted.
         undo_argument = replace(target.effect, check_last=guard.catch_up_and_raise_if_obsolete)
 
@@ -131,11 +117,11 @@ class CompensationAttempt:
         # result. If there is one, the call is kept, and NoAnswer ends the undo.
         tool_attempts = await stop_retries(guard, tool, target, undo_argument)
         progress = ToolProgress(guard, tool, target, tool_attempts)
-        local_execution = self._services.open_calls.executions.get(self._dispatch.call_id)
+        local_execution = self.services.open_calls.executions.get(guard.dispatch.call_id)
         if local_execution is not None:
             local_execution.apply(ExecutionEvent.ABORTED)
         # Only a tool that locks resources records its start, with its locks and the state to restore.
-        start = await forbid_start(self._call_log, tool, target) if target.locks_resources else None
+        start = await forbid_start(guard.call_log, tool, target) if target.locks_resources else None
         if start is not None:
             undo_argument = replace(undo_argument, before=start.before)
         was_start_prevented = target.locks_resources and start is None
@@ -150,7 +136,7 @@ class CompensationAttempt:
 
         # 3. Undo its own effect.
         lock_resources = partial(self._lock_resources, start) if start is not None and start.claims else None
-        coordinator = StageCoordinator(guard, self._slots, tool, lock_resources)
+        coordinator = StageCoordinator(guard, self.slots, tool, lock_resources)
         only_groups_calls = parse_call_kind(target.ref.call_id) in (relations.ROLLBACK, relations.TRANSACTION)
         if may_have_started and not only_groups_calls:
             await StageRunner(guard, coordinator, tool, target, undo_argument, progress).run()
@@ -161,7 +147,7 @@ class CompensationAttempt:
             raise nested.error
 
         # 4. Get ready to report.
-        await coordinator.ensure_final_stage_completed()
+        await coordinator.complete_stage(UndoStage.FINAL, undo=None)  # no stage has run if the tool had no effect
         if start is not None:  # closing the call lets the next call write to its resources
             await coordinator.wait_until_no_undo_in_flight()
         await self._free_deduplication_key()
@@ -169,25 +155,24 @@ class CompensationAttempt:
         guard.get_call_or_raise_if_obsolete()
 
     async def _undo_nested_calls(self, execution: ToolExecution | None, *, may_have_started: bool) -> NestedUndoResult:
-        if parse_call_kind(self._target.ref.call_id) == relations.ROLLBACK:
-            # A rollback's arguments say which calls to undo.
-            await self._rollbacks.compensate(self._dispatch.call_id, self._dispatch.arguments)
+        dispatch = self.guard.dispatch
+        if parse_call_kind(self.target.ref.call_id) == relations.ROLLBACK:
+            await self.rollbacks.compensate(dispatch.call_id, dispatch.arguments)  # its arguments select the calls
             return NestedUndoResult()
-        undo_state = self._services.open_calls.calls.get(self._dispatch.call_id)
+        undo_state = self.services.open_calls.calls.get(dispatch.call_id)
         return await undo_nested_calls(
-            self._services, self._tool, self._target, undo_state, execution, may_have_started=may_have_started
+            self.services, self.tool, self.target, undo_state, execution, may_have_started=may_have_started
         )
 
     async def _lock_resources(self, start: StartEntry) -> None:
         """Lock the target's resources again, so that no other call writes to them during a stage."""
-        max_in_flight_ms = self._tool.quiet_ms
-        await ResourceConflicts(self._call_log).claim_for_undo(
-            self._services.resources, self._guard.call_ref, self._target.ref, start.claims, max_in_flight_ms
+        await ResourceConflicts(self.guard.call_log).claim_for_undo(
+            self.services.resources, self.guard.call_ref, self.target.ref, start.claims, keep_ms=self.tool.quiet_ms
         )
-        await self._guard.catch_up_and_raise_if_obsolete()
+        await self.guard.catch_up_and_raise_if_obsolete()
 
     async def _free_deduplication_key(self) -> None:
         """Calls with the same key are numbered. Advance the number, so that the next one runs the tool afresh."""
-        labels = self._target.labels
+        labels = self.target.labels
         if KEY_LABEL in labels:
-            await advance_newest_run(self._call_log, labels[KEY_LABEL], int(labels[KEY_RUN_LABEL]) + 1)
+            await advance_newest_run(self.guard.call_log, labels[KEY_LABEL], int(labels[KEY_RUN_LABEL]) + 1)

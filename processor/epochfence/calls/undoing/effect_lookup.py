@@ -46,12 +46,10 @@ class EffectLookup:
         except NoEffect:
             if tool_attempts is None or tool_attempts.started_count == 1:
                 raise
-            # A refused retry says nothing about the first attempt.
-            return effect
+            return effect  # a refused retry says nothing about the first attempt
         except Exception:
             if self._tool.undo is None:
                 raise
-            # The undo can run without the result.
-            return effect
+            return effect  # the undo can run without the result
         self.next_poll_ms = self._call_log.now_ms() + compute_backoff_ms(self._tool, 0) if result is None else None
         return replace(effect, answer=result)

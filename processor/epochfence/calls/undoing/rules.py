@@ -65,9 +65,9 @@ class UndoInputs:
 
 
 class UndoAction(Enum):
-    DONE = auto()
-    ESCALATE = auto()
-    RUN = auto()
+    DONE = auto()  # FINAL is complete, or the tool reported that it had no effect
+    ESCALATE = auto()  # there is no undo function, and the effect is known to exist or cannot be searched for
+    RUN = auto()  # a stage is due. Without an undo function there is only FINAL, which just searches
     LOOKUP = auto()
     WAIT = auto()
 
@@ -85,7 +85,6 @@ def next_step(inputs: UndoInputs) -> NextUndoStep:
     """Choose the latest stage that is due, which makes earlier ones unnecessary. Until one is due, poll or wait."""
     if (inputs.had_no_effect and not inputs.has_result) or inputs.completed_stage == UndoStage.FINAL:
         return NextUndoStep(UndoAction.DONE)
-    # Without an undo, an operator is needed, unless `lookup` may yet show at the FINAL stage that there is no effect.
     if not inputs.has_undo and (not inputs.has_lookup or inputs.has_result or inputs.is_effect_found):
         return NextUndoStep(UndoAction.ESCALATE)
     schedule = schedule_stages(inputs)
@@ -140,8 +139,7 @@ def _schedule_without_result(inputs: UndoInputs, lands_until_ms: int) -> dict[Un
 class LeaseState(Enum):
     """Whether a process may run a stage now. It takes a lease in the log first, so that replicas do not all run it."""
 
-    DONE = auto()
-    """A process has run this stage, or a later one."""
+    DONE = auto()  # a process has run this stage, or a later one
     TAKEN = auto()
     FREE = auto()
 

@@ -7,12 +7,8 @@ INTERMEDIATE, and FINAL once the booking can no longer arrive. Every replica cal
 2. If this one is, return. If another replica holds the lease, wait and read again.
 3. Take the lease, run the undo, and release the lease with the stage marked as complete.
 
-After the stages, the caller awaits `ensure_final_stage_completed`, then `wait_until_no_undo_in_flight` if the tool
-locks resources, then `wait_for_turn_to_report`. It then reports to the log that the call is undone. If it has an error
-to report instead, it awaits only `wait_for_lease_release`.
-
-The `guard` raises NoAnswer, which ends the undo without a report, if the call was closed or its undo was requested
-anew. Its "not due" check also raises during the backoff after a failed undo.
+The `guard` raises NoAnswer, which means "stop without a report", if the call was closed, if its undo was requested
+anew, or if the undo is not due yet because an earlier failure is still backing off.
 """
 
 import asyncio
@@ -65,28 +61,23 @@ class StageCoordinator:
             if undo is not None and not self._assume_lease_unused:
                 await self._guard.catch_up_with_log()  # a lagging replica must not take the locks or the lease
             call = self._guard.get_call_or_raise_if_not_due()
-            newest = await self._lease.load_newest(call, assume_empty=self._assume_lease_unused)
+            lease_entry = await self._lease.load_newest(call, assume_empty=self._assume_lease_unused)
             self._assume_lease_unused = False
             call = self._guard.get_call_or_raise_if_not_due()  # the call may have changed during the read
-            self._failed_undo_in_flight_until_ms = newest.doubt_until_ms
-            state, base_entry = evaluate_lease(
-                newest, self._guard.dispatch.idempotency_key, stage, self._call_log.now_ms()
-            )
+            self._failed_undo_in_flight_until_ms = lease_entry.doubt_until_ms
+            undo_key = self._guard.dispatch.idempotency_key
+            state, base_entry = evaluate_lease(lease_entry, undo_key, stage, self._call_log.now_ms())
             if state is LeaseState.DONE:
                 return
             # If another replica has just failed, wait for its report, which starts a backoff for all of them.
-            has_failed_elsewhere = is_failure_report_pending(newest, call.attempt_seq, self._call_log.now_ms())
+            has_failed_elsewhere = is_failure_report_pending(lease_entry, call.attempt_seq, self._call_log.now_ms())
             if state is LeaseState.TAKEN or has_failed_elsewhere:
                 next_poll_ms = self._call_log.now_ms() + next(delays_s) * 1000
-                # Wakes by `next_poll_ms`. The other time only tells a shutdown whether waiting is worthwhile.
-                await self._guard.wait_for_change(next_poll_ms, earliest_finish_ms=newest.lease_until_ms)
+                # A shutdown that cannot wait until `earliest_finish_ms` leaves the undo to another replica.
+                await self._guard.wait_for_change(next_poll_ms, earliest_finish_ms=lease_entry.lease_until_ms)
             elif await self._run_stage(call, base_entry, stage, undo):
                 self._has_completed_final_stage = stage is UndoStage.FINAL
                 return
-
-    async def ensure_final_stage_completed(self) -> None:
-        """Race to mark FINAL as complete if no stage ran, as when the tool never started or had no effect."""
-        await self.complete_stage(UndoStage.FINAL, undo=None)
 
     async def wait_for_turn_to_report(self) -> None:
         """Give the replica that completed FINAL time to report, because a second report is flagged as a violation."""
@@ -94,9 +85,9 @@ class StageCoordinator:
             await self._guard.sleep_until(self._call_log.now_ms() + _REPORTER_GRACE_MS)
 
     async def wait_until_no_undo_in_flight(self) -> None:
-        """Wait until our lease cannot delay the next call, and no failed undo's request can overwrite its effect."""
-        await self.wait_for_lease_release()
-        await self._guard.sleep_until(self._failed_undo_in_flight_until_ms)
+        """Wait until the next call on the same resources can safely start."""
+        await self.wait_for_lease_release()  # our lease would delay it
+        await self._guard.sleep_until(self._failed_undo_in_flight_until_ms)  # a failed undo could overwrite its write
 
     async def wait_for_lease_release(self) -> None:
         """Wait for the release after the final stage. It runs in the background, so as not to delay the report."""

@@ -1,21 +1,13 @@
 """Run a tool's undo function as often as it takes to remove the effect of one call, the *target*.
 
 The request of a timed-out booking may still arrive after its cancellation. So the undo runs in up to three *stages*:
-IMMEDIATE, INTERMEDIATE if the booking has probably arrived since, and FINAL once it no longer can. A call that has
-returned a result normally needs only FINAL, at once. `rules.next_step` picks the first action that applies:
-
-    DONE       FINAL is complete, or the tool reported that it had no effect
-    ESCALATE   there is no undo function, and the booking is known to exist or cannot be searched for
-    RUN        a stage is due. Without an undo function there is only FINAL, which just searches
-    LOOKUP     the tool's optional `lookup`, a search of the backend for the booking, is due
-    WAIT       nothing is due yet
-
-Raising `PersonNeeded` escalates the call to an operator.
+IMMEDIATE, INTERMEDIATE if the booking has probably arrived since, and FINAL once it no longer can. `rules.next_step`
+decides what is due. Raising `PersonNeeded` escalates the call to an operator.
 """
 
 import math
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 
 from epochfence.calls import used_keys
@@ -35,90 +27,75 @@ from epochfence.protocol.conventions.relations import KEY_LABEL
 _CAN_UNDO_POLL_MS = 1_000
 
 
+@dataclass(eq=False)
 class StageRunner:
-    """Runs the stages of one undo.
+    guard: UndoGuard  # raises once the undo is no longer needed
+    coordinator: StageCoordinator  # lets one replica at a time run a stage, under a lease
+    tool: Tool
+    target: UndoTarget
+    effect: Effect  # the argument for `undo` and `lookup`
+    progress: ToolProgress  # knows until when the request can take effect
 
-    `guard` raises once the undo is no longer needed. `coordinator` lets one replica at a time run a stage, under a
-    lease. `effect` is the argument for `undo` and `lookup`. `progress` knows until when the request can take effect.
-    """
-
-    def __init__(
-        self,
-        guard: UndoGuard,
-        coordinator: StageCoordinator,
-        tool: Tool,
-        target: UndoTarget,
-        effect: Effect,
-        progress: ToolProgress,
-    ) -> None:
-        self._guard = guard
-        self._call_log = guard.call_log
-        self._coordinator = coordinator
-        self._tool = tool
-        self._target = target
-        self._effect = effect
-        self._progress = progress
-        self._lookup = EffectLookup(self._call_log, tool)
+    def __post_init__(self) -> None:
+        self._lookup = EffectLookup(self.guard.call_log, self.tool)
 
     async def run(self) -> None:
         completed_stage: UndoStage | None = None
         while True:
-            step = rules.next_step(self._progress.build_undo_inputs(self._lookup, completed_stage))
+            step = rules.next_step(self.progress.build_undo_inputs(self._lookup, completed_stage))
             if step.action is UndoAction.DONE:
                 return
             if step.action is UndoAction.ESCALATE:
                 raise PersonNeeded(ReasonCode.NO_UNDO.value)
             await self._escalate_if_later_call_at_risk()
             if step.action is UndoAction.WAIT:
-                await self._guard.wait_for_change(step.until_ms, earliest_finish_ms=step.final_stage_ms)
+                await self.guard.wait_for_change(step.until_ms, earliest_finish_ms=step.final_stage_ms)
             elif step.action is UndoAction.LOOKUP:
-                await self._lookup.poll(self._effect)  # a find leads to INTERMEDIATE or ESCALATE on the next pass
+                await self._lookup.poll(self.effect)  # a find leads to INTERMEDIATE or ESCALATE on the next pass
             elif await self._try_stage(step.stage):  # UndoAction.RUN
                 completed_stage = step.stage
 
     async def _escalate_if_later_call_at_risk(self) -> None:
         """A late result repeats the undo of an aborted booking. By then, a new call may have booked the same seat."""
-        guard, target = self._guard, self._target
+        guard, target = self.guard, self.target
         if target.locks_resources:
             return  # its locks already detect later calls
         was_aborted = not target.has_succeeded  # as opposed to a success that is being rolled back
         if was_aborted and guard.is_caused_by_late_result:
             await guard.later_calls.escalate_if_any_has_effect(
-                self._tool, guard.dispatch.arguments, target.requested_at_ms, guard.get_call_or_raise_if_obsolete
+                self.tool, guard.dispatch.arguments, target.requested_at_ms, guard.get_call_or_raise_if_obsolete
             )
 
     async def _try_stage(self, stage: UndoStage) -> bool:
         """Run a stage. If this process cannot do so now, e.g. without credentials, wait briefly and return False."""
         await self._escalate_if_key_was_used_before()
-        can_undo = self._tool.can_undo
+        can_undo = self.tool.can_undo
         with suppress(CannotUndoNow):
-            if can_undo is None or await can_undo(self._effect, self._guard.dispatch.call_id):
-                await self._coordinator.complete_stage(
-                    stage, partial(self._run_undo, is_final_stage=stage is UndoStage.FINAL)
-                )
+            if can_undo is None or await can_undo(self.effect, self.guard.dispatch.call_id):
+                run_undo = partial(self._run_undo, is_final_stage=stage is UndoStage.FINAL)
+                await self.coordinator.complete_stage(stage, run_undo)
                 return True
         # This may never change, so infinity tells a shutdown not to wait for it.
-        await self._guard.wait_for_change(self._call_log.now_ms() + _CAN_UNDO_POLL_MS, earliest_finish_ms=math.inf)
+        await self.guard.wait_for_change(self.guard.call_log.now_ms() + _CAN_UNDO_POLL_MS, earliest_finish_ms=math.inf)
         return False
 
     async def _escalate_if_key_was_used_before(self) -> None:
         """Raise PersonNeeded if an expired call sent the same idempotency key: the undo could remove its effect."""
-        has_keyed_undo = KEY_LABEL in self._target.labels and self._tool.undo is not None
-        if has_keyed_undo and await used_keys.has_earlier_effect(self._call_log, self._target.ref):
+        has_keyed_undo = KEY_LABEL in self.target.labels and self.tool.undo is not None
+        if has_keyed_undo and await used_keys.has_earlier_effect(self.guard.call_log, self.target.ref):
             raise PersonNeeded(used_keys.UNDO_REFUSAL_REASON)
 
     async def _run_undo(self, confirm_lease: AsyncCallback, *, is_final_stage: bool) -> None:
-        tool = self._tool
-        effect = replace(self._effect, is_last=is_final_stage)
-        with tracing.span("undo", tool.name, call_labels=self._target.labels, call_id=effect.call_id):
+        tool = self.tool
+        effect = replace(self.effect, is_last=is_final_stage)
+        with tracing.span("undo", tool.name, call_labels=self.target.labels, call_id=effect.call_id):
             try:
-                effect = await self._lookup.fill_in_result(effect, self._progress.attempts)
+                effect = await self._lookup.fill_in_result(effect, self.progress.attempts)
             except NoEffect:  # the lookup proved that the call failed
                 return
             if tool.undo is None:
                 # The stage ran only for its lookup. If that found nothing, there is nothing to remove.
-                is_effect_found = effect.answer is not None
-                if is_effect_found:
+                if effect.answer is not None:
                     raise PersonNeeded(ReasonCode.NO_UNDO.value)
                 return
             await confirm_lease()  # the lookup may have outlasted the lease

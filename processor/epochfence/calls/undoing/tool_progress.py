@@ -25,7 +25,6 @@ from epochfence.clients.compensator import OWNER_HEAD_START_MS
 from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
 
 _ALREADY_PASSED_MS = 0
-_NO_STAGE_COMPLETED = 0
 
 
 class ToolProgress:
@@ -53,10 +52,7 @@ class ToolProgress:
         return None if execution is None or has_several_attempts else execution.phase
 
     def build_undo_inputs(self, lookup: EffectLookup, completed_stage: UndoStage | None) -> UndoInputs:
-        """Take a snapshot. `lookup` is the search of the backend for the effect.
-
-        `completed_stage` is the latest undo that has run, if any.
-        """
+        """`lookup` searches the backend for the effect. `completed_stage` is the latest undo that has run, if any."""
         call = self._guard.get_call_or_raise_if_obsolete()
         tool = self._tool
         aborted_ms = call.aborted_at_ms or 0
@@ -80,7 +76,7 @@ class ToolProgress:
             had_no_effect=call.had_no_effect or self.local_phase is ExecutionPhase.NO_EFFECT,
             is_effect_found=lookup.is_effect_found,
             next_lookup_ms=lookup.next_poll_ms,
-            completed_stage=completed_stage or _NO_STAGE_COMPLETED,
+            completed_stage=completed_stage or 0,
             head_start_ms=self._get_head_start_ms(call),
         )
         return inputs if self.attempts is None else self._adjust_for_attempts(inputs, self.attempts)

@@ -48,7 +48,6 @@ class UndoLease:
         self._call_log = guard.call_log
         self._tool = tool
         self._ledger = self._call_log.ledger(ledgers.undo_leases(guard.call_ref))
-        self._extra_retention_ms = tool.quiet_ms  # the original call's longest duration, plus `settle`
         self._last_seen_count = 0
         self._acquired_at_s = 0.0
         self.duration_ms = tool.timeout_ms + tool.settle_ms
@@ -136,12 +135,12 @@ class UndoLease:
 
     async def _is_already_written(self, entry: UndoLeaseEntry) -> bool:
         """Whether a rejected entry was in fact written by an earlier append whose acknowledgement was lost."""
-        new_records = await self._ledger.read_records(await self._ledger.fetch_head(), self._last_seen_count)
+        new_records = await self._ledger.fetch_records(after=self._last_seen_count)
         return bool(new_records) and new_records[0].entry == entry
 
     async def compare_and_append(self, call: UnfinishedCall, entry: UndoLeaseEntry) -> bool:
         """Return False if another process has written to the ledger meanwhile."""
-        head = await self._ledger.append(entry, expect=self._last_seen_count, keep_ms=self._extra_retention_ms)
+        head = await self._ledger.append(entry, expect=self._last_seen_count, keep_ms=self._tool.quiet_ms)
         if head is None:  # the processor has not been upgraded to support ledgers, so keep the lease in memory
             call.lease = entry
             return True

@@ -52,8 +52,7 @@ class UndoTarget:
         The final undo is scheduled from this time and must not come early. So if the time is unknown, assume that
         opening took as long as a client would allow before starting its tool.
         """
-        is_placeholder = self.has_succeeded
-        if aborted_call.opened_at_ms is None or is_placeholder:
+        if aborted_call.opened_at_ms is None or self.has_succeeded:  # for a success, it is only the placeholder
             return self.requested_at_ms + MAX_START_WINDOW_MS
         return aborted_call.opened_at_ms
 
@@ -96,12 +95,11 @@ async def load_successful_target(services: Services, dispatch: CompensationRun) 
 
 
 def _build_undo_argument(dispatch: CompensationRun, labels: dict[str, str]) -> Effect:
-    tool_result = dispatch.evidence
     return Effect(
         call_id=dispatch.call_id,
         arguments=dispatch.arguments or b"",
         idempotency_key=dispatch.call_idempotency_key,
-        answer=tool_result,
+        answer=dispatch.evidence,  # the tool's result, if any
         before=None,  # the saved old state is added later, once the tool can no longer start and save one
         labels=get_user_labels(labels),
         is_last=True,  # an undo may run several times, and each run before the last overrides this
