@@ -35,7 +35,7 @@ _KIND_BY_TYPE = {
 
 def has_turn_ids(config: RunnableConfig) -> bool:
     """Whether the application passes both `turn` and `after`."""
-    return TurnIds.of_run(config.get("configurable"), message_id=None) is not None
+    return TurnIds.of_run(config.get("configurable"), own_id=None) is not None
 
 
 def warn_if_turn_ids_in_metadata(config: RunnableConfig) -> None:

@@ -85,9 +85,9 @@ class TurnIds:
 
     @classmethod
     def of_run(
-        cls, options: Mapping[str, Any] | None, message_id: str | None, run: ExclusiveRun | None = None
+        cls, options: Mapping[str, Any] | None, own_id: str | None, run: ExclusiveRun | None = None
     ) -> Self | None:
-        """Read `turn` and `after` from an agent run's options, falling back to the framework's `message_id`.
+        """Read `turn` and `after` from an agent run's options, or else use `own_id`, the framework's id for the turn.
 
         Both keys are required, because an application may use either name for an unrelated option.
         """
@@ -95,7 +95,7 @@ class TurnIds:
             if "after" in options:
                 return cls.declared(options["turn"], options["after"], run)
             _warn_missing_after()
-        return cls(message_id) if message_id else None
+        return cls(own_id) if own_id else None
 
     def mark(self, conversation: str, agent: str) -> TurnMark:
         """Build the log entry that marks the start of this turn."""
