@@ -12,7 +12,7 @@ Arguments like `card` are *unlogged*: Pydantic secrets, and the parameters named
 """
 
 import json
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from hashlib import sha256
@@ -260,6 +260,9 @@ class _ModelInput:
     The LLM sends `{"item": "tea"}`, but the tool receives an `Order(item="tea", id=uuid4())`, whose id differs on
     a retry. The *normalized* digest ignores arguments that equal their defaults, and reads 20.0 as 20. The *verbatim*
     digest ignores nothing, so it still matches after a deploy has changed the defaults.
+
+    Both leave out an argument with a secret inside, such as `{"item": "tea", "card": "4242"}`. The *withheld* digest
+    covers those. It is separate because replicas of 0.7.0 and older must still recognize the other two.
     """
 
     def __init__(self, raw_arguments: Mapping[str, Any], serializer: _ArgumentSerializer, salt: str) -> None:
@@ -269,17 +272,26 @@ class _ModelInput:
 
     def to_json(self) -> dict[str, Any]:
         """Return the input without the arguments that are unlogged, contain a secret, or are unserializable."""
-        logged = {name: value for name, value in self._raw_arguments.items() if name not in self._serializer.unlogged}
-        return {name: as_json for name, value in logged.items() if (as_json := to_json_value(value)) is not UNSET}
+        return self._select_json(self._raw_arguments.keys() - self._serializer.unlogged.keys())
+
+    def _select_json(self, names: Collection[str]) -> dict[str, Any]:
+        selected = {name: to_json_value(value) for name, value in self._raw_arguments.items() if name in names}
+        return {name: as_json for name, as_json in selected.items() if as_json is not UNSET}
+
+    def _fingerprint(self, as_json: dict[str, Any]) -> str:
+        return fingerprint_arguments(self._serializer.tool, StoredArguments(explicit=as_json))
 
     def add_digests_to(self, stored: StoredArguments) -> None:
         """Add each digest only if the input differs from the tool's arguments, which are logged anyway."""
         as_json = self.to_json()
-        normalized = fingerprint_arguments(self._serializer.tool, StoredArguments(explicit=as_json))
+        normalized = self._fingerprint(as_json)
         if normalized != fingerprint_arguments(self._serializer.tool, stored):
             stored.digests[NORMALIZED_INPUT_KEY] = self._hash(normalized)
         if as_json != stored.explicit:
             stored.verbatim_input_digest = self.compute_verbatim_digest()
+        if self._serializer.has_nested_secrets:
+            withheld = self._select_json(self._serializer.unlogged.keys() & stored.explicit.keys())
+            stored.withheld_input_digest = self._hash(self._fingerprint(withheld)) if withheld else ""
 
     def compute_verbatim_digest(self) -> str:
         return self._hash(_SORTED_ENCODER.encode(self.to_json()))[:16]
