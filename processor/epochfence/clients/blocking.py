@@ -309,9 +309,9 @@ class Decisions:
                 except StopAsyncIteration:
                     return
         finally:
-            if self._connection.home.is_current_process:
-                with suppress(ConnectionClosedError):  # the iterator may outlive its connection
-                    self._connection.wait_for(_close(decisions))
+            # The garbage collector may get here after the connection has closed, in its thread, or in a forked child.
+            with suppress(ConnectionClosedError, MisplacedError):
+                self._connection.wait_for(_close(decisions))
 
     @explain_arguments('apply(create_engine(url), handler, view="NAME")')
     def apply(

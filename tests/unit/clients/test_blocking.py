@@ -113,3 +113,16 @@ def test_an_unfinished_reading_can_be_closed_after_its_connection() -> None:
         assert next(decisions).decision.verdict is Verdict.OPEN
         inside.wait_for(opened.__aexit__(None, None, None))
     decisions.close()  # type: ignore[attr-defined]
+
+
+def test_an_unfinished_reading_can_be_closed_in_the_thread_of_its_connection(connection) -> None:
+    """The garbage collector closes an abandoned iterator in whichever thread it runs."""
+    blocking.Planner(connection).open("reserve")
+    decisions = blocking.Decisions(connection).read()
+    next(decisions)
+
+    async def close():
+        decisions.close()
+
+    connection.wait_for(close())
+    assert list(decisions) == []
