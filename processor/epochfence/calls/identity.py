@@ -53,7 +53,7 @@ class Identity:
     """Whether a request fails if its key is in use with other arguments. Only a `Key` sets this."""
     step = ""
     """The agent's step, such as one model message, that made the call. When a step is replayed after a crash, a failed
-    call does not run again if a later call of the step had an effect. `step_progress.py` checks that."""
+    call does not run again if a later call of the step had an effect."""
 
     def __init__(
         self,
@@ -109,7 +109,7 @@ class Identity:
 
     @property
     def next_in_step(self) -> str | None:
-        """The call_id of the next call in `step`, if predictable."""
+        """The call_id of the next call in `step`, if predictable. A replay looks there for a later effect."""
         return None
 
 

@@ -26,7 +26,7 @@ from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.events import ToolCall
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, repr=False)  # a repr would show the call's arguments
 class Takeover:
     services: Services
     request: Request

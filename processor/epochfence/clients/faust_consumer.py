@@ -9,8 +9,8 @@ decision is valid only once *sealed*: followed by the checkpoint that ends its t
 3. `_to_message` marks a record as delivered, and `_collect_acks` as processed once Faust has acknowledged it.
 4. `_new_offset` lets Faust commit up to the first unprocessed decision.
 
-The app's other topics keep Faust's own offset tracking. The remaining overrides are unrelated to sealing: each works
-around the defect of Faust that its docstring names. `tp` is Faust's name for a topic-partition.
+The app's other topics keep Faust's own offset tracking. The remaining overrides keep that progress right across seeks
+and rebalances, or work around a defect of Faust. `tp` is Faust's name for a topic-partition.
 """
 
 import asyncio

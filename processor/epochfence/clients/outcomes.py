@@ -72,7 +72,8 @@ class Committed(_Outcome):
     epoch: int
     payload: bytes
     unsettled: bool = False
-    seq: int = field(default=0, compare=False, repr=False, kw_only=True)  # of the decision that closed the call
+    seq: int = field(default=0, compare=False, repr=False, kw_only=True)
+    """The sequence number of the committing decision in the call's partition."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +93,8 @@ class Failed(_Outcome):
     epoch: int
     payload: bytes | None
     unsettled: bool = False
-    seq: int = field(default=0, compare=False, repr=False, kw_only=True)  # of the decision that closed the call
+    seq: int = field(default=0, compare=False, repr=False, kw_only=True)
+    """The sequence number of the committing decision in the call's partition."""
 
 
 @dataclass(frozen=True, slots=True)

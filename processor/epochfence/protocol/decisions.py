@@ -133,12 +133,14 @@ class Checkpoint:
 class Decision:
     """The processor's verdict on one input record, and the state of the call afterwards.
 
-    A call is *committed* once its result or its undo is accepted. `decided_at_ms` and `checkpoint` are added later.
+    `seq` numbers the partition's decisions and `call_seq` the call's. A call is *committed* once its result or its undo
+    is accepted. `orphaned_effect` means that this event is a rejected result that may have had an effect, and
+    `unsettled` that such an effect awaits its undo. Only `decided_at_ms` and `checkpoint` are set after construction.
     """
 
-    seq: int  # numbers the partition's decisions
+    seq: int
     call_id: str
-    call_seq: int  # numbers the call's decisions
+    call_seq: int
     verdict: Verdict
     reason: Reason
     event: EventType  # this and the next four fields repeat the event
@@ -154,8 +156,8 @@ class Decision:
     committed_by: CommittedBy | None
     committed_outcome: Outcome | None
     commit_seq: int | None
-    unsettled: bool  # the effect of a rejected result still awaits its undo
-    orphaned_effect: bool  # this event is a rejected result that may have had an effect
+    unsettled: bool
+    orphaned_effect: bool
     payload: bytes | None
     dispatch: Dispatch | None
     rules_version: int
@@ -224,7 +226,7 @@ class Decision:
 
     @property
     def is_question(self) -> bool:
-        """Whether the event is a state query: a Timeout that is meant to be rejected (conventions/state_queries.py)."""
+        """Whether the event is a state query: a Timeout that is meant to be rejected, as that reports the state too."""
         return (
             self.event is EventType.TIMEOUT
             and self.cause is Cause.OPERATOR

@@ -96,7 +96,7 @@ class CompensationRunner:
         await CompensationAttempt(self._services, self._rollbacks, slots, guard, tool, target).run()
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, repr=False)  # a repr would show the call's arguments
 class CompensationAttempt:
     """One replica's pass through the four steps."""
 
@@ -146,8 +146,8 @@ class CompensationAttempt:
             await coordinator.wait_for_lease_release()
             raise nested.error
 
-        # 4. Get ready to report.
-        await coordinator.complete_stage(UndoStage.FINAL, undo=None)  # no stage has run if the tool had no effect
+        # 4. Get ready to report. If no stage has completed FINAL, race to mark it: the winner reports first.
+        await coordinator.complete_stage(UndoStage.FINAL, undo=None)
         if start is not None:  # closing the call lets the next call write to its resources
             await coordinator.wait_until_no_undo_in_flight()
         await self._free_deduplication_key()

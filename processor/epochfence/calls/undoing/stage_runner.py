@@ -27,7 +27,7 @@ from epochfence.protocol.conventions.relations import KEY_LABEL
 _CAN_UNDO_POLL_MS = 1_000
 
 
-@dataclass(eq=False)
+@dataclass(eq=False, repr=False)  # a repr would show the call's arguments
 class StageRunner:
     guard: UndoGuard  # raises once the undo is no longer needed
     coordinator: StageCoordinator  # lets one replica at a time run a stage, under a lease

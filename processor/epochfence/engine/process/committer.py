@@ -51,7 +51,8 @@ class Committer:
         self._observers = observers
         self._metrics = metrics
         self._interval = compute_commit_interval(settings.commit_interval_ms, settings.transaction_timeout_ms)
-        self._defers_table_writes = settings.store_directory is None  # with a store on disk, `task.seal` always flushes
+        # A store on disk must never be ahead of the table, so with one, `task.seal` always flushes.
+        self._defers_table_writes = settings.store_directory is None
         self._first_decision_at_s: float | None = None
         self._early_offsets_duration_s = 0.0
         self.table_scheduler = TableFlushScheduler()
@@ -146,6 +147,7 @@ class Committer:
         offsets = self.build_offsets(tasks)
         started_at = time.monotonic()
         try:
+            # A commit that flushes a table also brings the group's offsets up to date.
             self._transactions.commit(offsets, self.group_metadata, offsets_may_lag=not partitions_to_flush)
         except RecordTooLargeError as error:
             self._halted.halt(error.partition, str(error))  # raises
