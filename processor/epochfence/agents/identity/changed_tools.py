@@ -191,9 +191,11 @@ def _has_equal_model_input(arguments: CallArguments, logged: StoredArguments) ->
     current = arguments.serialized
     if arguments.model_input is None or secrets_differ(current, logged):
         return False
-    # Calls logged before 0.7.1 lack this digest. Their arguments with a secret inside are compared by the secret alone.
-    if logged.withheld_input_digest and logged.withheld_input_digest != current.withheld_input_digest:
-        return False
+    if logged.raw_input_digests:  # since 0.7.1, where the digests in the table are not enough
+        if not set(logged.raw_input_digests).isdisjoint(arguments.model_input.raw_digests):
+            return True
+        if arguments.model_input.omits_nested_secrets:
+            return False
     normalized_digest = current.digests.get(NORMALIZED_INPUT_KEY)
     if normalized_digest is not None and normalized_digest == logged.digests.get(NORMALIZED_INPUT_KEY):
         return True

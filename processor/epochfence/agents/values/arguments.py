@@ -12,9 +12,10 @@ Arguments like `card` are *unlogged*: Pydantic secrets, and the parameters named
 """
 
 import json
-from collections.abc import Collection, Mapping
+from collections.abc import Container, Mapping
 from contextlib import suppress
 from copy import deepcopy
+from functools import cached_property, partial
 from hashlib import sha256
 from typing import Any
 
@@ -55,7 +56,8 @@ class CallArguments:
 
     - `name_in_log`: the tool's name, which also salts the digests of secrets.
     - `instance`: the `self` of a method. Unless `identity_ignores_self`, calls on different objects count as different.
-    - `model_arguments`: the raw arguments before the framework converted them, if an LLM requested this call.
+    - `model_arguments`: the arguments that the framework reports for the LLM's request, if there is one.
+    - `raw_arguments`: what the LLM sent, if `model_arguments` are already converted.
     """
 
     def __init__(
@@ -67,20 +69,22 @@ class CallArguments:
         instance: Any = UNSET,
         identity_ignores_self: bool = True,
         model_arguments: Mapping[str, Any] | None = None,
+        raw_arguments: Mapping[str, Any] | None = None,
     ) -> None:
         self.tool = tool
         self.passed = arguments
         self.name_in_log = name_in_log
         self.instance = instance
         self.model_arguments = model_arguments
+        self._raw_arguments = raw_arguments
         self._identity_ignores_self = identity_ignores_self
 
         self.values = self._build_callback_arguments()
         self._serializer = _ArgumentSerializer(tool, arguments, model_arguments)
         self.serialized = self._serializer.stored
-        self.model_input = (
-            None if model_arguments is None else _ModelInput(model_arguments, self._serializer, salt=name_in_log)
-        )
+        self.model_input = None
+        if model_arguments is not None:
+            self.model_input = _ModelInput(model_arguments, raw_arguments, self._serializer, salt=name_in_log)
         self._store_digests()
         self.body = as_bytes(canonical_json(self.serialized.to_json()))
         self.fingerprint = fingerprint_arguments(tool, self.serialized)
@@ -94,6 +98,7 @@ class CallArguments:
             instance=self.instance,
             identity_ignores_self=self._identity_ignores_self,
             model_arguments=self.model_arguments,
+            raw_arguments=self._raw_arguments,
         )
 
     def _build_callback_arguments(self) -> CallbackArguments:
@@ -261,37 +266,57 @@ class _ModelInput:
     a retry. The *normalized* digest ignores arguments that equal their defaults, and reads 20.0 as 20. The *verbatim*
     digest ignores nothing, so it still matches after a deploy has changed the defaults.
 
-    Both leave out an argument with a secret inside, such as `{"item": "tea", "card": "4242"}`. The *withheld* digest
-    covers those. It is separate because replicas of 0.7.0 and older must still recognize the other two.
+    Both fail in two cases. They leave out a whole argument that has a secret inside, so tea and coffee look alike. And
+    if `arguments` are already converted, they include the random id. Older replicas compare them, so they cannot
+    change. In these cases the *raw* digests are stored too: the same two kinds, of the input as it was sent.
     """
 
-    def __init__(self, raw_arguments: Mapping[str, Any], serializer: _ArgumentSerializer, salt: str) -> None:
-        self._raw_arguments = raw_arguments
+    def __init__(
+        self,
+        arguments: Mapping[str, Any],
+        raw_arguments: Mapping[str, Any] | None,
+        serializer: _ArgumentSerializer,
+        salt: str,
+    ) -> None:
+        self._arguments = arguments
+        self._raw_arguments = arguments if raw_arguments is None else raw_arguments
         self._serializer = serializer
         self._salt = salt
 
     def to_json(self) -> dict[str, Any]:
         """Return the input without the arguments that are unlogged, contain a secret, or are unserializable."""
-        return self._select_json(self._raw_arguments.keys() - self._serializer.unlogged.keys())
+        return _to_json_object(self._arguments, excluded=self._serializer.unlogged)
 
-    def _select_json(self, names: Collection[str]) -> dict[str, Any]:
-        selected = {name: to_json_value(value) for name, value in self._raw_arguments.items() if name in names}
-        return {name: as_json for name, as_json in selected.items() if as_json is not UNSET}
-
-    def _fingerprint(self, as_json: dict[str, Any]) -> str:
-        return fingerprint_arguments(self._serializer.tool, StoredArguments(explicit=as_json))
+    @property
+    def omits_nested_secrets(self) -> bool:
+        """Whether `to_json` leaves out a logged argument because of a secret inside it."""
+        return self._serializer.has_nested_secrets
 
     def add_digests_to(self, stored: StoredArguments) -> None:
         """Add each digest only if the input differs from the tool's arguments, which are logged anyway."""
         as_json = self.to_json()
-        normalized = self._fingerprint(as_json)
+        normalized = self._normalize(as_json)
         if normalized != fingerprint_arguments(self._serializer.tool, stored):
             stored.digests[NORMALIZED_INPUT_KEY] = self._hash(normalized)
         if as_json != stored.explicit:
             stored.verbatim_input_digest = self.compute_verbatim_digest()
-        if self._serializer.has_nested_secrets:
-            withheld = self._select_json(self._serializer.unlogged.keys() & stored.explicit.keys())
-            stored.withheld_input_digest = self._hash(self._fingerprint(withheld)) if withheld else ""
+        is_converted = self._raw_arguments is not self._arguments
+        if self.omits_nested_secrets or (is_converted and self._normalize(self._to_raw_json()) != normalized):
+            stored.raw_input_digests = self.raw_digests
+
+    @cached_property
+    def raw_digests(self) -> tuple[str, str]:
+        """The normalized and the verbatim digest."""
+        as_json = self._to_raw_json()
+        # The input may have an unlogged argument under an alias.
+        digest = partial(slow_digest, salt=self._salt) if self._serializer.tool.unlogged else self._hash
+        return digest(self._normalize(as_json))[:16], digest(_SORTED_ENCODER.encode(as_json))[:16]
+
+    def _to_raw_json(self) -> dict[str, Any]:
+        return _to_json_object(self._raw_arguments, excluded=self._serializer.tool.unlogged)
+
+    def _normalize(self, as_json: dict[str, Any]) -> str:
+        return fingerprint_arguments(self._serializer.tool, StoredArguments(explicit=as_json))
 
     def compute_verbatim_digest(self) -> str:
         return self._hash(_SORTED_ENCODER.encode(self.to_json()))[:16]
@@ -300,6 +325,11 @@ class _ModelInput:
         if self._serializer.has_secrets:
             return slow_digest(text, self._salt)  # resists guessing a secret
         return sha256(text.encode()).hexdigest()[:32]
+
+
+def _to_json_object(arguments: Mapping[str, Any], excluded: Container[str]) -> dict[str, Any]:
+    included = {name: value for name, value in arguments.items() if name not in excluded}
+    return {name: as_json for name, value in included.items() if (as_json := to_json_value(value)) is not UNSET}
 
 
 def to_json_value(value: Any) -> Any:
