@@ -186,9 +186,13 @@ def test_a_worker_on_any_free_port_is_not_reported_as_silent() -> None:
         assert not list(_check_readiness(Settings(metrics_address="127.0.0.1:0"), {"main-0"}))
 
 
-@pytest.fixture
-def tls_address(monkeypatch) -> Iterator[str]:
-    """A local port that answers one plain HTTP request as a TLS server does: with an alert."""
+TLS_ALERT = b"\x15\x03\x03\x00\x02\x02\x50"
+TRUNCATED_503 = b"HTTP/1.1 503 Service Unavailable\r\nTransfer-Encoding: chunked\r\n\r\nff\r\n{"
+
+
+@pytest.fixture(params=[TLS_ALERT, TRUNCATED_503], ids=["tls", "truncated"])
+def garbling_address(request, monkeypatch) -> Iterator[str]:
+    """A local port that answers one request with something other than a whole HTTP response."""
     monkeypatch.setenv("no_proxy", "*")
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.settimeout(30)
@@ -196,7 +200,7 @@ def tls_address(monkeypatch) -> Iterator[str]:
         def answer() -> None:
             with server.accept()[0] as connection:
                 connection.recv(65_536)
-                connection.sendall(b"\x15\x03\x03\x00\x02\x02\x50")
+                connection.sendall(request.param)
 
         thread = threading.Thread(target=answer)
         thread.start()
@@ -204,13 +208,13 @@ def tls_address(monkeypatch) -> Iterator[str]:
         thread.join()
 
 
-def test_a_registry_that_does_not_speak_plain_http_is_a_finding(tls_address: str) -> None:
-    findings = _check_schema_registry(Settings(schema_registry_url=f"http://{tls_address}"))
+def test_a_registry_that_does_not_speak_plain_http_is_a_finding(garbling_address: str) -> None:
+    findings = _check_schema_registry(Settings(schema_registry_url=f"http://{garbling_address}"))
     assert [finding.kind for finding in findings] == [DiagnosisKind.REGISTRY]
 
 
-def test_a_metrics_address_that_does_not_speak_plain_http_is_a_finding(tls_address: str) -> None:
-    findings = _check_readiness(Settings(metrics_address=tls_address), {"main-0"})
+def test_a_metrics_address_that_does_not_speak_plain_http_is_a_finding(garbling_address: str) -> None:
+    findings = _check_readiness(Settings(metrics_address=garbling_address), {"main-0"})
     assert [finding.kind for finding in findings] == [DiagnosisKind.NOT_READY]
 
 

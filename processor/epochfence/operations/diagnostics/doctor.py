@@ -209,7 +209,10 @@ def _fetch_readiness(url: str) -> tuple[str | None, list[str]]:
         with urllib.request.urlopen(url, timeout=_HTTP_TIMEOUT_S) as response:
             return None, _parse_list_field(response.read(_MAX_RESPONSE_BYTES), "throttled")
     except urllib.error.HTTPError as error:
-        body = error.read(_MAX_RESPONSE_BYTES)
+        try:
+            body = error.read(_MAX_RESPONSE_BYTES)
+        except (OSError, HTTPException):
+            body = b""
         reason = "; ".join(_parse_list_field(body, "why")) or f"HTTP {error.code}"
         return f"it is not ready ({reason}): see its log", _parse_list_field(body, "throttled")
     except (OSError, ValueError, HTTPException) as error:
