@@ -139,7 +139,8 @@ class ToolConfig(_TomlTable):
     #     needs_answer  the call's result       it may be undone. If set, any other call is escalated instead
     #     refused       the call's result       despite the success, it had no effect
     #     doubtful      the call's error        it may have had an effect. Overrides `harmless`
-    #     harmless      the call's error        it had no effect. Default: all but timeouts and transport errors
+    #     harmless      the call's error        it had no effect, and any other error is in doubt
+    #                                           Default: all but timeouts and transport errors
     #     undo_failed   the undo's result       despite the success, the effect remains. Default: "Error …"
     #     absent        the undo's error        there was nothing to undo
     needs_answer: Pattern | None = None

@@ -13,7 +13,7 @@ A call keeps running when its stream drops. Dropped and resumed streams are repo
 whether a result reached the model.
 
 Each session occupies a server, and many clients leave without a DELETE. So `may_have_left` is a guess, from the last
-thing that the client did. It decides when an idle session is terminated:
+thing that the client did, other than cancel a request. It decides when an idle session is terminated:
 
     last action                                         may_have_left  terminated when idle for
     sent `initialize`, or closed a GET stream           True           60 s (5 s if 4 such sessions are fresher)
