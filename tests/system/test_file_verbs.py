@@ -13,8 +13,12 @@ from pathlib import Path
 
 import pytest
 
+from epochfence.errors import LogError
 from epochfence.log.file.database import DEFAULT_PARTITIONS, LogFile
 from epochfence.operations.compaction import exclusive_access
+from epochfence.operations.diagnostics import doctor
+from epochfence.settings import Settings
+from tests.support.logs.file_clock import FastLog
 from tests.support.logs.file_log import address, end_processors
 from tests.support.markdown import blocks
 from tests.support.processes.verbs import command_line, environment, run_verb, start_verb
@@ -148,6 +152,55 @@ def test_a_damaged_table_is_refused_and_repaired(folder: Path) -> None:
     assert verb(folder, "send", stdin=LATE).startswith("acknowledged 1 event")
     assert "COMPENSATING" in verb(folder, "table", "7")
     assert "VERIFIED" in verb(folder, "audit", "verify").splitlines()
+
+
+def log_with_damaged_pages(folder: Path, pattern: str) -> Path:
+    """A log in which the first page of each table or index whose name matches is overwritten."""
+    path = folder / "agent.epochfence"
+    with FastLog(path) as log:
+        log.calls([str(number) for number in range(8)], 100)
+    with closing(sqlite3.connect(path)) as database:
+        ((page_bytes,),) = database.execute("PRAGMA page_size")
+        pages = database.execute("SELECT rootpage FROM sqlite_master WHERE name GLOB ?", (pattern,)).fetchall()
+    with path.open("r+b") as file:
+        for (page,) in pages:
+            file.seek((page - 1) * page_bytes)
+            file.write(b"\xff" * page_bytes)
+    return path
+
+
+@pytest.mark.parametrize(
+    ("words", "code"), [("audit verify", 4), ("table", 4), ("send", 4), ("repair", 4), ("doctor", 1)]
+)
+def test_a_damaged_page_is_blamed_on_the_log(folder: Path, words: str, code: int) -> None:
+    log_with_damaged_pages(folder, "epoch-table-?")
+    ran = run_verb(*words.split(), "--log", address(folder), stdin=CALL.encode())
+    said = " ".join((ran.stdout + ran.stderr).decode().split())
+    assert "agent.epochfence is damaged" in said
+    assert "Traceback" not in said
+    assert ran.returncode == code
+
+
+def test_each_read_of_a_damaged_page_raises_a_log_error(folder: Path) -> None:
+    with LogFile(log_with_damaged_pages(folder, "*-[0-9]")) as log:
+        for read in (
+            lambda: log.end_offset("decisions", 0),
+            lambda: list(log.read_table(0)),
+            lambda: list(log.read_unfinished(0)),
+            lambda: log.query_table(0, "true"),
+            lambda: log.is_in_table(0, b"7"),
+            lambda: log.count_closed(0),
+            lambda: log.list_closed_before(0, 1),
+            lambda: log.read_retained_decisions(0, -1),
+        ):
+            with pytest.raises(LogError, match="is damaged"):
+                read()
+
+
+def test_the_doctor_reports_damage_that_it_meets_in_a_large_file(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    log_with_damaged_pages(folder, "closed-?")
+    monkeypatch.setattr(doctor, "_INTEGRITY_CHECK_MAX_BYTES", 0)
+    assert not doctor.run_checks(Settings(), address(folder)).is_healthy
 
 
 def test_a_repair_waits_for_no_processor(folder: Path) -> None:

@@ -245,19 +245,21 @@ class LogFile:
         return str(selected[0][0]) if selected else None
 
     def _query_value(self, statement: str, *values: object) -> Any:
-        with sqlite_fork_guard:
-            return self._db.execute(statement, values).fetchone()[0]
+        return self._query_rows(statement, *values)[0][0]
 
     def _query_rows(self, statement: str, *values: object) -> list[Any]:
-        with sqlite_fork_guard:
-            return self._db.execute(statement, values).fetchall()
+        try:  # runs for each event, where `translate_file_errors` would cost a generator
+            with sqlite_fork_guard:
+                return self._db.execute(statement, values).fetchall()
+        except sqlite3.DatabaseError as error:
+            raise _translate_sqlite_error(self.path, error) from None
 
     def _stream_rows(self, statement: str, *values: object) -> Iterator[Any]:
         """Yield a query's rows from one consistent snapshot, releasing the fork lock between batches."""
-        with sqlite_fork_guard:
+        with sqlite_fork_guard, translate_file_errors(self.path):
             cursor = self._db.execute(statement, values)
         while True:
-            with sqlite_fork_guard:
+            with sqlite_fork_guard, translate_file_errors(self.path):
                 batch = cursor.fetchmany(_FETCH_BATCH_SIZE)
             if not batch:
                 return
@@ -392,8 +394,7 @@ class LogFile:
             for _ in range(min(free_pages, _VACUUM_BATCH_PAGES)):
                 self._db.execute("PRAGMA incremental_vacuum(1)").fetchall()
             remaining = self._query_value("PRAGMA freelist_count")
-        with translate_file_errors(self.path):
-            self._query_rows("PRAGMA wal_checkpoint(PASSIVE)")
+        self._query_rows("PRAGMA wal_checkpoint(PASSIVE)")
         return bool(0 < remaining < free_pages)
 
     def is_in_table(self, partition: int, key: bytes) -> bool:
@@ -409,7 +410,7 @@ class LogFile:
         """Return the retained decisions from offset `start` on whose calls are still in `epoch-table`."""
         in_table = f'"key" IN (SELECT "key" FROM "epoch-table-{partition}")'
         sql = f'SELECT * FROM "decisions-{partition}" WHERE "offset" >= ? AND "offset" < ? AND {in_table} ORDER BY 1'
-        with self._records.read_transaction():
+        with translate_file_errors(self.path), self._records.read_transaction():
             return self._query_rows(sql, start, self.start_offset("decisions", partition))
 
     # ---- reading ----------------------------------------------------------------------------------------------------
@@ -421,10 +422,12 @@ class LogFile:
 
     def start_offset(self, topic: str, partition: int) -> int:
         """Return the first offset that is not archived."""
-        return self._records.start_offset(topic, partition)
+        with translate_file_errors(self.path):
+            return self._records.start_offset(topic, partition)
 
     def end_offset(self, topic: str, partition: int) -> int:
-        return self._records.end_offset(topic, partition)
+        with translate_file_errors(self.path):
+            return self._records.end_offset(topic, partition)
 
     def read_rows(
         self, topic: str, partition: int, start: int, end: int, *, fail_if_archived: bool = False
@@ -537,20 +540,24 @@ def translate_file_errors(path: Path) -> Iterator[None]:
         yield
     except OSError as error:
         raise _translate_os_error(path, error) from None
-    except sqlite3.OperationalError as error:
-        raise _translate_sqlite_error(path, error) from None
     except sqlite3.DatabaseError as error:
-        remedy = "choose another file, or restore this one from a copy"
-        if "not a database" in str(error):
-            raise tag_not_found("usable_log", UsageError(f"{path} is not an epochfence log: {remedy}")) from None
-        raise LogError(f"{path} is damaged ({error}): {remedy}") from None
+        raise _translate_sqlite_error(path, error) from None
+
+
+class DamagedFileError(LogError):
+    """A page or a pack of the file cannot be read."""
 
 
 class DiskError(ClusterError):
     """The disk failed or lost a file, so a transaction's outcome is unknown. A new processor must reload the log."""
 
 
-def _translate_sqlite_error(path: Path, error: sqlite3.OperationalError) -> EpochfenceError:
+def _translate_sqlite_error(path: Path, error: sqlite3.DatabaseError) -> EpochfenceError:
+    if not isinstance(error, sqlite3.OperationalError):
+        remedy = "choose another file, or restore this one from a copy"
+        if "not a database" in str(error):
+            return tag_not_found("usable_log", UsageError(f"{path} is not an epochfence log: {remedy}"))
+        return DamagedFileError(f"{path} is damaged ({error}): {remedy}")
     name = getattr(error, "sqlite_errorname", "")
     if name.startswith("SQLITE_FULL"):
         return _disk_full_error(path)

@@ -20,7 +20,7 @@ from epochfence.engine.hot_path import get_hot_path_mode
 from epochfence.engine.kafka.ownership import get_owned_partitions
 from epochfence.engine.process.status_server import parse_worker_address
 from epochfence.errors import LogError, UsageError
-from epochfence.log.file.database import TOPICS, LogFile
+from epochfence.log.file.database import TOPICS, DamagedFileError, LogFile
 from epochfence.log.file.file_system_checks import validate_log_path
 from epochfence.log.file.paths import is_file_address, resolve_log_path, to_file_address
 from epochfence.log.file.processor_launcher import fetch_processor_pid
@@ -61,14 +61,18 @@ _LOW_DISK_SPACE_BYTES = 256 << 20
 def run_checks(settings: Settings, bootstrap: str, *, whole_file: bool = False) -> DoctorReport:
     """Run all checks. A large SQLite file is only checked for corruption if `whole_file` is set.
 
-    Raises ClusterError if no broker responds, UsageError for invalid settings or a missing file, and LogError if the
-    file cannot be opened. A missing ACL raises AccessError, because partial checks could overlook a problem.
+    Raises ClusterError if no broker responds, and UsageError for invalid settings or a missing file. A missing ACL
+    raises AccessError, because partial checks could overlook a problem.
     """
     report = DoctorReport(bootstrap, {"hot_path": get_hot_path_mode()})  # whether the engine is compiled
     if message := suspect_round_seconds("retention_ms", settings.retention_ms):  # only a note: it may be intended
         report.add([Diagnosis(Severity.NOTE, DiagnosisKind.SETTING, "settings", message)])
     if is_file_address(bootstrap):
-        _check_file(settings, resolve_log_path(bootstrap), report, whole_file)
+        path = resolve_log_path(bootstrap)
+        try:
+            _check_file(settings, path, report, whole_file)
+        except DamagedFileError as error:
+            report.add([Diagnosis(Severity.CRITICAL, DiagnosisKind.FILE, str(path), str(error))])
         return report
     admin = open_admin(settings, bootstrap)
     TopicRequirements.from_settings(settings)  # so that an invalid setting raises, instead of becoming a finding

@@ -19,6 +19,7 @@ from epochfence.audit.report_builder import make_report
 from epochfence.audit.time_ranges import TimeRange
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.log.discovery import format_log_options
+from epochfence.log.file.database import DamagedFileError
 from epochfence.log.kafka.reader import Stopped
 from epochfence.log.topics import topic_name
 from epochfence.operations.diagnostics.findings import Diagnosis, DiagnosisKind, Severity
@@ -51,7 +52,7 @@ class _ProblemCall(NamedTuple):
 
 
 def check_waiting_calls(settings: Settings, address: str, now_ms: int) -> Iterator[Diagnosis]:
-    """Report outstanding effects and overdue undos. Raises ClusterError."""
+    """Report outstanding effects and overdue undos. Raises ClusterError or DamagedFileError."""
     topic = topic_name(settings.topic_prefix, "epoch-table")
     calls: list[_ProblemCall] = []
     try:
@@ -61,6 +62,8 @@ def check_waiting_calls(settings: Settings, address: str, now_ms: int) -> Iterat
     except Stopped:
         message = f"reading it took longer than {_SCAN_TIMEOUT_S:.0f} s, so not all calls were checked"
         yield Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, topic, message)
+    except DamagedFileError:
+        raise  # a critical finding, unlike a single record that cannot be decoded
     except LogError as error:
         message = f"a record in it cannot be read ({error.__cause__ or error}), so not all calls were checked"
         yield Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, topic, message)
