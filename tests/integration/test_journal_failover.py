@@ -154,3 +154,23 @@ def test_a_standby_that_no_commit_waits_for_is_told_or_refused(
         SqlJournal(engine, asynchronous_standby="refuse")
         assert "standby" not in caplog.text
     engine.dispose()
+
+
+def test_a_role_that_cannot_detect_a_failover_is_told(primary: Postgres, caplog: pytest.LogCaptureFixture) -> None:
+    with primary.connect(autocommit=True) as connection:
+        connection.execute("CREATE ROLE gateway LOGIN")
+        connection.execute("GRANT CREATE ON SCHEMA public TO gateway")
+        connection.execute("REVOKE EXECUTE ON FUNCTION pg_control_system() FROM PUBLIC")
+    engine = create_engine(url(primary.port).replace("tester", "gateway"))
+    for choice, warnings in (("accept", 0), ("warn", 1), ("refuse", 1)):
+        caplog.clear()
+        SqlJournal(engine, asynchronous_standby=choice)
+        assert caplog.text.count("cannot detect a failover") == warnings
+    assert "permission denied for function pg_control_system" in caplog.text
+
+    with primary.connect(autocommit=True) as connection:
+        connection.execute("GRANT EXECUTE ON FUNCTION pg_control_system() TO gateway")
+    caplog.clear()
+    SqlJournal(engine)
+    assert not caplog.text
+    engine.dispose()

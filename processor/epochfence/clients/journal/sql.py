@@ -4,7 +4,7 @@ A journal records tool starts so that no tool runs twice. An asynchronous standb
 failover, so each transaction of `SqlJournal.run`:
 1. Waits for the disk and for the standbys in `synchronous_standby_names`.
 2. Compares the server's system identifier and timeline, which every failover changes, with the last known ones.
-   Without the system functions for that (`_can_identify_server`), neither failovers nor standbys are detected.
+   Without the system functions for that (`_probe_system_functions`), neither failovers nor standbys are detected.
 
 If the server changed and the old one had no synchronous standby, `losses` is incremented and `in_doubt_before_ms`
 records the time. `statements.py` uses both to recover. On a single machine, use `FileJournal`.
@@ -74,7 +74,8 @@ class SqlJournal:
 
     The tables (`epochfence_journal_*`) are created if they are missing, in the first schema of the search path.
     `asynchronous_standby`: what to do if all of the server's standbys are asynchronous. "refuse" raises UsageError, as
-    does a database other than PostgreSQL.
+    does a database other than PostgreSQL. If the system functions that reveal standbys and failovers cannot be called,
+    both "warn" and "refuse" log a warning.
 
     If the database does not respond, every method waits up to 30 s and then raises JournalError. It also does so if the
     database does not confirm a commit.
@@ -108,7 +109,8 @@ class SqlJournal:
         self._stored_server = OffsetStore("", "server")
         self.losses = self.in_doubt_before_ms = 0
         try:
-            self._can_identify_server = self._transactions.run(_can_identify_server, retry_timeout_s=0)
+            probe_error = self._transactions.run(_probe_system_functions, retry_timeout_s=0)
+            self._can_identify_server = probe_error is None
             version, async_standby_count = self._transactions.run(self._create_tables, retry_timeout_s=0)
         except SQLAlchemyError as error:
             raise _to_journal_error(error) from None
@@ -116,6 +118,13 @@ class SqlJournal:
             raise UsageError(
                 f"the journal in the database has format {version}, but this release supports {FORMAT_VERSION}. "
                 "Use the release that wrote it"
+            )
+        if probe_error is not None and asynchronous_standby != "accept":
+            log.warning(
+                "the journal cannot detect a failover or an asynchronous standby, so after a failover a tool may run "
+                "twice. Let its role call PostgreSQL's system functions, or set asynchronous_standby='accept' if no "
+                "asynchronous standby ever takes over",
+                why=probe_error,
             )
         if async_standby_count and asynchronous_standby != "accept":
             warning = (
@@ -205,8 +214,8 @@ class SqlJournal:
         return in_doubt_before_ms
 
 
-def _can_identify_server(connection: Connection) -> bool:
-    """Probe for the system functions used here, which some PostgreSQL-compatible databases do not have."""
+def _probe_system_functions(connection: Connection) -> str | None:
+    """Return why the system functions used here fail, or None. A database may lack them, or deny them to the role."""
     try:
         with connection.begin_nested():
             connection.execute(text(_SYNC_COMMIT_AND_IDENTIFY))
@@ -214,8 +223,8 @@ def _can_identify_server(connection: Connection) -> bool:
     except DBAPIError as error:
         if error.connection_invalidated:
             raise
-        return False
-    return True
+        return str(_to_journal_error(error))
+    return None
 
 
 def _execute(connection: Connection, statement: str, params: Mapping[str, Any]) -> StatementResult:
