@@ -12,6 +12,7 @@ from sqlalchemy import create_engine
 
 from epochfence.clients import Committed, Compensating, Planner, ToolGateway, ToolRun
 from epochfence.clients.journal.sql import SqlJournal
+from epochfence.clients.misuse import warn_of_argument
 from epochfence.errors import UsageError
 from epochfence.testing import MemoryCluster
 from tests.support.servers import postgres as postgres_server
@@ -173,4 +174,15 @@ def test_a_role_that_cannot_detect_a_failover_is_told(primary: Postgres, caplog:
     caplog.clear()
     SqlJournal(engine)
     assert not caplog.text
+    engine.dispose()
+
+
+def test_a_misspelled_choice_about_standbys_is_told(primary: Postgres, caplog: pytest.LogCaptureFixture) -> None:
+    warn_of_argument.cache_clear()
+    engine = create_engine(url(primary.port))
+    for choice in ("warn", "refuse", "accept"):
+        SqlJournal(engine, asynchronous_standby=choice)
+    assert not caplog.text
+    SqlJournal(engine, asynchronous_standby="reject")
+    assert "invalid asynchronous_standby" in caplog.text
     engine.dispose()

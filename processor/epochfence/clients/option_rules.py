@@ -52,6 +52,9 @@ _FLAG = OptionRule(_is_a(int), "True or False", "True")
 
 _RULES = {
     "answer_timeout_ms": _DURATION,
+    "asynchronous_standby": OptionRule(
+        lambda value: value in ("warn", "refuse", "accept"), '"warn", "refuse" or "accept"', '"refuse"'
+    ),
     "call_ids": OptionRule(_is_names, "a set of strings", '{"order/42"}'),
     "concurrency": OptionRule(_is_a(Number), "a number", "64"),
     "concurrency_per_tool": OptionRule(_is_a(Number), "one number for all tools", "8"),

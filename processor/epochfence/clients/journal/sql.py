@@ -26,6 +26,7 @@ from epochfence.clients.journal.statements import (
     StatementResult,
     Value,
 )
+from epochfence.clients.option_rules import check_options
 from epochfence.clients.sql_transaction import SqlTransactions
 from epochfence.errors import UsageError, extra
 from epochfence.logger import Logger
@@ -99,6 +100,7 @@ class SqlJournal:
 
     @explain_arguments("SqlJournal(sqlalchemy.create_engine(url))")
     def __init__(self, engine: Engine, *, asynchronous_standby: Literal["warn", "refuse", "accept"] = "warn") -> None:
+        check_options(asynchronous_standby=asynchronous_standby)
         if engine.dialect.name != "postgresql":
             raise UsageError(f"SqlJournal needs PostgreSQL, not {engine.dialect.name}. On one machine, use FileJournal")
         # With READ COMMITTED, a statement sees the starts that other gateways have just committed. It also overrides
