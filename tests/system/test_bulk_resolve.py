@@ -11,6 +11,7 @@ import pytest
 from epochfence.clients import Planner, Terms, connect
 from epochfence.clients.operator import CallChangedError, Operator
 from epochfence.clients.round_trip import new_id, submit_event
+from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.events import Compensation
 from epochfence.protocol.vocabulary import Outcome
 from tests.support.contract.planner import LONG_MS
@@ -29,20 +30,20 @@ class Shop:
         self._log = log
         self._permits = {}
 
-    async def give_up(self, call_id, max_epochs=2):
+    async def give_up(self, call_id, max_epochs=2, tool="charge"):
         terms = Terms(max_epochs=max_epochs)
-        self._permits[call_id] = await self._planner.open("charge", call_id=call_id, timeout_ms=LONG_MS, terms=terms)
+        self._permits[call_id] = await self._planner.open(tool, call_id=call_id, timeout_ms=LONG_MS, terms=terms)
         await self._planner.timeout(self._permits[call_id])
 
-    async def answer_undo(self, call_id, error=None):
-        outcome, why = (Outcome.OK, "") if error is None else (Outcome.UNKNOWN, f"error: {error}")
+    async def answer_undo(self, call_id, error=None, reason=None):
+        outcome, why = (Outcome.OK, "") if error is None else (Outcome.UNKNOWN, reason or f"error: {error}")
         token = 2, self._permits[call_id].incarnation
         event = Compensation(new_id(why), call_id, *token, new_id(), outcome, None, "shop", self._connection.now_ms())
         with self._connection.watch(call_id) as watch:
             await submit_event(self._connection, watch, event, LONG_MS)
 
-    async def escalate(self, call_id, error="OSError"):
-        await self.give_up(call_id)
+    async def escalate(self, call_id, error="OSError", tool="charge"):
+        await self.give_up(call_id, tool=tool)
         await self.answer_undo(call_id, error)
 
     async def succeed_late(self, call_id):
@@ -222,5 +223,21 @@ def test_ctrl_c_says_what_is_known_and_how_to_go_on(open_shop, tmp_path):
             assert resolving.returncode == 130
             assert "interrupted: at least 0 of 1 call undone" in summary
             assert b"closed or changed since: 1" in run_verb(*shlex.split(command)[2:]).stdout
+
+    run(scenario)
+
+
+def test_calls_without_an_undo_are_not_counted_as_waiting_for_an_agent(open_shop):
+    async def scenario():
+        async with open_shop() as shop:
+            await shop.escalate("order")
+            for call_id in ("receipt", "reminder"):
+                await shop.give_up(call_id, tool="mail")
+                await shop.answer_undo(call_id, "no undo", ReasonCode.NO_UNDO)
+
+            remarks = shop.run("resolve", "--since", "1h", "--apply", code=1)[1]
+            assert "0 of 3 calls undone" in remarks
+            assert "there is no undo for mail" in remarks
+            assert "1 is not undone yet: check that its agent" in remarks
 
     run(scenario)

@@ -88,8 +88,7 @@ async def resolve_many(
                 notify(line)
             resolved = await _apply_resolution(operator, request, records, tools_without_undo, dry_run_command)
             _warn_of_unknown_ids(unknown_ids)
-            calls_without_undo = sum(call.tool in tools_without_undo for call in records)
-            _report_totals(resolved, request.resolution.final_state, tools_without_undo, calls_without_undo)
+            _report_totals(resolved, request.resolution.final_state, tools_without_undo)
     if not (selection.calls or request.as_json or call_filter.ids or review_token):
         sys.stdout.flush()
         notify("only escalated calls are selected. `epochfence resolve --since 30d` lists them by tool and --cause")
@@ -196,17 +195,16 @@ def _explain_omissions(selection: CallSelection) -> Iterator[str]:
         )
 
 
-def _report_totals(
-    resolved: BulkResolveResult, target_state: State, tools_without_undo: set[str], calls_without_undo: int
-) -> None:
+def _report_totals(resolved: BulkResolveResult, target_state: State, tools_without_undo: set[str]) -> None:
     notify(f"{resolved.closed:,} of {pluralize(resolved.selected, 'call')} {target_state}")
     if resolved.unresolvable:
         notify(format_manual_undo_advice(resolved.unresolvable))
-    if resolved.pending and tools_without_undo:
+    if resolved.pending_without_undo:
         notify(_format_no_undo_advice(tools_without_undo))
-    if resolved.pending > calls_without_undo:
+    if waiting := resolved.pending - resolved.pending_without_undo:
+        verb, pronoun = ("is", "its") if waiting == 1 else ("are", "their")
         notify(
-            f"{resolved.pending:,} are not {target_state} yet: check that their agent or compensator is running. "
+            f"{waiting:,} {verb} not {target_state} yet: check that {pronoun} agent or compensator is running. "
             "`epochfence audit find --unresolved` shows whether the undos fail"
         )
     if resolved.errors:

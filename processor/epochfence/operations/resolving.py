@@ -62,6 +62,7 @@ class BulkResolveResult(NamedTuple):
     unresolvable: int  # from the first rules version, which dropped the arguments that an undo needs
     pending: int  # their undo was dispatched, but has not succeeded
     errors: list[str]
+    pending_without_undo: int = 0  # those of `pending` whose tool has no undo
 
 
 def get_user_name() -> str:
@@ -125,6 +126,7 @@ class Resolver:
         resolvable = [record for record in calls if record.may_stand]  # see `BulkResolveResult.unresolvable`
         handled = 0
         closed = 0
+        pending_without_undo = 0
         errors = []
         to_escalate = []
         async for resolved in self._resolve_many(resolvable):
@@ -140,12 +142,16 @@ class Resolver:
                 closed += 1
             elif not self._action.may_succeed_later(state):
                 errors.append(describe_conflict(newest))
-            elif newest.tool in tools_without_undo and state is State.BEING_UNDONE:
-                to_escalate.append(newest)
+            elif newest.tool in tools_without_undo:
+                pending_without_undo += 1
+                if state is State.BEING_UNDONE:
+                    to_escalate.append(newest)
         for decision in to_escalate:
             await self._operator.leave_to_a_person(decision)
         pending = len(resolvable) - closed - len(errors)
-        return BulkResolveResult(len(calls), closed, len(calls) - len(resolvable), pending, errors)
+        return BulkResolveResult(
+            len(calls), closed, len(calls) - len(resolvable), pending, errors, pending_without_undo
+        )
 
     async def _resolve_call(self, call_id: str) -> Decision:
         last = None
