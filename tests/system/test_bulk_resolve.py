@@ -241,3 +241,21 @@ def test_calls_without_an_undo_are_not_counted_as_waiting_for_an_agent(open_shop
             assert "1 is not undone yet: check that its agent" in remarks
 
     run(scenario)
+
+
+def test_the_dry_run_prints_no_command_for_an_ambiguous_tool(open_shop):
+    async def scenario():
+        async with open_shop() as shop:
+            await shop.escalate("order", tool="shop/charge")
+            await shop.escalate("room", tool="hotel/charge")
+            assert "name one of them" in shop.run("resolve", "--tool", "charge", "--keep", "--apply", code=2)[1]
+
+            listed = shop.run("resolve", "--tool", "charge", "--keep")[0]
+            assert "--reviewed" not in listed
+            assert "--tool 'charge' matches hotel/charge, shop/charge" in listed
+
+            listed = shop.run("resolve", "--tool", "shop/charge", "--keep")[0]
+            assert run_verb(*shlex.split(listed.splitlines()[-1])[1:]).returncode == 0
+            assert shop.find("kept") == {"order"}
+
+    run(scenario)

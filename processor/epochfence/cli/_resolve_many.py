@@ -29,7 +29,14 @@ from epochfence.errors import EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.operations.call_names import find_unknown_names
 from epochfence.operations.call_selection import CallFilter, CallSelection, EscalatedCall, select_calls
-from epochfence.operations.resolving import BulkResolveResult, ResolveAction, Resolver, get_user_name, require_one_tool
+from epochfence.operations.resolving import (
+    BulkResolveResult,
+    ResolveAction,
+    Resolver,
+    describe_ambiguous_tool,
+    get_user_name,
+    require_one_tool,
+)
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Outcome
@@ -77,8 +84,7 @@ async def resolve_many(
         selection = selection._replace(unmatched_ids=sorted(set(selection.unmatched_ids) - set(unknown_ids)))
         dry_run_command = _format_dry_run_command(request, call_filter, review_token or selection.token)
         if not apply:
-            empty_message = "no call is selected" if call_filter.ids else "none of the chosen calls needs a person"
-            _print_dry_run(selection, request, tools_without_undo, f"{dry_run_command} --apply", empty_message)
+            _print_dry_run(selection, request, call_filter, tools_without_undo, f"{dry_run_command} --apply")
             _warn_of_unknown_ids(unknown_ids)
         else:
             records = [call.record for call in selection.calls]
@@ -246,7 +252,11 @@ def _format_dry_run_command(request: ResolveRequest, call_filter: CallFilter, re
 
 
 def _print_dry_run(
-    selection: CallSelection, request: ResolveRequest, tools_without_undo: set[str], command: str, empty_message: str
+    selection: CallSelection,
+    request: ResolveRequest,
+    call_filter: CallFilter,
+    tools_without_undo: set[str],
+    command: str,
 ) -> None:
     """With --json, only the calls go to standard output."""
     printer = LinePrinter()
@@ -257,10 +267,13 @@ def _print_dry_run(
     elif calls:
         _print_calls(printer, calls, request.resolution, tools_without_undo)
     else:
-        printer.print_text(empty_message)
+        printer.print_text("no call is selected" if call_filter.ids else "none of the chosen calls needs a person")
     print_message = notify if request.as_json else printer.print_text
     for line in _explain_omissions(selection):
         print_message(line)
+    if problem := describe_ambiguous_tool(call_filter.tool, (call.record for call in calls)):
+        print_message(printable(problem))  # instead of a command that would be refused
+        return
     can_resolve_any = any(call.record.may_stand and call.record.tool not in tools_without_undo for call in calls)
     if not can_resolve_any:
         return

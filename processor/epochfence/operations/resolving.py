@@ -84,12 +84,17 @@ def describe_conflict(decision: Decision) -> str:
     return f"call {decision.call_id!r} is not resolved: another program has changed it. See `epochfence audit timeline`"
 
 
-def require_one_tool(name: str, calls: Iterable[CallRecord]) -> None:
-    """Raise UsageError if `--tool` is ambiguous, as when two agents have a tool with the same name."""
+def describe_ambiguous_tool(name: str | None, calls: Iterable[CallRecord]) -> str | None:
+    """Explain that `--tool` is ambiguous, as when two agents have a tool with the same name. None if it is not."""
     tools = sorted({record.tool for record in calls})
-    if len(tools) > 1:
-        tool_names = ", ".join(tools[:_MAX_TOOLS_SHOWN])
-        raise UsageError(f"--tool {name!r} matches {tool_names}. Nothing was changed: name one of them")
+    if name is None or len(tools) <= 1:
+        return None
+    return f"--tool {name!r} matches {', '.join(tools[:_MAX_TOOLS_SHOWN])}. Nothing was changed: name one of them"
+
+
+def require_one_tool(name: str, calls: Iterable[CallRecord]) -> None:
+    if problem := describe_ambiguous_tool(name, calls):
+        raise UsageError(problem)
 
 
 class Resolver:
