@@ -18,7 +18,9 @@ from epochfence.log.kafka.options import admin_config, open_client
 from epochfence.log.kafka.topic_requirements import TopicRequirements
 from epochfence.log.kafka.topic_setup import compare_topics
 from epochfence.log.topics import CALL_TOPICS, load_topic_specs
+from epochfence.operations.diagnostics.cluster_health import check_cluster
 from epochfence.operations.diagnostics.cluster_requirements import check_api_versions
+from epochfence.operations.diagnostics.findings import DoctorReport
 from epochfence.settings import load_settings
 
 
@@ -28,8 +30,8 @@ def answer(value):
     return future
 
 
-def compared(shown, **settings):
-    """Compare a cluster of three brokers that has all topics but `schemas`. `shown` gives the settings of a topic."""
+def admin_showing(shown):
+    """A cluster of three brokers that has all topics but `schemas`. `shown` gives the settings of a topic."""
     there = SimpleNamespace(partitions=[SimpleNamespace(replicas=[1, 2, 3], leader=None)] * 4)
     missing = KafkaException(KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART))
 
@@ -37,16 +39,19 @@ def compared(shown, **settings):
         values = shown(name, load_topic_specs()[name].topic_config(3))
         return values if isinstance(values, Exception) else {k: SimpleNamespace(value=v) for k, v in values.items()}
 
-    admin = SimpleNamespace(
-        describe_cluster=lambda **_: answer(SimpleNamespace(nodes=[SimpleNamespace(id=n) for n in (1, 2, 3)])),
+    nodes = [SimpleNamespace(id=n) for n in (1, 2, 3)]
+    return SimpleNamespace(
+        describe_cluster=lambda **_: answer(SimpleNamespace(nodes=nodes, controller=nodes[0])),
         describe_topics=lambda asked, **_: {
             n: answer(there if n in CALL_TOPICS else missing) for n in asked.topic_names
         },
         describe_configs=lambda resources, **_: {one: answer(entries(one.name)) for one in resources},
     )
-    found = compare_topics(
-        admin, {"bootstrap.servers": ""}, "", requirements=TopicRequirements.from_settings(load_settings(**settings))
-    )
+
+
+def compared(shown, **settings):
+    requirements = TopicRequirements.from_settings(load_settings(**settings))
+    found = compare_topics(admin_showing(shown), {"bootstrap.servers": ""}, "", requirements=requirements)
     assert found.differences.pop(0).topic == "schemas"
     return found
 
@@ -76,6 +81,21 @@ def test_a_value_is_good_or_differs_or_is_refused(topic, setting, value, setting
     found = compared(lambda name, usual: usual | {setting: value} if name == topic else usual, **settings)
     verdicts = ["refused" if difference.blocks_startup("") else "differs" for difference in found.differences]
     assert (verdicts or ["good"]) == [verdict]
+
+
+@pytest.mark.parametrize(
+    ("minimum", "in_sync", "is_blocked"),
+    [("1", [1], False), ("2", [1], True), ("2", [1, 2], False), ("3", [1, 2], True), (None, [1], True)],
+)
+def test_the_doctor_judges_replicas_by_the_minimum_that_the_topic_has(minimum, in_sync, is_blocked):
+    admin = admin_showing(lambda name, usual: usual | {"min.insync.replicas": minimum})
+    partition = SimpleNamespace(leader=1, replicas=[1, 2, 3], isrs=in_sync)
+    topics = {"decisions": SimpleNamespace(topic="decisions", partitions={0: partition})}
+    admin.list_topics = lambda **_: SimpleNamespace(brokers=[1, 2, 3], topics=topics)
+    report = DoctorReport("", {})
+    check_cluster(admin, load_settings(topic_prefix=""), "", report)
+    (finding,) = (finding for finding in report.findings if finding.subject == "decisions[0]")
+    assert ("no record can be written" in finding.message) == is_blocked
 
 
 @pytest.mark.parametrize(

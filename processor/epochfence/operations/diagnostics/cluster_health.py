@@ -9,13 +9,14 @@ from epochfence.log.kafka.acls_by_role import GROUP, TOPIC, find_missing_acls, g
 from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, call_kafka, fetch_offset_info, wait_for_response
 from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.topic_requirements import TUNING_SETTINGS, TopicRequirements
-from epochfence.log.kafka.topic_setup import TopicDifference, compare_topics
+from epochfence.log.kafka.topic_setup import TopicComparison, TopicDifference, compare_topics
 from epochfence.log.topics import CALL_TOPICS, INPUT_TOPICS, Role, load_topic_specs, topic_name
 from epochfence.operations.diagnostics.findings import Diagnosis, DiagnosisKind, DoctorReport, Severity
 from epochfence.settings import Settings
 from epochfence.system.clock import wall_clock_ms
 
 _INTERNAL_TOPICS = ("__consumer_offsets", "__transaction_state")
+_MIN_ISR = "min.insync.replicas"
 _SAFE_REPLICATION_FACTOR = 3
 _CLOCK_TOLERANCE_MS = 2_000
 _MAX_TIMESTAMP: OffsetSpec = OffsetSpec.max_timestamp()  # type: ignore[no-untyped-call]
@@ -39,13 +40,13 @@ def check_cluster(admin: AdminClient, settings: Settings, bootstrap: str, report
         message = "the cluster has no controller, so it cannot create topics or elect leaders: check the controllers"
         report.add([Diagnosis(Severity.CRITICAL, DiagnosisKind.CONTROLLER, "controller", message)])
     prefix = settings.topic_prefix
+    config = reader_config(settings, bootstrap)
+    comparison = compare_topics(admin, config, prefix, requirements=TopicRequirements.from_settings(settings))
     log_topics = [topic_name(prefix, name) for name in load_topic_specs()]
     for topic in (*log_topics, *_INTERNAL_TOPICS):
         if topic in metadata.topics:
-            report.add(_check_replicas(metadata.topics[topic], prefix))
+            report.add(_check_replicas(metadata.topics[topic], prefix, _find_min_isr(comparison, topic)))
     report.add(_check_internal_topics(metadata))
-    config = reader_config(settings, bootstrap)
-    comparison = compare_topics(admin, config, prefix, requirements=TopicRequirements.from_settings(settings))
     report.add(_diagnose_difference(diff, prefix) for diff in comparison.differences if not diff.is_schema)
     report.add(_diagnose_missing_schemas([diff for diff in comparison.differences if diff.is_schema]))
     warnings = comparison.format_warnings()
@@ -53,15 +54,24 @@ def check_cluster(admin: AdminClient, settings: Settings, bootstrap: str, report
     report.add(_check_clocks(admin, metadata, prefix))
 
 
-def _check_replicas(topic: TopicMetadata, prefix: str) -> Iterator[Diagnosis]:
+def _find_min_isr(comparison: TopicComparison, topic: str) -> int | None:
+    """Return the topic's `min.insync.replicas`, or None if the cluster does not show it."""
+    differing = {diff.what: diff.actual for diff in comparison.differences if diff.topic == topic}
+    value = (comparison.accepted_settings.get(topic, {}) | differing).get(_MIN_ISR, "")
+    return int(value) if value.isdecimal() else None
+
+
+def _check_replicas(topic: TopicMetadata, prefix: str, actual_min_isr: int | None = None) -> Iterator[Diagnosis]:
+    """Without `actual_min_isr`, assume the minimum that the topic is defined with."""
     name = topic.topic or ""
     spec = load_topic_specs().get(name.removeprefix(prefix)) if name.startswith(prefix) else None
     for partition_id, partition in sorted(topic.partitions.items()):
         subject = f"{name}[{partition_id}]"
         out_of_sync = sorted(set(partition.replicas) - set(partition.isrs))
         brokers = ", ".join(map(str, out_of_sync)) or "that had it"
-        # The minimum that the topic is defined with. A topic that has another one is reported as a difference.
-        min_isr = spec.min_insync_replicas.cluster if spec is not None and len(partition.replicas) > 1 else 1
+        defined_min_isr = 1 if spec is None else spec.min_insync_replicas.cluster
+        # No broker's start would help with a minimum above the replication factor. That is reported as a difference.
+        min_isr = min(actual_min_isr or defined_min_isr, len(partition.replicas))
         if partition.leader < 0:
             message = f"it has no leader, so it cannot be read or written: start broker {brokers}"
             yield Diagnosis(Severity.CRITICAL, DiagnosisKind.PARTITION_OFFLINE, subject, message)
