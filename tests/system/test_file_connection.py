@@ -7,7 +7,7 @@ import signal
 import sqlite3
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from pathlib import Path
 
 import pytest
@@ -17,13 +17,14 @@ from epochfence.clients.connections import file as file_connection
 from epochfence.clients.connections.interface import ConnectionClosedError
 from epochfence.clients.function_runner import ToolRun
 from epochfence.errors import ClusterError, LogError
+from epochfence.log.file import processor_launcher
 from epochfence.log.file.database import DEFAULT_PARTITIONS, DiskError, LogFile
 from epochfence.log.file.options import ProcessorOptions
 from epochfence.log.file.paths import call_with_socket_path, open_socket
-from epochfence.log.file.processor_launcher import connect_to_processor
+from epochfence.log.file.processor_launcher import connect_to_processor, start_processor
 from epochfence.settings import Settings
 from tests.support.logs.builders import call
-from tests.support.logs.file_log import address, processors_of, run
+from tests.support.logs.file_log import address, end_processors, processors_of, run
 
 OPTIONS = ProcessorOptions.from_settings(Settings())
 
@@ -133,6 +134,26 @@ def test_a_client_waits_while_others_fill_the_queue_of_the_processor(folder: Pat
             connecting.result(0.2)
         listener.accept()[0].close()
         connecting.result(60).close()
+
+
+@pytest.mark.parametrize("survives", [True, False])
+def test_a_processor_that_starts_after_the_deadline_is_tried_but_not_replaced(
+    folder: Path, survives: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    starts = []
+
+    def start_late(path: Path, options: ProcessorOptions) -> bool:
+        assert not any(starts), "another processor is started after the deadline"
+        monkeypatch.setattr(processor_launcher, "_START_TIMEOUT_S", 60.0)  # for the start; the deadline is already set
+        starts.append(start_processor(path, options))
+        if not survives:
+            end_processors(path)
+        return starts[-1]
+
+    monkeypatch.setattr(processor_launcher, "_START_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(processor_launcher, "start_processor", start_late)
+    with nullcontext() if survives else pytest.raises(ClusterError, match="started, but accepts no connection"):
+        connect_to_processor(folder / "agent.epochfence", OPTIONS).close()
 
 
 @pytest.mark.parametrize("gap", [1, 5_000])

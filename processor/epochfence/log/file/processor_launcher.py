@@ -133,10 +133,11 @@ def _iter_import_paths() -> Iterator[str]:
 def connect_to_processor(path: Path, options: ProcessorOptions) -> socket.socket:
     """Connect to the log's processor, starting one if none is running. Blocks.
 
-    Raises the errors of `start_processor`, or ClusterError if the holder of the log's lock does not answer in time.
+    Raises the errors of `start_processor`, or ClusterError if no processor accepts a connection in time.
     """
     deadline_s = time.monotonic() + _START_TIMEOUT_S
     killed_count = 0
+    has_just_started = False
     while True:
         try:
             connection = open_socket()
@@ -153,8 +154,16 @@ def connect_to_processor(path: Path, options: ProcessorOptions) -> socket.socket
             if isinstance(error, PermissionError):
                 validate_log_path(path)
             raise ClusterError(f"the processor of {path} does not answer: {error}") from None
+        # Checked only now, so that even a processor that was slow to start gets its connection attempt.
+        if has_just_started and time.monotonic() > deadline_s:
+            raise ClusterError(
+                f"the processor of {path} has started, but accepts no connection: see {path.name}-processor.log"
+                f"{_manual_start_hint(path)}"
+            )
+        has_just_started = False
         try:
-            if start_processor(path, options):
+            has_just_started = start_processor(path, options)
+            if has_just_started:
                 continue
         except _KilledError:
             killed_count += 1
