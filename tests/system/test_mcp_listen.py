@@ -13,9 +13,11 @@ import httpx
 import pytest
 from mcp.server.mcpserver import Context, MCPServer
 from starlette.responses import Response
+from structlog.testing import capture_logs
 
 from epochfence.mcp_proxy.transport import listen_sessionless, listen_sessions
 from epochfence.mcp_proxy.transport.listen import ListenerApp
+from epochfence.mcp_proxy.transport.listen_connection import DaemonConnection
 from epochfence.mcp_proxy.transport.messages import MESSAGE_MAX_BYTES
 from tests.support.mcp_peers.listening import GREETING, HttpClient, door_to, messages_in, standing_alone
 from tests.support.mcp_peers.mcp_client import Fence, log_in_file, words
@@ -112,6 +114,29 @@ def test_servers_of_clients_that_have_left_end(tmp_path: Path, monkeypatch: pyte
             monkeypatch.setattr(listen_sessionless, "IDLE_TIMEOUT_S", 0.1)
             until(lambda: servers_of(fence) == 1, "the idle servers to end")
             assert listens.words("free_seat", seat="1") == "free"
+
+
+def test_a_session_that_a_bug_ends_is_logged_without_its_content(tmp_path: Path, monkeypatch) -> None:
+    async def fail(connection: DaemonConnection, message: dict) -> None:
+        raise KeyError(message)
+
+    with (
+        capture_logs() as logs,
+        Fence(tmp_path, "", **log_in_file(tmp_path)) as fence,
+        in_this_process(fence, monkeypatch) as url,
+    ):
+        polite, unlucky = (HttpClient(url, has_session=True) for _ in range(2))
+        assert unlucky.words("free_seat", seat="1") == "free"
+        httpx.delete(url, headers=polite.headers)
+        until(lambda: servers_of(fence) == 1, "the first session to end")
+        assert logs == []
+
+        monkeypatch.setattr(DaemonConnection, "send", fail)
+        unlucky.post({"jsonrpc": "2.0", "method": "notifications/progress", "params": {"message": "secret"}})
+        until(lambda: servers_of(fence) == 0, "the second session to end")
+    (line,) = logs
+    assert line["why"].startswith("KeyError in fail, test_mcp_listen.py:")
+    assert "secret" not in str(line)
 
 
 @pytest.mark.filterwarnings("ignore:The logging capability is deprecated")

@@ -23,10 +23,12 @@ thing that the client did, other than cancel a request. It decides when an idle 
 import asyncio
 import secrets
 import time
+import traceback
 from collections import Counter, deque
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from itertools import count
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from pydantic import ValidationError
@@ -348,10 +350,13 @@ class _HttpSession:
                     asyncio.create_task(self._relay_to_client(outgoing)),
                 ]
                 try:
-                    await asyncio.wait(relays, return_when=asyncio.FIRST_COMPLETED)
+                    ended, _ = await asyncio.wait(relays, return_when=asyncio.FIRST_COMPLETED)
                 finally:
                     for relay in relays:
                         relay.cancel()
+                if not self.transport.is_terminated:  # terminating closes the SDK's streams, which fails the relays
+                    for relay in ended:
+                        _log_if_crashed(relay)
                 await self.transport.terminate()
         finally:
             self._daemon.close()
@@ -472,6 +477,14 @@ class _HttpSession:
         candidates = connected or requests
         is_request_or_log = "id" in message or message["method"] == "notifications/message"
         return candidates[-1] if candidates and (is_request_or_log or len(self._open_requests) == 1) else None
+
+
+def _log_if_crashed(relay: asyncio.Task[None]) -> None:
+    """Omit the exception's text, which could quote a message."""
+    if not relay.cancelled() and (error := relay.exception()) is not None:
+        frame = traceback.extract_tb(error.__traceback__)[-1]
+        why = f"{type(error).__name__} in {frame.name}, {Path(frame.filename).name}:{frame.lineno}"
+        log.error("an unexpected error has ended a session, so its client must start a new one", why=why)
 
 
 def _is_response(message: RpcMessage) -> bool:
