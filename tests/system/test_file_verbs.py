@@ -181,6 +181,11 @@ def test_a_damaged_page_is_blamed_on_the_log(folder: Path, words: str, code: int
     assert ran.returncode == code
 
 
+def test_the_doctor_keeps_the_exit_code_of_a_log_that_cannot_be_opened(folder: Path) -> None:
+    log_with_damaged_pages(folder, "topics")
+    assert run_verb("doctor", "--log", address(folder)).returncode == 4
+
+
 def test_each_read_of_a_damaged_page_raises_a_log_error(folder: Path) -> None:
     with LogFile(log_with_damaged_pages(folder, "*-[0-9]")) as log:
         for read in (

@@ -61,18 +61,19 @@ _LOW_DISK_SPACE_BYTES = 256 << 20
 def run_checks(settings: Settings, bootstrap: str, *, whole_file: bool = False) -> DoctorReport:
     """Run all checks. A large SQLite file is only checked for corruption if `whole_file` is set.
 
-    Raises ClusterError if no broker responds, and UsageError for invalid settings or a missing file. A missing ACL
-    raises AccessError, because partial checks could overlook a problem.
+    Raises ClusterError if no broker responds, UsageError for invalid settings or a missing file, and LogError if the
+    file cannot be opened. A missing ACL raises AccessError, because partial checks could overlook a problem.
     """
     report = DoctorReport(bootstrap, {"hot_path": get_hot_path_mode()})  # whether the engine is compiled
     if message := suspect_round_seconds("retention_ms", settings.retention_ms):  # only a note: it may be intended
         report.add([Diagnosis(Severity.NOTE, DiagnosisKind.SETTING, "settings", message)])
     if is_file_address(bootstrap):
         path = resolve_log_path(bootstrap)
-        try:
-            _check_file(settings, path, report, whole_file)
-        except DamagedFileError as error:
-            report.add([Diagnosis(Severity.CRITICAL, DiagnosisKind.FILE, str(path), str(error))])
+        with LogFile(path, prefix=settings.topic_prefix) as log:
+            try:
+                _check_file(settings, log, report, whole_file)
+            except DamagedFileError as error:
+                report.add([Diagnosis(Severity.CRITICAL, DiagnosisKind.FILE, str(path), str(error))])
         return report
     admin = open_admin(settings, bootstrap)
     TopicRequirements.from_settings(settings)  # so that an invalid setting raises, instead of becoming a finding
@@ -234,26 +235,26 @@ def _parse_list_field(body: bytes, field: str) -> list[str]:
 # ---- SQLite checks ---------------------------------------------------------------------------------------------------
 
 
-def _check_file(settings: Settings, path: Path, report: DoctorReport, whole_file: bool) -> None:
-    with LogFile(path, prefix=settings.topic_prefix) as log:
-        partitions = range(log.topic_metadata.partition_count)
-        report.details["file"] = {
-            "bytes": path.stat().st_size,
-            "free_bytes": shutil.disk_usage(path.parent).free,
-            "processor": fetch_processor_pid(path),
-            "records": {topic: sum(log.end_offset(topic, partition) for partition in partitions) for topic in TOPICS},
-        }
-        report.add(_check_file_system(path, report.details["file"]["free_bytes"]))
-        if not whole_file and path.stat().st_size > _INTEGRITY_CHECK_MAX_BYTES:
-            message = "the integrity check was skipped because the file is large: run `epochfence doctor --whole-file`"
-            report.add([Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, str(path), message)])
-        elif corruption := log.check_integrity():
-            message = (
-                f"SQLite reports corruption ({corruption}): restore a backup, or try `epochfence audit export DIR` to "
-                "save what is readable"
-            )
-            report.add([Diagnosis(Severity.CRITICAL, DiagnosisKind.FILE, str(path), message)])
-            return
+def _check_file(settings: Settings, log: LogFile, report: DoctorReport, whole_file: bool) -> None:
+    path = log.path
+    partitions = range(log.topic_metadata.partition_count)
+    report.details["file"] = {
+        "bytes": path.stat().st_size,
+        "free_bytes": shutil.disk_usage(path.parent).free,
+        "processor": fetch_processor_pid(path),
+        "records": {topic: sum(log.end_offset(topic, partition) for partition in partitions) for topic in TOPICS},
+    }
+    report.add(_check_file_system(path, report.details["file"]["free_bytes"]))
+    if not whole_file and path.stat().st_size > _INTEGRITY_CHECK_MAX_BYTES:
+        message = "the integrity check was skipped because the file is large: run `epochfence doctor --whole-file`"
+        report.add([Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, str(path), message)])
+    elif corruption := log.check_integrity():
+        message = (
+            f"SQLite reports corruption ({corruption}): restore a backup, or try `epochfence audit export DIR` to "
+            "save what is readable"
+        )
+        report.add([Diagnosis(Severity.CRITICAL, DiagnosisKind.FILE, str(path), message)])
+        return
     report.add(check_waiting_calls(settings, to_file_address(path), wall_clock_ms()))
     report.add(check_rejected_inputs(settings, to_file_address(path), wall_clock_ms()))
 
