@@ -48,6 +48,20 @@ def test_without_a_control_only_a_bare_or_declared_notice_proves_absence(control
 
 
 @pytest.mark.parametrize(
+    ("words", "evidence"),
+    [
+        ("Error: rate limited", "UNKNOWN"),
+        ('{"error": "rate limited"}', "UNKNOWN"),
+        ('{"error": null, "id": "A1"}', "PRESENT"),
+        ("Paket A1 ist unterwegs", "PRESENT"),
+        ("Paket fehlt", "ABSENT"),
+    ],
+)
+def test_a_failure_proves_no_effect_although_it_differs_from_the_declared_notice(words, evidence):
+    assert classify_by_config("Paket fehlt", lookup(words)).name == evidence
+
+
+@pytest.mark.parametrize(
     ("key", "words", "control", "evidence"),
     [
         ("A1", '["A1"]', '["A1"]', "PRESENT"),

@@ -57,6 +57,13 @@ class LookupExchange(NamedTuple):
             return None
         return parsed if isinstance(parsed, dict | list) else None
 
+    @property
+    def has_failed(self) -> bool:
+        """Whether the response is an error, or reads like one: some servers answer "Error: busy" as a success."""
+        # A record may begin with an empty error field, as in `{"error": null, "id": "A1"}`.
+        starts_with_empty_field = isinstance(self.data, dict) and not next(iter(self.data.values()), None)
+        return self.is_error or (matches(_FAILURE_PREFIX, self.text) and not starts_with_empty_field)
+
     def consists_of(self, pattern: str) -> bool:
         """Whether the entire text matches `pattern`, ignoring punctuation and echoed arguments."""
         text = self.text
@@ -92,7 +99,7 @@ def classify_by_config(absent_pattern: str | None, lookup: LookupExchange) -> Ev
         return None
     text = get_error_text(response) or get_result_text(response.result)
     if not matches(absent_pattern, text, if_slow=True):  # certainly no match
-        return Evidence.UNKNOWN if lookup.is_error else Evidence.PRESENT
+        return Evidence.UNKNOWN if lookup.has_failed else Evidence.PRESENT
     if not matches(absent_pattern, text):  # the line above only hit the CPU limit
         return Evidence.UNKNOWN
     if lookup.is_error or matches(absent_pattern, text, fullmatch=True):
@@ -137,10 +144,7 @@ def _classify_without_control(lookup: LookupExchange, *, matches_absent_pattern:
     """Without a control, only a bare "not found" or the configured pattern proves absence."""
     if matches_absent_pattern or lookup.consists_of(_BARE_NOT_FOUND):
         return Evidence.ABSENT
-    # A record may begin with an empty error field, as in `{"error": null, "id": "A1"}`.
-    starts_with_empty_field = isinstance(lookup.data, dict) and not next(iter(lookup.data.values()), None)
-    has_failed = lookup.is_error or (matches(_FAILURE_PREFIX, lookup.text) and not starts_with_empty_field)
-    if has_failed or lookup.is_empty_or_not_found or looks_like_not_found(lookup.text):
+    if lookup.has_failed or lookup.is_empty_or_not_found or looks_like_not_found(lookup.text):
         return Evidence.UNKNOWN
     return Evidence.PRESENT
 
