@@ -1,4 +1,4 @@
-"""Replicas of a release and of this version recognize each other's calls whose argument has a secret inside."""
+"""This version recognizes a release's call whose argument has a secret and a generated id inside."""
 
 import subprocess
 import sys
@@ -42,8 +42,7 @@ asyncio.run(main())
 
 
 @pytest.mark.parametrize("release", [VERSION_0_6_0, VERSION_0_7_0])
-@pytest.mark.parametrize("is_old_first", [True, False])
-def test_a_retry_on_the_other_version_gets_the_first_result(tmp_path, is_old_first, release):
+def test_a_retry_after_an_upgrade_gets_the_first_result(tmp_path, release):
     def run(variables):
         command = [sys.executable, "-c", PROGRAM]
         ran = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True, timeout=140)
@@ -52,7 +51,7 @@ def test_a_retry_on_the_other_version_gets_the_first_result(tmp_path, is_old_fir
 
     versions = [environment_of(unpack_commit(release, tmp_path / "old")), environment()]
     try:
-        first, retried = map(run, versions if is_old_first else reversed(versions))
+        first, retried = map(run, versions)
     finally:
         end_processors(tmp_path / "log.epochfence")
 

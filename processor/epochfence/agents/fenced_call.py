@@ -97,7 +97,6 @@ class FencedCall:
             instance=instance,
             identity_ignores_self=identity_ignores_self,
             model_arguments=None if own_tool_call is None else own_tool_call.arguments,
-            raw_arguments=None if own_tool_call is None else own_tool_call.raw_arguments,
         )
         self._identity = resolve_identity(fence, self._arguments, scope, own_tool_call)
 

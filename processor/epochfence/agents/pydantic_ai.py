@@ -169,7 +169,6 @@ class FenceCapability(AbstractCapability[Any]):
             name=call.tool_name,
             tool_call_id=call.tool_call_id,
             arguments=args,
-            raw_arguments=call.args_as_dict(),
             tool=tool,
             asks=_REQUESTS_FOR_USER_INPUT,
             rebuild=rebuild_result,

@@ -8,7 +8,7 @@ A call that left no effect may run again. `first_id` is the call_id of run 0, fr
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from contextlib import AbstractAsyncContextManager, nullcontext
 
 from epochfence.calls.call_log import CallLog
@@ -60,7 +60,7 @@ class Identity:
         call_id: str | None = None,
         *,
         is_same: IsSame = lambda _: False,
-        changed_id: str | Sequence[str] | None = None,
+        changed_id: str | None = None,
         earlier: Iterable[str] = (),
         doubt_about: AmbiguityCheck = lambda _: None,
     ) -> None:
@@ -68,7 +68,7 @@ class Identity:
         self.is_minted = not call_id
         self._is_same = is_same
         self._check_ambiguity = doubt_about
-        self._ids_if_request_changed = [changed_id] if isinstance(changed_id, str) else list(changed_id or ())
+        self._id_if_request_changed = changed_id
         self._ids_before_upgrade = [earlier_id for earlier_id in earlier if earlier_id != call_id]
 
     def run_id(self, number: int) -> str:
@@ -91,19 +91,20 @@ class Identity:
         """Note that the call has opened under `first_id`, either just now (`is_new`) or for another request."""
 
     async def is_ours(self, calls: CallLog, state: CallState) -> bool:
-        """Return whether the call at `first_id` is ours. If not, set `first_id` to the next changed id, or raise."""
+        """Return whether the call at `first_id` is ours. If not, set `first_id` to the changed id, or raise."""
         if isinstance(state, Cancelled):  # cancelled before it opened, so there is no ToolCall to compare
             return True
         call = await calls.fetch_tool_call(self.first_id, state.incarnation)
         if self._is_same(call):
             return True
-        if not self._ids_if_request_changed:
+        if self._id_if_request_changed is None:
             message = f"call {self.first_id!r} already exists with another tool or other arguments"
             raise CallConflictError(message, state)
         error = await find_ambiguity_error(calls, self._check_ambiguity, [call])
         if error is not None:
             raise error
-        self.first_id = self._ids_if_request_changed.pop(0)
+        self.first_id = self._id_if_request_changed
+        self._id_if_request_changed = None
         return False
 
     @property

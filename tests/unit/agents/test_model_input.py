@@ -1,17 +1,18 @@
-"""What the model sent tells a retry from a new call, also if an argument has a secret or a generated id inside."""
+"""A model's retry is told from a new call, also if an argument has a secret or a generated id inside."""
 
 from dataclasses import dataclass, field
 from uuid import UUID, uuid4
 
 import pytest
 from pydantic import BaseModel, Field, SecretStr
-from pydantic_ai import Agent, DeferredToolRequests, DeferredToolResults, Tool, ToolApproved
+from pydantic_ai import Agent
 from pydantic_ai.messages import ModelRequest, ModelResponse, TextPart, ToolCallPart, UserPromptPart
 from pydantic_ai.models.function import FunctionModel
 
 from epochfence.agents import fenced
 from epochfence.agents.loop import ToolLoop
 from epochfence.agents.pydantic_ai import FenceCapability
+from epochfence.errors import UsageError
 from tests.support.logs.shop import scene
 
 TEA = {"item": "tea", "card": "4242424242424242"}
@@ -76,77 +77,72 @@ each_class = pytest.mark.parametrize("order_class", [PlainOrder, SecretOrder, Se
 @each_adapter
 @each_class
 @scene
-async def test_each_order_under_a_reused_tool_call_id_runs_once(shop, play, order_class):
+async def test_a_retry_is_recognized_although_its_order_has_a_new_id(shop, play, order_class):
     paid = []
     fence = await shop.open(pay := create_tool(order_class, paid))
 
-    results = [await play(fence, pay, {"table": 7, "order": order}, "first") for order in [TEA, *OTHER_ORDERS, TEA]]
+    results = [await play(fence, pay, {"table": 7, "order": TEA}, "first") for _ in range(2)]
 
-    assert results == [f"payment {number}" for number in (1, 2, 3, 4, 5, 1)]
-    assert len(paid) == 5
-    assert (TEA["card"] in str(shop.cluster.decisions())) == (order_class is PlainOrder)
+    assert (results, len(paid)) == (["payment 1"] * 2, 1)
 
 
 @each_adapter
 @scene
-async def test_a_changed_order_with_a_secret_is_recognized_when_it_is_retried(shop, play):
+async def test_generated_ids_are_found_in_lists_and_dicts(shop, play):
     paid = []
-    fence = await shop.open(pay := create_tool(SecretOrder, paid))
+    fence = await shop.open(pay := create_tool(dict[str, list[PlainOrder]], paid))
 
-    results = [await play(fence, pay, {"table": 7, "order": order}, "first") for order in [TEA, *OTHER_ORDERS] * 2]
+    results = [await play(fence, pay, {"table": 7, "order": {"drinks": [TEA, TEA]}}, "first") for _ in range(2)]
 
-    assert results == [f"payment {number}" for number in range(1, 6)] * 2
-    assert len(paid) == 5
+    assert (results, len(paid)) == (["payment 1"] * 2, 1)
+
+
+@each_adapter
+@scene
+async def test_each_other_order_under_a_reused_tool_call_id_runs(shop, play):
+    paid = []
+    fence = await shop.open(pay := create_tool(PlainOrder, paid))
+
+    for order in [TEA, *OTHER_ORDERS, TEA | {"id": str(uuid4())}]:
+        await play(fence, pay, {"table": 7, "order": order}, "first")
+
+    assert len(paid) == len(OTHER_ORDERS) + 2
+
+
+@each_adapter
+@pytest.mark.parametrize("order_class", [SecretOrder, SecretDataclass])
+@pytest.mark.parametrize("other", OTHER_ORDERS[:3])
+@scene
+async def test_another_order_with_the_same_secret_and_tool_call_id_is_refused(shop, play, order_class, other):
+    paid = []
+    fence = await shop.open(pay := create_tool(order_class, paid))
+    await play(fence, pay, {"table": 7, "order": other}, "first")
+
+    with pytest.raises(UsageError, match="Make the secret a parameter of its own"):
+        await play(fence, pay, {"table": 7, "order": TEA}, "first")
+
+    assert len(paid) == 1
 
 
 @each_adapter
 @each_class
 @scene
-async def test_under_one_key_only_an_equal_order_gets_the_first_result(shop, play, order_class):
+async def test_another_order_under_the_same_key_is_not_reported_as_paid(shop, play, order_class):
     paid = []
     fence = await shop.open(pay := create_tool(order_class, paid, key="table"))
     await play(fence, pay, {"table": 7, "order": TEA}, "first")
 
     for other in OTHER_ORDERS:
         assert "other arguments" in await play(fence, pay, {"table": 7, "order": other}, "second")
-    assert await play(fence, pay, {"order": TEA, "tip": 0, "table": 7.0}, "third") == "payment 1"
+
     assert len(paid) == 1
 
 
-@each_class
+@each_adapter
 @scene
-async def test_pydantic_ai_spreads_a_sole_parameter_over_the_arguments(shop, order_class):
+async def test_an_equal_order_with_a_secret_gets_the_result_of_its_key(shop, play):
     paid = []
+    fence = await shop.open(pay := create_tool(SecretOrder, paid, key="table"))
+    await play(fence, pay, {"table": 7, "order": TEA}, "first")
 
-    @fenced(undo=None)
-    async def pay(order: order_class) -> str:
-        paid.append(order.item)
-        return order.item
-
-    fence = await shop.open(pay)
-
-    results = [await on_pydantic_ai(fence, pay, order, "first") for order in [TEA, OTHER_ORDERS[0], TEA]]
-
-    assert (results, paid) == (["tea", "coffee", "tea"], ["tea", "coffee"])
-
-
-@scene
-async def test_arguments_that_an_approval_overrides_count_as_sent(shop):
-    paid = []
-    fence = await shop.open(pay := create_tool(SecretOrder, paid))
-    agent = Agent(
-        FunctionModel(repeat_last_result),
-        tools=[Tool(pay, requires_approval=True)],
-        output_type=[str, DeferredToolRequests],
-        capabilities=[FenceCapability(fence, restore="nothing")],
-    )
-
-    for item in ["coffee", "juice", "coffee"]:
-        approval = ToolApproved(override_args={"table": 7, "order": TEA | {"item": item}})
-        await agent.run(
-            message_history=create_history({"table": 7, "order": TEA}, "first"),
-            deferred_tool_results=DeferredToolResults(approvals={"call_0": approval}),
-            conversation_id="first",
-        )
-
-    assert [order.item for order in paid] == ["coffee", "juice"]
+    assert await play(fence, pay, {"order": TEA | {"cups": 1}, "tip": 0, "table": 7.0}, "second") == "payment 1"

@@ -78,15 +78,13 @@ def _identify_by_model_call(
     earlier_ids = []
     if model_call.earlier is not None and not scope.salt:
         earlier_ids = [identity.call_id for identity in model_call.earlier()]
-    changed_ids = []  # the fallbacks if `call_id` exists with other arguments; without one, that is an error
+    changed_id = None  # the fallback if `call_id` exists with other arguments; without one, that is an error
     if not model_call.refuse_changes:
-        # Calls that differ only beside a nested secret share `arguments.digest`, so a raw digest follows it.
-        for digest in (arguments.digest, *arguments.serialized.raw_input_digests[:1]):
-            changed_ids.append(call_ids.for_business_key("changed", call_id, arguments.name_in_log, digest))
+        changed_id = call_ids.for_business_key("changed", call_id, arguments.name_in_log, arguments.digest)
     return Identity(
         call_id,
         is_same=matcher.is_same,
-        changed_id=changed_ids,
+        changed_id=changed_id,
         earlier=earlier_ids,
         doubt_about=matcher.get_ambiguity_error,  # fail if a logged call may or may not be this one
     )

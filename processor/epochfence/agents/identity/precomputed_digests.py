@@ -83,14 +83,8 @@ def _dry_run(tool: FencedTool, name_in_log: str, arguments: dict[str, Any], scop
     instance = values.pop("self", UNSET)
     needed: Digests = defaultdict(str)
     with use_digests(needed), suppress(NoBodyError, UsageError):
-        call_arguments = CallArguments(
-            tool,
-            values,
-            name_in_log,
-            instance=instance,
-            model_arguments=None if model_call is None else model_call.arguments,
-            raw_arguments=None if model_call is None else model_call.raw_arguments,
-        )
+        model_arguments = None if model_call is None else model_call.arguments
+        call_arguments = CallArguments(tool, values, name_in_log, instance=instance, model_arguments=model_arguments)
         if tool.key is not None:
             list_key_call_ids(call_arguments, tool.key, former_names=[], model_call=model_call)
     return needed

@@ -85,8 +85,6 @@ class ModelCall:
     """Whether an older release skipped converting `arguments` (say "7" to 7), which affects the deduplication key."""
     exclusive_run: ExclusiveRun | None = None
     """The current agent run, if only a conversation's newest run may start calls."""
-    raw_arguments: Mapping[str, Any] | None = None
-    """The JSON that the model sent, if the framework has already converted `arguments`. It identifies a retry."""
 
 
 @dataclass(frozen=True)

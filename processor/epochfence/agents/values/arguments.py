@@ -12,10 +12,9 @@ Arguments like `card` are *unlogged*: Pydantic secrets, and the parameters named
 """
 
 import json
-from collections.abc import Container, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from copy import deepcopy
-from functools import cached_property, partial
 from hashlib import sha256
 from typing import Any
 
@@ -56,8 +55,7 @@ class CallArguments:
 
     - `name_in_log`: the tool's name, which also salts the digests of secrets.
     - `instance`: the `self` of a method. Unless `identity_ignores_self`, calls on different objects count as different.
-    - `model_arguments`: the arguments that the framework reports for the LLM's request, if there is one.
-    - `raw_arguments`: what the LLM sent, if `model_arguments` are already converted.
+    - `model_arguments`: the raw arguments before the framework converted them, if an LLM requested this call.
     """
 
     def __init__(
@@ -69,22 +67,20 @@ class CallArguments:
         instance: Any = UNSET,
         identity_ignores_self: bool = True,
         model_arguments: Mapping[str, Any] | None = None,
-        raw_arguments: Mapping[str, Any] | None = None,
     ) -> None:
         self.tool = tool
         self.passed = arguments
         self.name_in_log = name_in_log
         self.instance = instance
         self.model_arguments = model_arguments
-        self._raw_arguments = raw_arguments
         self._identity_ignores_self = identity_ignores_self
 
         self.values = self._build_callback_arguments()
         self._serializer = _ArgumentSerializer(tool, arguments, model_arguments)
         self.serialized = self._serializer.stored
-        self.model_input = None
-        if model_arguments is not None:
-            self.model_input = _ModelInput(model_arguments, raw_arguments, self._serializer, salt=name_in_log)
+        self.model_input = (
+            None if model_arguments is None else _ModelInput(model_arguments, self._serializer, salt=name_in_log)
+        )
         self._store_digests()
         self.body = as_bytes(canonical_json(self.serialized.to_json()))
         self.fingerprint = fingerprint_arguments(tool, self.serialized)
@@ -98,7 +94,6 @@ class CallArguments:
             instance=self.instance,
             identity_ignores_self=self._identity_ignores_self,
             model_arguments=self.model_arguments,
-            raw_arguments=self._raw_arguments,
         )
 
     def _build_callback_arguments(self) -> CallbackArguments:
@@ -265,58 +260,33 @@ class _ModelInput:
     The LLM sends `{"item": "tea"}`, but the tool receives an `Order(item="tea", id=uuid4())`, whose id differs on
     a retry. The *normalized* digest ignores arguments that equal their defaults, and reads 20.0 as 20. The *verbatim*
     digest ignores nothing, so it still matches after a deploy has changed the defaults.
-
-    Both fail in two cases. They leave out a whole argument that has a secret inside, so tea and coffee look alike. And
-    if `arguments` are already converted, they include the random id. Older replicas compare them, so they cannot
-    change. In these cases the *raw* digests are stored too: the same two kinds, of the input as it was sent.
     """
 
-    def __init__(
-        self,
-        arguments: Mapping[str, Any],
-        raw_arguments: Mapping[str, Any] | None,
-        serializer: _ArgumentSerializer,
-        salt: str,
-    ) -> None:
-        self._arguments = arguments
-        self._raw_arguments = arguments if raw_arguments is None else raw_arguments
+    def __init__(self, raw_arguments: Mapping[str, Any], serializer: _ArgumentSerializer, salt: str) -> None:
+        self._raw_arguments = raw_arguments
         self._serializer = serializer
         self._salt = salt
 
     def to_json(self) -> dict[str, Any]:
         """Return the input without the arguments that are unlogged, contain a secret, or are unserializable."""
-        return _to_json_object(self._arguments, excluded=self._serializer.unlogged)
+        logged = {name: value for name, value in self._raw_arguments.items() if name not in self._serializer.unlogged}
+        return {name: as_json for name, value in logged.items() if (as_json := to_json_value(value)) is not UNSET}
 
-    @property
-    def omits_nested_secrets(self) -> bool:
-        """Whether `to_json` leaves out a logged argument because of a secret inside it."""
-        return self._serializer.has_nested_secrets
+    def list_omitted_names(self) -> list[str]:
+        """Name the arguments that are logged, but that the digests leave out because of a secret inside."""
+        serializer = self._serializer
+        return [
+            name for name in self._raw_arguments if name in serializer.unlogged and name in serializer.stored.explicit
+        ]
 
     def add_digests_to(self, stored: StoredArguments) -> None:
         """Add each digest only if the input differs from the tool's arguments, which are logged anyway."""
         as_json = self.to_json()
-        normalized = self._normalize(as_json)
+        normalized = fingerprint_arguments(self._serializer.tool, StoredArguments(explicit=as_json))
         if normalized != fingerprint_arguments(self._serializer.tool, stored):
             stored.digests[NORMALIZED_INPUT_KEY] = self._hash(normalized)
         if as_json != stored.explicit:
             stored.verbatim_input_digest = self.compute_verbatim_digest()
-        is_converted = self._raw_arguments is not self._arguments
-        if self.omits_nested_secrets or (is_converted and self._normalize(self._to_raw_json()) != normalized):
-            stored.raw_input_digests = self.raw_digests
-
-    @cached_property
-    def raw_digests(self) -> tuple[str, str]:
-        """The normalized and the verbatim digest."""
-        as_json = self._to_raw_json()
-        # The input may have an unlogged argument under an alias.
-        digest = partial(slow_digest, salt=self._salt) if self._serializer.tool.unlogged else self._hash
-        return digest(self._normalize(as_json))[:16], digest(_SORTED_ENCODER.encode(as_json))[:16]
-
-    def _to_raw_json(self) -> dict[str, Any]:
-        return _to_json_object(self._raw_arguments, excluded=self._serializer.tool.unlogged)
-
-    def _normalize(self, as_json: dict[str, Any]) -> str:
-        return fingerprint_arguments(self._serializer.tool, StoredArguments(explicit=as_json))
 
     def compute_verbatim_digest(self) -> str:
         return self._hash(_SORTED_ENCODER.encode(self.to_json()))[:16]
@@ -325,11 +295,6 @@ class _ModelInput:
         if self._serializer.has_secrets:
             return slow_digest(text, self._salt)  # resists guessing a secret
         return sha256(text.encode()).hexdigest()[:32]
-
-
-def _to_json_object(arguments: Mapping[str, Any], excluded: Container[str]) -> dict[str, Any]:
-    included = {name: value for name, value in arguments.items() if name not in excluded}
-    return {name: as_json for name, value in included.items() if (as_json := to_json_value(value)) is not UNSET}
 
 
 def to_json_value(value: Any) -> Any:

@@ -14,7 +14,6 @@
 | `@defaults` | the default of each omitted parameter, or null if it is not serializable |
 | `@kinds` | the type tag of each non-JSON value: a digest of its types, and its class names |
 | `@sent` | a digest of the model's verbatim arguments, if they differ from what the tool received |
-| `@raw` | two digests of the model's whole input, if `@asked` and `@sent` cannot identify it |
 
 Version 0.3.0 ignores non-list values in `@types` when it compares calls, which is why the newer keys are nested there.
 """
@@ -37,7 +36,6 @@ _SIGNATURE_KEY = "@signature"
 _DEFAULTS_KEY = "@defaults"
 _TYPE_TAGS_KEY = "@kinds"
 _VERBATIM_INPUT_KEY = "@sent"
-_RAW_INPUT_KEY = "@raw"
 _LEGACY_FORMAT = 3
 
 
@@ -52,7 +50,6 @@ class StoredArguments:
     digests: dict[str, str] = field(default_factory=dict)
     signature: str = ""
     verbatim_input_digest: str = ""
-    raw_input_digests: tuple[str, ...] = ()
     format: int = CURRENT_FORMAT
 
     @classmethod
@@ -68,7 +65,6 @@ class StoredArguments:
         stored.type_tags = metadata.get(_TYPE_TAGS_KEY, {})
         stored.signature = metadata.get(_SIGNATURE_KEY, "")
         stored.verbatim_input_digest = metadata.get(_VERBATIM_INPUT_KEY, "")
-        stored.raw_input_digests = tuple(metadata.get(_RAW_INPUT_KEY, "").split())
         for key, default in metadata.get(_DEFAULTS_KEY, {}).items():
             stored.defaults[key] = None if default is None else StoredValue(*default)
         return stored
@@ -79,7 +75,6 @@ class StoredArguments:
             _DEFAULTS_KEY: self.defaults,
             _TYPE_TAGS_KEY: self.type_tags,
             _VERBATIM_INPUT_KEY: self.verbatim_input_digest,
-            _RAW_INPUT_KEY: " ".join(self.raw_input_digests),
         }
         non_empty = {name: value for name, value in metadata.items() if value}
         return {**self.explicit, **self.digests, TYPES_KEY: {**self.shapes, **non_empty, _FORMAT_KEY: self.format}}
