@@ -53,8 +53,10 @@ class FileRepairer:
         lock = ProcessorLock.try_acquire(self._path)
         if lock is None:
             pid = fetch_processor_pid(self._path)
-            holder = "another command" if pid is None else f"a processor (process {pid})"
-            raise UsageError(f"this log is locked by {holder}: stop the programs that use it, then retry")
+            remedy = "stop the programs that use it, then retry"
+            if pid is None:
+                raise UsageError(f"this log is locked by another command: {remedy}")
+            raise UsageError(f"this log is locked by a processor (process {pid}): {remedy}")
         try:
             with LogFile(self._path, writable=True, prefix=self._prefix) as log:
                 plans = self._build_plans(log, partition)
