@@ -19,8 +19,7 @@ from epochfence.agents.identity.argument_diffs import diff_arguments, diff_param
 from epochfence.agents.identity.instance_tags import is_attribute_digest, parse_instance_id
 from epochfence.agents.legacy.identities import is_equal_in_0_2_0
 from epochfence.agents.values.arguments import CallArguments, fingerprint_arguments
-from epochfence.agents.values.classes import copy_generated_fields
-from epochfence.agents.values.differences import Difference, iter_differences
+from epochfence.agents.values.differences import Difference
 from epochfence.agents.values.stored_arguments import INSTANCE_KEY, NORMALIZED_INPUT_KEY, StoredArguments
 from epochfence.calls.key_conflicts import find_differing_keys
 from epochfence.errors import UsageError
@@ -45,9 +44,6 @@ class CallMatch(Enum):
 
     SAME = "same"
     DIFFERENT = "other"
-    REGENERATED = "equal but for generated fields"
-    """A retry if it has the same tool call id. Under a key it differs, since the first call may have set the fields."""
-    FIELD_CHANGED = "they differ in an argument that has a secret inside. Make the secret a parameter of its own"
     TOOL_CHANGED = "the arguments differ as they would after a change of the code. Use the code that made that call"
     TOOL_RENAMED = "this fence lacks the tool of that call. If the tool was renamed, add @fenced(was=…)"
     INSTANCE_UNKNOWN = (
@@ -72,16 +68,16 @@ class CallMatcher:
         self._is_unknown_tool = is_unknown_tool
 
     def is_same(self, logged_call: ToolCall) -> bool:
-        return self._match(logged_call) in (CallMatch.SAME, CallMatch.REGENERATED)
+        return self._match(logged_call) is CallMatch.SAME
 
     def get_ambiguity_error(self, logged_call: ToolCall) -> Exception | None:
         verdict = self._match(logged_call)
-        if verdict in (CallMatch.SAME, CallMatch.REGENERATED, CallMatch.DIFFERENT):
+        if verdict in (CallMatch.SAME, CallMatch.DIFFERENT):
             return None
         message = f"{self._arguments.tool.name} was not called, and must not be tried again. "
         message += f"An earlier try of this step made a call that may be this one ({logged_call.call_id}): "
         message += verdict.value
-        if verdict in (CallMatch.INSTANCE_UNKNOWN, CallMatch.FIELD_CHANGED):
+        if verdict is CallMatch.INSTANCE_UNKNOWN:
             return UsageError(message)
         return ToolChangedError(message, logged_call.call_id)
 
@@ -91,7 +87,7 @@ class CallMatcher:
         logged = StoredArguments.parse(logged_call.arguments)
         verdict = match_call(arguments, logged_call)
         is_unexplained = verdict is CallMatch.TOOL_CHANGED and has_same_signature(arguments, logged)
-        if verdict in (CallMatch.DIFFERENT, CallMatch.REGENERATED, CallMatch.FIELD_CHANGED) or is_unexplained:
+        if verdict is CallMatch.DIFFERENT or is_unexplained:
             return sorted(_iter_differing_names(arguments, logged))
         return []
 
@@ -141,9 +137,7 @@ def _are_equal_after_coercion(arguments: CallArguments, name: str, current: Any,
 def _may_be_renamed_tool(arguments: CallArguments, logged_call: ToolCall) -> bool:
     """Return whether a call of an unknown tool has the same values, possibly under other parameter names."""
     logged = StoredArguments.parse(logged_call.arguments)
-    if _has_equal_values(arguments.serialized, logged):
-        return True
-    return match_call(arguments, logged_call) in (CallMatch.SAME, CallMatch.REGENERATED, CallMatch.FIELD_CHANGED)
+    return _has_equal_values(arguments.serialized, logged) or match_call(arguments, logged_call) is CallMatch.SAME
 
 
 def _has_equal_values(current: StoredArguments, logged: StoredArguments) -> bool:
@@ -155,36 +149,9 @@ def match_call(arguments: CallArguments, logged_call: ToolCall) -> CallMatch:
     if logged.has_newer_format:
         return CallMatch.NEWER_VERSION
     is_equal = fingerprint_arguments(arguments.tool, logged) == arguments.fingerprint
-    if is_equal or is_equal_in_0_2_0(arguments, logged, logged_call):
+    if is_equal or _has_equal_model_input(arguments, logged) or is_equal_in_0_2_0(arguments, logged, logged_call):
         return CallMatch.SAME
-    if _has_equal_model_input(arguments, logged):
-        return CallMatch.FIELD_CHANGED if _differs_beside_secret(arguments, logged) else CallMatch.SAME
-    if _differs_only_in_generated_fields(arguments, logged):
-        return CallMatch.REGENERATED
     return _match_unequal_arguments(arguments, logged)
-
-
-def _differs_beside_secret(arguments: CallArguments, logged: StoredArguments) -> bool:
-    """Compare the arguments that the digests of the model's input leave out, such as `Order(item, card: SecretStr)`.
-
-    Another `item` does not prove another call, because a validator may have changed it.
-    """
-    assert arguments.model_input is not None
-    for name in logged.explicit.keys() & arguments.model_input.list_omitted_names():
-        value, current_json = arguments.passed[name], arguments.serialized.explicit[name]
-        logged_json = copy_generated_fields(value, current_json, logged.explicit[name])
-        if set(iter_differences(logged_json, current_json, value)) - _HARMLESS_DIFFERENCES:
-            return True
-    return False
-
-
-def _differs_only_in_generated_fields(arguments: CallArguments, logged: StoredArguments) -> bool:
-    """Pydantic AI reports the model's input after validation, so a generated id changes its digests on each retry."""
-    current = arguments.serialized
-    if arguments.model_arguments is None or secrets_differ(current, logged):
-        return False
-    merged = copy_generated_fields(dict(arguments.model_arguments), current.explicit, logged.explicit)
-    return logged.explicit != current.explicit and merged == current.explicit
 
 
 def _match_unequal_arguments(arguments: CallArguments, logged: StoredArguments) -> CallMatch:

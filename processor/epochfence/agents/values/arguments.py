@@ -260,6 +260,9 @@ class _ModelInput:
     The LLM sends `{"item": "tea"}`, but the tool receives an `Order(item="tea", id=uuid4())`, whose id differs on
     a retry. The *normalized* digest ignores arguments that equal their defaults, and reads 20.0 as 20. The *verbatim*
     digest ignores nothing, so it still matches after a deploy has changed the defaults.
+
+    Two limits, both in the manual: the digests leave out a whole argument that has a secret inside, and Pydantic AI
+    passes its input after validation, random id included. Logged calls and older replicas depend on these digests.
     """
 
     def __init__(self, raw_arguments: Mapping[str, Any], serializer: _ArgumentSerializer, salt: str) -> None:
@@ -271,13 +274,6 @@ class _ModelInput:
         """Return the input without the arguments that are unlogged, contain a secret, or are unserializable."""
         logged = {name: value for name, value in self._raw_arguments.items() if name not in self._serializer.unlogged}
         return {name: as_json for name, value in logged.items() if (as_json := to_json_value(value)) is not UNSET}
-
-    def list_omitted_names(self) -> list[str]:
-        """Name the arguments that are logged, but that the digests leave out because of a secret inside."""
-        serializer = self._serializer
-        return [
-            name for name in self._raw_arguments if name in serializer.unlogged and name in serializer.stored.explicit
-        ]
 
     def add_digests_to(self, stored: StoredArguments) -> None:
         """Add each digest only if the input differs from the tool's arguments, which are logged anyway."""

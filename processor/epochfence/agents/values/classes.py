@@ -97,33 +97,6 @@ def has_default_value(value: Any, name: str) -> bool:
     return (getattr(value, name) == field.default) is True
 
 
-def copy_generated_fields(value: Any, source: Any, target: Any) -> Any:
-    """Return the JSON `target`, with the fields that a default factory generated taken from `source`, `value`'s JSON.
-
-    For `Order(item="tea")`, whose `id` defaults to `uuid4()`, this copies `id` but not `item`.
-    """
-    if isinstance(value, list | tuple) and isinstance(source, list) and isinstance(target, list):
-        is_same_length = len(value) == len(source) == len(target)
-        return list(map(copy_generated_fields, value, source, target)) if is_same_length else target
-    field_values = value if isinstance(value, dict) else get_field_values(value)
-    if field_values is None or not isinstance(source, dict) or not isinstance(target, dict):
-        return target
-    merged = dict(target)
-    for name in field_values.keys() & source.keys() & target.keys():
-        if _may_be_generated(value, name):
-            merged[name] = source[name]
-        else:
-            merged[name] = copy_generated_fields(field_values[name], source[name], target[name])
-    return merged
-
-
-def _may_be_generated(value: Any, name: str) -> bool:
-    """Only a Pydantic model records whether the field was passed instead."""
-    field = get_class_fields(type(value)).get(name)
-    was_passed = _is_model(type(value)) and name in value.model_fields_set
-    return field is not None and field.default is DYNAMIC_DEFAULT and not was_passed
-
-
 def iter_classes(annotation: Any) -> Iterator[type]:
     """Yield each class in an annotation once, following type arguments and field annotations."""
     seen: set[type] = set()
