@@ -10,6 +10,7 @@ from unittest import mock
 import pytest
 from confluent_kafka.admin import BrokerMetadata, ClusterMetadata, PartitionMetadata, TopicMetadata
 
+from epochfence.log.file.database import LogFile
 from epochfence.log.kafka.open_transactions import (
     CannotAskError,
     OpenTransaction,
@@ -228,6 +229,7 @@ def test_registries_are_named_alike_if_a_space_follows_the_comma(monkeypatch):
     ("retention_ms", "is_suspect"), [(86_400, True), (2_592_000, True), (600_000, False), (86_400_000, False)]
 )
 def test_a_retention_that_looks_like_seconds_is_noted_and_does_not_fail_the_check(tmp_path, retention_ms, is_suspect):
+    LogFile(tmp_path / "log", writable=True, prefix=Settings().topic_prefix).close()
     with mock.patch("epochfence.operations.diagnostics.doctor._check_file"):
         report = run_checks(Settings(retention_ms=retention_ms), f"file:{tmp_path}/log")
     advice = f"write retention_ms={retention_ms}000"
