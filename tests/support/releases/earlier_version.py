@@ -15,6 +15,7 @@ VERSION_0_4_0 = "fecc13e"
 VERSION_0_5_0 = "5ed45c3"
 VERSION_0_6_0 = "d7918b0"
 VERSION_0_7_0 = "dfbac66"
+VERSION_0_7_1 = "8356b53"
 
 
 def _git(*command: str) -> bytes:

@@ -15,6 +15,7 @@ from tests.support.releases.earlier_version import (
     VERSION_0_5_0,
     VERSION_0_6_0,
     VERSION_0_7_0,
+    VERSION_0_7_1,
     environment_of,
     unpack_commit,
 )
@@ -22,7 +23,13 @@ from tests.support.releases.table.cache import play_once
 from tests.support.releases.table.corrections import CORRECTIONS
 from tests.support.releases.table.outcome import Answer, Loss, Outcome, losses, silent_mistakes
 
-RELEASES = {"0.4.0": VERSION_0_4_0, "0.5.0": VERSION_0_5_0, "0.6.0": VERSION_0_6_0, "0.7.0": VERSION_0_7_0}
+RELEASES = {
+    "0.4.0": VERSION_0_4_0,
+    "0.5.0": VERSION_0_5_0,
+    "0.6.0": VERSION_0_6_0,
+    "0.7.0": VERSION_0_7_0,
+    "0.7.1": VERSION_0_7_1,
+}
 THIS_TREE = "this tree"
 TIMEOUT_S = 800
 
