@@ -12,13 +12,13 @@ from epochfence.compat.import_paths import install_legacy_import_hooks
 from epochfence.public import make_lazy_exports
 
 if TYPE_CHECKING:
-    from epochfence.agents import Fence, NotDone, fenced, is_refusal, this_call
+    from epochfence.agents import Fence, NotDone, fenced, is_error_result, is_refusal, this_call
     from epochfence.clients import connect
 else:
-    _EXPORTS_BY_MODULE = {"agents": "Fence NotDone fenced is_refusal this_call", "clients": "connect"}
+    _EXPORTS_BY_MODULE = {"agents": "Fence NotDone fenced is_error_result is_refusal this_call", "clients": "connect"}
     __getattr__, __dir__ = make_lazy_exports(__name__, _EXPORTS_BY_MODULE)
 
-__all__ = ["Fence", "NotDone", "connect", "fenced", "is_refusal", "this_call"]
+__all__ = ["Fence", "NotDone", "connect", "fenced", "is_error_result", "is_refusal", "this_call"]
 __version__ = "0.7.1.dev0"
 
 install_legacy_import_hooks()

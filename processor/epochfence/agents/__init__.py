@@ -13,7 +13,15 @@ from typing import TYPE_CHECKING
 from epochfence.public import make_lazy_exports
 
 if TYPE_CHECKING:
-    from epochfence.agents.decorator import CallIdentity, FencedTool, Undo, fenced, is_refusal, this_call
+    from epochfence.agents.decorator import (
+        CallIdentity,
+        FencedTool,
+        Undo,
+        fenced,
+        is_error_result,
+        is_refusal,
+        this_call,
+    )
     from epochfence.agents.fence import Fence
     from epochfence.agents.history.model_messages import (
         FenceAwayError,
@@ -32,7 +40,7 @@ else:
         "identity.changed_tools": "ToolChangedError",
         "history.model_messages": "FenceAwayError KeyConflictWarning NotDone RepeatedCallWarning",
         "scope.accessors": "SupersededError carry",
-        "decorator": "CallIdentity FencedTool Undo fenced is_refusal this_call",
+        "decorator": "CallIdentity FencedTool Undo fenced is_error_result is_refusal this_call",
         "values.answers": "AnswerNotStoredError",
     }
     _MODULE_BY_ADAPTER = {
@@ -73,6 +81,7 @@ __all__ = [
     "Undo",
     "carry",
     "fenced",
+    "is_error_result",
     "is_refusal",
     "this_call",
 ]

@@ -32,6 +32,7 @@ from epochfence.clients.lazy_results import await_fully
 from epochfence.clients.misuse import accepts_arguments, warn_of_argument
 from epochfence.clients.tool_errors.classification import is_refusal
 from epochfence.clients.tool_errors.declaration import NoEffectOption, parse_error_matchers
+from epochfence.clients.tool_errors.error_results import is_error_result
 from epochfence.clients.tool_errors.user_code import register_calling_package
 from epochfence.errors import UsageError, require_type
 from epochfence.logger import Logger
@@ -39,7 +40,7 @@ from epochfence.system.annotations import get_signature, wraps
 from epochfence.system.usage_hints import explain_arguments
 
 __all__ = ["AnsweredWithError", "CallIdentity", "ErrorAnswer", "FencedTool", "StartedTwiceError", "Undo", "fenced"]
-__all__ += ["find_fenced_tool", "is_refusal", "this_call"]
+__all__ += ["find_fenced_tool", "is_error_result", "is_refusal", "this_call"]
 
 log = Logger()
 

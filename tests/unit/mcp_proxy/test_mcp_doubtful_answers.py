@@ -4,6 +4,7 @@ import re
 
 import pytest
 
+from epochfence.clients.tool_errors.error_texts import reports_timeout
 from epochfence.mcp_proxy.client_environment import MASK
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
 from epochfence.mcp_proxy.fence import model_messages
@@ -11,7 +12,6 @@ from epochfence.mcp_proxy.fence.lookups import LookupExchange, classify_by_confi
 from epochfence.mcp_proxy.fence.not_found_patterns import build_control_arguments
 from epochfence.mcp_proxy.fence.secret_masking import SecretMasker
 from epochfence.mcp_proxy.fence.server_errors import get_error_text, had_no_effect
-from epochfence.mcp_proxy.fence.server_timeouts import reports_timeout
 from epochfence.mcp_proxy.fence.undo_plan import get_undo_error
 from epochfence.mcp_proxy.transport.messages import ServerResponse
 from tests.support.mcp_peers.fenced_store import DELETE, LOOKUP, LOST

@@ -33,6 +33,7 @@ BY_CLASS = {
     **_entries(TRANSIENT, "ssl", "SSLCertVerificationError"),
     **_entries(UNKNOWN, "ssl", "SSLWantReadError SSLWantWriteError"),  # a non-blocking socket only has to wait
     **_entries(LOST, "http", "HTTPException"),
+    **_entries(LOST, "subprocess", "TimeoutExpired"),  # the command has started, and may have done its work
     # urllib/request.py: `do_open` wraps the errors of connecting and of sending.
     **_entries(LOST, "urllib", "URLError"),
     # httpx/_exceptions.py. Its transport retries only failures to connect.

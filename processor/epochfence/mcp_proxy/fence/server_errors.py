@@ -6,8 +6,8 @@ undone or checked.
 
 import re
 
+from epochfence.clients.tool_errors.error_texts import reports_timeout
 from epochfence.mcp_proxy.config import ToolConfig
-from epochfence.mcp_proxy.fence.server_timeouts import reports_timeout
 from epochfence.mcp_proxy.json_paths import get_result_text
 from epochfence.mcp_proxy.patterns import matches
 from epochfence.mcp_proxy.transport.messages import ServerResponse

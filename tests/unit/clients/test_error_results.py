@@ -1,0 +1,125 @@
+"""Which returned values are errors, and which of those have a transient cause."""
+
+import json
+from dataclasses import dataclass
+
+import httpx
+import pytest
+import requests
+
+from epochfence import is_error_result
+from epochfence.clients.tool_errors.error_results import is_transient_error_result
+from epochfence.clients.tool_errors.error_texts import reports_doubt
+
+
+@dataclass(slots=True)
+class Reply:
+    success: bool
+    message: str = ""
+
+
+class LazyRecord:
+    def __getattr__(self, name):
+        pytest.fail("this would send a request")
+
+
+def response_of_requests(status):
+    response = requests.Response()
+    response.status_code = status
+    return response
+
+
+TRANSIENT = [
+    *(httpx.Response(status) for status in (401, 403, 408, 429, 500, 503)),
+    httpx.Response(502, text="upstream not found"),
+    response_of_requests(500),
+    httpx.ReadError(""),
+    Reply(success=False, message="Read timed out."),
+    {"error": "('Connection aborted.', RemoteDisconnected('Remote end closed connection without response'))"},
+    {"success": False, "error": ""},
+    {"success": False, "error": "ConnectionError"},
+    {"ok": False, "error": "ratelimited"},
+    {"error": {"code": 503, "message": "try later"}},
+    {"object": "error", "status": 429, "request_id": "a"},
+    {"status": "error", "content": [{"text": "socket hang up"}]},
+    {"content": [{"type": "text", "text": '{"status": 502}'}]},
+    [{"type": "text", "text": "Error: fetch failed"}],
+    "Error: ",
+    "❌ Failed to delete the page: 502",
+    "Error: getaddrinfo ENOTFOUND api.example",
+    "Database error: database is locked",
+    "HTTP error 503",
+    "An error occurred: [Errno 111] Connection refused",
+    'Unable to delete: 500 {"message": "oops"}',
+    "Issue deletion failed: Server disconnected without sending a response.",
+    "GitLab API error: 429 Too Many Requests",
+    "Rate limit exceeded",
+    "502 Server Error: Bad Gateway for url: http://shop.example/not_found",
+    b"Error: status code 507",
+]
+DEFINITE = [
+    *(httpx.Response(status) for status in (400, 404, 409, 410)),
+    {"success": False},
+    {"success": False, "error": "already cancelled", "title": "502 Bad Gateway", "timeout": 30},
+    {"status": 404, "message": "no rate limit rule has this id"},
+    "Error: not found",
+    "Error: booking 503 not found",
+    "Error: seat 503 is free",
+    "Error: 500 rows are archived",
+    "Error: the alert Gateway Timeout already exists",
+    "Error: 410 Client Error: Gone for url: http://shop.example:502/status/503/timed-out",
+]
+SUCCESSES = [
+    *(None, False, 500, "", [], {}),
+    httpx.Response(204),
+    Reply(success=True),
+    {"error": None, "seat": 1},
+    {"id": 7, "status": 500},
+    {"id": 7, "title": "502 Bad Gateway", "content": "Error: it timed out"},
+    ["Error: timeout", "another title"],
+    *("errors.csv", "error.log was written", "failed_orders", "512 rows deleted", "502 Bad Gateway"),
+    *("Created ticket Build failed: main", "Imported 5, failed: 0", "No error: all is well"),
+]
+
+
+def list_forms(value):
+    return [value, json.dumps(value), str(value)] if isinstance(value, dict | list) else [value]
+
+
+@pytest.mark.parametrize(
+    ("value", "expected"),
+    [
+        *((value, (True, True)) for value in TRANSIENT),
+        *((value, (True, False)) for value in DEFINITE),
+        *((value, (False, False)) for value in SUCCESSES),
+    ],
+)
+def test_a_value_and_its_text_are_judged_alike(value, expected):
+    for form in list_forms(value):
+        assert (is_error_result(form), is_transient_error_result(form)) == expected
+
+
+@pytest.mark.parametrize("echoed", [503, "503", "502 Bad Gateway", "Fix the rate limit", "connection reset at noon"])
+def test_an_echoed_argument_is_no_cause(echoed):
+    text = f"Error: it is closed: {echoed}"
+    assert is_transient_error_result(text)
+    assert not is_transient_error_result(text, {"ticket": [echoed]})
+
+
+def test_an_argument_does_not_hide_a_cause():
+    assert is_transient_error_result("Error: HTTP 503", {"seat": 503})
+    assert is_transient_error_result("Failed to delete Page not found: HTTP 502", {"title": "Page not found"})
+
+
+def test_a_request_that_was_turned_away_is_not_in_doubt():
+    assert not reports_doubt("ConnectionError: [Errno 111] Connection refused")
+    assert not reports_doubt("HTTP 429")
+    assert reports_doubt("ConnectionError")
+
+
+def test_odd_values_are_judged_without_side_effects():
+    cyclic = {"error": []}
+    cyclic["error"].append(cyclic)
+    assert is_error_result(cyclic)
+    assert not is_error_result(LazyRecord())
+    assert not is_error_result("[" * 100_000)
