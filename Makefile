@@ -16,6 +16,8 @@ INSTALLED := $(VENV)/.installed
 # Google's ADK needs older versions of three packages than the other frameworks, so it has an environment of its own.
 # langchain-mcp-adapters is there too, because it needs version 1 of mcp. The adapters for servers are tested with it.
 GOOGLE_ADK := $(VENV)/google-adk
+# Public toolkits, whose tools are run under faults. They too need older versions.
+TOOLKITS := $(VENV)/toolkits
 # The tools of the site are large, and no test needs them.
 DOCS := $(VENV)/docs
 # The package with its hot path as machine code, as in a wheel. The integration tests and the bench use it.
@@ -24,8 +26,10 @@ COMPILED := build/compiled
 # Every installation takes its versions from constraints/, also for the tools that build a wheel.
 LOCK ?= constraints/main.txt
 LOCK_OF_ADK := constraints/google-adk.txt
+LOCK_OF_TOOLKITS := constraints/toolkits.txt
 PINNED := PIP_CONSTRAINT=$(LOCK) PIP_BUILD_CONSTRAINT=$(LOCK) UV_CONSTRAINT=$(LOCK) UV_BUILD_CONSTRAINT=$(LOCK)
 PINNED_FOR_ADK := $(PINNED) PIP_CONSTRAINT=$(LOCK_OF_ADK) UV_CONSTRAINT=$(LOCK_OF_ADK)
+PINNED_FOR_TOOLKITS := $(PINNED) PIP_CONSTRAINT=$(LOCK_OF_TOOLKITS) UV_CONSTRAINT=$(LOCK_OF_TOOLKITS)
 RESOLVE = $(BIN)/uv pip compile --quiet --no-annotate --custom-compile-command 'make lock' pyproject.toml constraints/tools.in
 UPGRADE ?= --upgrade
 PYTHONS ?= 3.11 3.12 3.13 3.14
@@ -36,9 +40,10 @@ PIP_INSTALL = $(BIN)/python -m pip install --quiet --disable-pip-version-check
 # CI gives a faster installer.
 INSTALL_PACKAGES ?= $(PIP_INSTALL) --no-compile
 INSTALL_FOR_ADK ?= $(BIN)/python -m pip --python $(GOOGLE_ADK) install --quiet --disable-pip-version-check --no-compile
+INSTALL_FOR_TOOLKITS ?= $(BIN)/python -m pip --python $(TOOLKITS) install --quiet --disable-pip-version-check --no-compile
 INSTALL_FOR_DOCS ?= $(DOCS)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile
 
-.PHONY: help lock test-newest test-lowest test-pythons docs setup google-adk compiled demo test test-all test-release compatibility bench bench-check kills explore seeds coverage chaos chaos-conversations chaos-mutants chaos-backlog soak mutation lint check container-images broker-start broker-stop clean
+.PHONY: help lock test-newest test-lowest test-pythons docs setup google-adk toolkits compiled demo test test-all test-release compatibility bench bench-check kills explore seeds coverage chaos chaos-conversations chaos-mutants chaos-backlog soak mutation lint check container-images broker-start broker-stop clean
 
 help: ## List the commands
 	@grep -E '^[a-z-]+:.*## ' Makefile | sed -E 's/^([a-z-]+):.*## /\1\t/' | expand -t 20
@@ -66,6 +71,7 @@ lock: $(BIN)/uv ## Pin the newest versions in constraints/ (UPGRADE= keeps the p
 	@$(RESOLVE) --universal --python-version 3.11 $(UPGRADE) --extra dev --extra docs --output-file $(LOCK)
 	@$(RESOLVE) constraints/google-adk.in --universal --python-version 3.11 $(UPGRADE) \
 	  --extra fastmcp --extra google-adk --extra langchain --extra mcp --output-file $(LOCK_OF_ADK)
+	@$(RESOLVE) constraints/toolkits.in --universal --python-version 3.11 $(UPGRADE) --output-file $(LOCK_OF_TOOLKITS)
 
 # The quick tests in a new environment build/$(1), with the Python $(2) and the installer's options $(3).
 define test_in
@@ -89,6 +95,16 @@ $(GOOGLE_ADK)/.installed: $(INSTALLED) $(LOCK_OF_ADK)
 	@echo "installing Google's ADK into $(GOOGLE_ADK)"
 	@$(PYTHON) -m venv --clear --without-pip $(GOOGLE_ADK)
 	@EPOCHFENCE_COMPILE=0 $(PINNED_FOR_ADK) $(INSTALL_FOR_ADK) --editable '.[fastmcp,google-adk,langchain,mcp]' --requirement constraints/google-adk.in
+	@touch $@
+
+toolkits: $(TOOLKITS)/.installed
+
+$(TOOLKITS)/.installed: $(INSTALLED) $(LOCK_OF_TOOLKITS)
+	@echo "installing public toolkits into $(TOOLKITS)"
+	@$(PYTHON) -m venv --clear --without-pip $(TOOLKITS)
+	@EPOCHFENCE_COMPILE=0 $(PINNED_FOR_TOOLKITS) $(INSTALL_FOR_TOOLKITS) --editable . --requirement constraints/toolkits.in
+	@# A dependency of camel installs its own tests, which would hide ours.
+	@rm -rf $(TOOLKITS)/lib/*/site-packages/tests
 	@touch $@
 
 compiled: $(COMPILED)/.made ## Compile the hot path with mypyc: a minute
@@ -116,10 +132,10 @@ $(DOCS)/.installed: pyproject.toml $(LOCK)
 test: lint $(if $(SUITES),compiled) ## Run lint, types, the quick tests, and one run on a file and on a broker: four to seven minutes
 	@$(BIN)/python -m tests.support.runner.suites --types $(or $(SUITES),quick)
 
-test-all: compiled google-adk ## Run the slow test suites, which `make test` leaves out: 25 to 40 minutes
+test-all: compiled google-adk toolkits ## Run the slow test suites, which `make test` leaves out: 25 to 40 minutes
 	@$(BIN)/python -m tests.support.runner.suites $(or $(SUITES),rest)
 
-test-release: lint compiled google-adk ## Run all suites with every seed and case, of which the two above take a share: an hour
+test-release: lint compiled google-adk toolkits ## Run all suites with every seed and case, of which the two above take a share: an hour
 	@EPOCHFENCE_TEST_ROTATION=all $(BIN)/python -m tests.support.runner.suites --types $(SUITES)
 
 compatibility: setup ## Compare imperfect tools under faults on this tree and on the releases: a minute or two (ROWS='one_write/*': print these)
