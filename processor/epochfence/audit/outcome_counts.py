@@ -26,7 +26,7 @@ from epochfence.protocol.conventions.relations import UNDO_PREFIX, is_undo, to_u
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Outcome, Status, Verdict
 from epochfence.stories.call_view import CallView
-from epochfence.stories.causes import format_group_reason
+from epochfence.stories.causes import format_group_reason, has_cause
 from epochfence.stories.sentences import matches_tool_name
 from epochfence.stories.states import State
 
@@ -97,6 +97,8 @@ class OutcomeFilter(NamedTuple):
     recovered: bool = False
     """Only calls whose result was recovered after a timeout or crash, so that they needed no undo."""
     undoing_or_escalated: bool = False
+    cause: str | None = None
+    """Only escalated calls with this cause key. `CallIndex` does not know causes, and selects all escalated calls."""
 
     def matches(self, call: CallView) -> bool:
         return (
@@ -105,6 +107,7 @@ class OutcomeFilter(NamedTuple):
             and (call.is_unchecked or not self.outcome_unknown)
             and (call.is_finished or not self.recovered)
             and (call.state in (State.BEING_UNDONE, State.NEEDS_A_PERSON) or not self.undoing_or_escalated)
+            and (self.cause is None or (call.state is State.NEEDS_A_PERSON and has_cause(call, self.cause)))
         )
 
 
@@ -286,6 +289,7 @@ class CallIndex:
             "FROM calls WHERE (:state IS NULL OR state = :state)"
             " AND (outcome_unknown OR NOT :outcome_unknown) AND (recovered OR NOT :recovered)"
             f" AND (state IN ('{State.BEING_UNDONE}', '{State.NEEDS_A_PERSON}') OR NOT :undoing_or_escalated)"
+            f" AND (:cause IS NULL OR state = '{State.NEEDS_A_PERSON}')"
             " AND (:tool IS NULL OR matches_tool(tool, :tool))"
             " AND (:whole_word IS NULL"
             " OR call_id IN (SELECT call_id FROM text_matches WHERE is_whole_word >= :whole_word))"

@@ -5,9 +5,10 @@ To find "order 4711", `find_calls` takes three steps:
 1. Scan the events' ids, labels, arguments, results and errors. Matches go into a temporary SQLite index, so memory use
    does not grow with the log.
 2. Pick the newest candidates from the index.
-3. Read their summaries, and filter these by tool and state.
+3. Read their summaries, and filter these by tool, state and cause.
 """
 
+import sys
 from collections.abc import Collection, Iterator
 from difflib import get_close_matches
 from itertools import chain
@@ -16,6 +17,7 @@ from uuid import UUID
 
 from epochfence.audit.archive import LogSource, read_decisions
 from epochfence.audit.outcome_counts import CallIndex, OutcomeFilter
+from epochfence.audit.successors import read_successors
 from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS, read_summaries
 from epochfence.audit.text_matcher import TextMatcher
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange, fetch_offset_bounds
@@ -73,13 +75,14 @@ def find_calls(
     """
     uuid = parse_call_uuid(text)
     uuid_matches = [] if uuid is None else list(_scan_for_uuid(log, uuid, within))
+    read_limit = limit if call_filter.cause is None else sys.maxsize  # only a summary shows the cause
     with CallIndex() as index:
         if text:
             matches = chain(_scan_for_text(log, TextMatcher(text), within), uuid_matches)
-            candidates = _pick_newest_matches(index, log, matches, call_filter, within, limit, anywhere=anywhere)
+            candidates = _pick_newest_matches(index, log, matches, call_filter, within, read_limit, anywhere=anywhere)
         else:
             _index_call_states(index, log, within)
-            candidates = _Candidates(*index.find_newest(call_filter, limit))
+            candidates = _Candidates(*index.find_newest(call_filter, read_limit))
     since_ms = max(0, min((timestamp_ms for _, timestamp_ms in candidates.newest), default=0) - MAX_CLOCK_SKEW_MS)
     call_ids = [call_id for call_id, _ in candidates.newest]
     summaries = list(filter(call_filter.matches, read_summaries(log, call_ids, since_ms)))
@@ -90,7 +93,7 @@ def find_calls(
         require_known_tool(call_filter.tool, read_tool_names(log))
     has_read_all = len(candidates.newest) == candidates.total
     total = len(summaries) if has_read_all else candidates.total
-    return SearchResult(summaries[-limit:], total, candidates.partial_matches)
+    return SearchResult(read_successors(log, summaries[-limit:]), total, candidates.partial_matches)
 
 
 def _pick_newest_matches(

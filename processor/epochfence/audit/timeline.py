@@ -28,6 +28,7 @@ from epochfence.audit.call_history import (
 )
 from epochfence.audit.erasure import is_marked_erased
 from epochfence.audit.render.messages import explain_decision, format_dispatch
+from epochfence.audit.successors import read_successors
 from epochfence.audit.summaries import build_summaries, refresh_rollback_status, without_bodies
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.protocol.conventions.reason_codes import parse_event_reason
@@ -208,7 +209,11 @@ def read_timeline(archive: LogSource, call_id: str, within: TimeRange = ALL_TIME
     a decision is corrupt, and UsageError for an empty time range.
     """
     partition = partition_for_key(call_id.encode(), archive.facts.partition_count)
-    return read_timelines(archive, partition, [call_id], within).get(call_id)
+    timeline = read_timelines(archive, partition, [call_id], within).get(call_id)
+    if timeline is None or timeline.story is None or within.until_ms is not None:
+        return timeline
+    [summary] = read_successors(archive, [timeline.story])
+    return replace(timeline, story=summary)
 
 
 def read_timelines(

@@ -8,10 +8,13 @@ import base64
 import json
 from typing import Any
 
+from epochfence.protocol.conventions.requests import parse_request
 from epochfence.stories.call_view import CallView
 
 _FENCE_METADATA_KEYS = frozenset({"@types", "@unlogged", "@object", "@asked"})
 _PROXY_ENVELOPE_KEYS = frozenset({"arguments", "by", "request"})
+_PROXY_STUB_KEY = b'"epochfence/whole"'  # marks a body that lacks its large values
+_MASK = b"**********"
 
 
 def decode_body(body: bytes | None) -> Any:
@@ -46,6 +49,21 @@ def decode_call_arguments(body: bytes | None) -> Any:
     if not isinstance(value, dict):
         return value
     return {name: argument for name, argument in value.items() if name not in _FENCE_METADATA_KEYS}
+
+
+def list_request_identities(body: bytes | None) -> set[str]:
+    """Return texts of which equal calls of one tool share one. There are none if the log cannot prove equality."""
+    request = parse_request(body)
+    if request.digests:
+        return set(request.global_digests)
+    if not body or _PROXY_STUB_KEY in body or (_MASK in body and not request.hidden):
+        return set()
+    value = decode_body(body)
+    if _is_proxy_envelope(value):  # its other fields differ for each call
+        value = [value.get("environment"), value["arguments"], request.hidden]
+    elif not isinstance(value, dict) or "@types" not in value:  # a planner's call is identified by its id alone
+        return set()
+    return {json.dumps(value, sort_keys=True)}
 
 
 def is_proxied(view: CallView) -> bool:

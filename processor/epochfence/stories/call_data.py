@@ -142,6 +142,9 @@ class CallData:
     lost_arguments: bool = False
     """Whether the processor dropped them on closing the call, as old versions do. An undo needs them."""
 
+    successor: str | None = field(default=None, metadata={"exclude": True})
+    """For an escalated call, the id of a later equal call that succeeded. Only the audit searches for one."""
+
     @property
     def conversation(self) -> str | None:
         """The conversation of the call, or None."""

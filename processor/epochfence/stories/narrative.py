@@ -1,11 +1,12 @@
 """Tells a person what happened to a tool call, claiming only what the log proves.
 
-The text follows the tool's name and has four parts, each "" if it does not apply:
+The text follows the tool's name and has five parts, each "" if it does not apply:
 
     _describe_tool            timed out after 5 s and has not answered.
     _describe_undo            The undo has failed 3 times.
     _describe_effect          An effect may stand.
     _describe_related_calls   Earlier calls that are taken back with it wait for this undo.
+    _describe_successor       A later equal call succeeded, so the effect may exist twice.
 
 Some tools use *forward recovery* instead of an undo: the agent keeps trying to get their answer. Transactions and
 rollbacks are logged as calls too. They run no tool, and only group other calls.
@@ -40,7 +41,7 @@ _TEXT_BY_GROUP_STATE = {
 
 def describe_history(view: CallView) -> str:
     parts = (_describe_tool(view), _describe_undo(view), _describe_effect(view), _describe_related_calls(view))
-    return " ".join(filter(None, parts))
+    return " ".join(filter(None, (*parts, _describe_successor(view))))
 
 
 def _describe_tool(view: CallView) -> str:
@@ -174,6 +175,14 @@ def _describe_related_calls(view: CallView) -> str:
     if is_stuck and view.holds_up_others:
         return "Earlier calls that are taken back with it wait for this undo."
     return ""
+
+
+def _describe_successor(view: CallView) -> str:
+    if view.successor is None:
+        return ""
+    if view.tool_outcome is Outcome.FAILURE:
+        return "A later equal call succeeded."
+    return "A later equal call succeeded, so the effect may exist twice."
 
 
 def is_rolled_back_success(view: CallView) -> bool:

@@ -15,7 +15,9 @@ from epochfence.stories import sentences
 from epochfence.stories.backend_uuid import get_backend_uuid
 from epochfence.stories.bodies import get_call_arguments, get_call_result
 from epochfence.stories.call_view import CallView
+from epochfence.stories.causes import cause_key
 from epochfence.stories.commands import first_command
+from epochfence.stories.states import State
 
 
 class Story(CallView):
@@ -89,6 +91,8 @@ class Story(CallView):
             "uuid": get_backend_uuid(self),
             "arguments": get_call_arguments(self),
             "answer": get_call_result(self),
+            "cause_key": cause_key(self) if self.state is State.NEEDS_A_PERSON else None,
+            "successor": self.successor,
         }
 
     def __str__(self) -> str:

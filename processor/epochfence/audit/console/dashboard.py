@@ -1,6 +1,7 @@
 """The data behind the console's dashboard, kept current in the background so that requests never wait for the log.
 
-One thread tracks the escalated calls, which are waiting for an operator. Another counts the recent calls by outcome.
+One thread tracks the escalated calls, which are waiting for an operator. Another counts the recent calls by outcome,
+and finds the escalated calls' successors. Both of these can take long, and must not delay the list.
 """
 
 import threading
@@ -14,6 +15,7 @@ from epochfence.audit.console.charts import choose_interval_ms
 from epochfence.audit.console.groups import EscalatedGroup, group_escalated, merge_other_problems
 from epochfence.audit.escalated_calls import DecisionTailer, EscalatedCalls
 from epochfence.audit.outcome_counts import CallIndex, Group
+from epochfence.audit.successors import SuccessorIndex, Successors, with_successors
 from epochfence.audit.time_ranges import fetch_offset_for_time
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Logger
@@ -63,6 +65,7 @@ class LogFollower:
         self._escalated: tuple[list[CallSummary], list[EscalatedGroup]] = [], []
         """One tuple, so that a request never sees the calls of one poll with the groups of another."""
         self._counts: DashboardCounts | None = None
+        self._successors: Successors = {}
         self._errors: dict[Callable[[], None], Exception] = {}
         self._last_read_s = time.monotonic()
         self._first_poll_done = threading.Event()
@@ -93,7 +96,7 @@ class LogFollower:
             errors.append(f"it has not answered for more than {_STALE_AFTER_S:.0f} s")
         summaries, groups = self._escalated
         stale_reason = f"The log cannot be read: {errors[0]}" if errors else ""
-        return DashboardSnapshot(summaries, self._counts, stale_reason, groups)
+        return DashboardSnapshot(with_successors(summaries, self._successors), self._counts, stale_reason, groups)
 
     def _supervise(self, work: Callable[[], None]) -> None:
         """Restart `work` after any error. The dashboard shows the error until `work` clears it."""
@@ -127,6 +130,7 @@ class LogFollower:
         topic = source_log.facts.decisions_topic
         offsets = {n: fetch_offset_for_time(source_log.partition(n), topic, since_ms) for n in source_log.partitions}
         tailer = DecisionTailer(source_log, offsets)
+        successors = SuccessorIndex(source_log)
         counted_at_s = float("-inf")
         delay_s = 0.0
         with CallIndex() as index:
@@ -134,6 +138,7 @@ class LogFollower:
                 needs_recount = time.monotonic() - counted_at_s > _EVICTION_INTERVAL_S
                 for decision in tailer.read():
                     index.add(decision)
+                    successors.note(decision)
                     needs_recount = True
                     if self._closed.is_set():
                         return
@@ -142,8 +147,9 @@ class LogFollower:
                     index.evict(wall_clock_ms() - self.window_ms)
                     self._counts = _compute_counts(index)
                     counted_at_s = started_s
-                self._errors.pop(self._follow_counts, None)
                 delay_s = max(_POLL_INTERVAL_S, _RECOUNT_DELAY_FACTOR * (time.monotonic() - started_s))
+                self._successors = successors.update(self._escalated[0])
+                self._errors.pop(self._follow_counts, None)
 
 
 def _compute_counts(index: CallIndex) -> DashboardCounts:

@@ -18,6 +18,7 @@ from epochfence.audit.outcome_counts import OutcomeFilter
 from epochfence.audit.render import timeline
 from epochfence.audit.render.pages import render_page
 from epochfence.audit.search import find_calls
+from epochfence.audit.successors import read_successors
 from epochfence.audit.summaries import read_conversation
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange, parse_time_ms
 from epochfence.audit.timeline import read_timeline
@@ -149,7 +150,7 @@ class PageRenderer:
 
     def render_conversation(self, log: LogSource, query: Query) -> str:
         conversation_id = query.get("id", "")
-        summaries = read_conversation(log, conversation_id, ALL_TIME)
+        summaries = read_successors(log, read_conversation(log, conversation_id, ALL_TIME))
         if not summaries:
             raise NotFoundError(f"no calls found for conversation {conversation_id!r:.300}")
         return self._render_call_list(f"Conversation {conversation_id}", summaries, query, is_conversation=True)

@@ -11,7 +11,9 @@ from typing import Any, NamedTuple
 from epochfence.audit.report import ReportedCallId
 from epochfence.audit.time_ranges import format_timestamp
 from epochfence.stories.bodies import get_call_arguments, get_call_result
+from epochfence.stories.causes import cause_key
 from epochfence.stories.sentences import format_labels
+from epochfence.stories.states import State
 from epochfence.stories.story import CallSummary
 
 
@@ -91,10 +93,8 @@ def iter_summary_fields(
         yield SummaryField("tool", summary.tool)
     if conversation and summary.conversation:
         yield SummaryField("conversation", summary.conversation, FieldKind.CONVERSATION)
-    if summary.outer:
-        yield SummaryField("inside", summary.outer, FieldKind.CALL)
-    if summary.undo_call_id:
-        yield SummaryField("undo", summary.undo_call_id, FieldKind.CALL)
+    related = {"inside": summary.outer, "undo": summary.undo_call_id, "successor": summary.successor}
+    yield from (SummaryField(name, call_id, FieldKind.CALL) for name, call_id in related.items() if call_id)
     if detailed and summary.undoes:
         yield SummaryField("undoes", summary.undoes, FieldKind.CALL)
     if labels := format_labels(summary):
@@ -107,5 +107,7 @@ def iter_summary_fields(
         yield SummaryField("key", summary.idempotency_key)
     if uuid := summary.uuid:
         yield SummaryField("uuid", uuid)
+    if summary.state is State.NEEDS_A_PERSON:
+        yield SummaryField("cause", cause_key(summary))
     if summary.state.is_open and summary.undo_failed_at_ms is not None:
         yield SummaryField("last undo", f"failed {format_timestamp(summary.undo_failed_at_ms)}")

@@ -14,6 +14,7 @@ from epochfence.audit import search
 from epochfence.audit.archive import LogSource
 from epochfence.audit.missing_data import describe_missing_data
 from epochfence.audit.outcome_counts import OutcomeFilter
+from epochfence.audit.successors import read_successors
 from epochfence.audit.summaries import read_conversation
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.cli import _log_options
@@ -63,6 +64,9 @@ def find(
     unresolved: Annotated[
         bool, typer.Option("--unresolved", help="Only calls that are being undone or escalated.")
     ] = False,
+    cause: Annotated[
+        str | None, typer.Option(metavar="KEY", help="Only escalated calls with this cause, such as no-undo.")
+    ] = None,
 ) -> None:
     """Search for calls and show their outcomes.
 
@@ -70,12 +74,14 @@ def find(
     calls. Whole-word matches take precedence, so 4711 then does not find 14711. `'order 4711'`, in quotes, also
     matches `"order": 4711`. A `this_call().uuid` finds its call, with or without dashes.
 
+    An escalated call shows its cause, and its successor if a later equal call succeeded.
+
     TEXT or a filter, such as --tool or --since, is required.
 
     Exits with 1 if nothing matches.
     """
     state = None if outcome is None else parse_state(outcome)
-    call_filter = OutcomeFilter(tool, state, unanswered, finished, unresolved)
+    call_filter = OutcomeFilter(tool, state, unanswered, finished, unresolved, cause)
     if since and text and re.fullmatch(r"\d{4}-\d\d-\d\d \d\d:\d\d(:\d\d)?", f"{since} {text}"):
         raise UsageError(f"--since takes one word with a time zone: write {since}T{text}Z for UTC")
     time_window = parse_time_range(since, until)
@@ -84,7 +90,7 @@ def find(
     has_filter = call_filter != OutcomeFilter() or time_window != ALL_TIME
     if text is None and not has_filter:
         raise UsageError(
-            "give a text, or choose calls by --tool, --outcome, --unresolved, --unanswered, --finished, "
+            "give a text, or choose calls by --tool, --outcome, --cause, --unresolved, --unanswered, --finished, "
             "--since or --until"
         )
     if anywhere and text is None:
@@ -100,6 +106,8 @@ def find(
     warn_of_rejected_successes(log, log_options, {summary.call_id for summary in result.summaries})
     if_empty = "no call matches" if text is None else f"no call matches {text!r:.300}"
     hint = ". Try fewer filters" if has_filter else ". Try a shorter text, or replace it with --since 1h"
+    if cause is not None:
+        hint = ". --cause takes a key such as no-undo. In its place, --outcome needs-a-person prints each call's cause"
     if text and "*" in text:
         hint = ". TEXT is matched literally: leave out wildcards"
     hint = explain_partial_uuid(text or "") + _explain_misplaced(text or "") + hint
@@ -123,7 +131,7 @@ def conversation(
     """
     time_window = parse_time_range(since, until)
     log = _log_options.open_log(bootstrap_servers, prefix, from_dir)
-    summaries = read_conversation(log, name, time_window)
+    summaries = read_successors(log, read_conversation(log, name, time_window))
     log_options = format_current_options(bootstrap_servers, prefix)
     print_summaries(summaries, log_options, as_json=as_json, show_conversation=False)
     warn_of_rejected_successes(log, log_options, {summary.call_id for summary in summaries})
@@ -151,3 +159,5 @@ def _report_totals(
         scope = "" if time_window == ALL_TIME else " in this range"
         raise tag_not_found("call", EpochfenceError(f"{if_empty}{scope}{hint}"))
     notify(format_state_counts(Counter(summary.state for summary in summaries)))
+    if retried_count := sum(summary.successor is not None for summary in summaries):
+        notify(f"a later equal call succeeded for {retried_count:,} of them")

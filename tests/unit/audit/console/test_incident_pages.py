@@ -12,6 +12,8 @@ from epochfence.audit.console.charts import build_time_charts
 from epochfence.audit.console.dashboard import LogFollower
 from epochfence.audit.console.pages import PageRenderer
 from epochfence.audit.escalated_calls import EscalatedCalls
+from epochfence.audit.outcome_counts import OutcomeFilter
+from epochfence.audit.search import find_calls
 from epochfence.protocol.conventions import reason_codes
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories import State
@@ -192,3 +194,10 @@ def test_the_second_chart_shows_the_minutes_of_a_short_outage_in_a_busy_day():
 def test_the_chart_goes_on_until_now_although_no_call_has_come_since():
     (drawn,) = build_time_charts({0: Counter({State.DONE: 1})}, 1_000, 0, HOUR_MS)
     assert drawn.chart.axis_labels_ms == [0, HOUR_MS]
+
+
+@pytest.mark.parametrize("text", ["", "outage"])
+def test_a_search_by_cause_finds_each_group_behind_newer_calls(archive, live, text):
+    groups = live.get_snapshot().groups
+    results = [find_calls(archive, text, OutcomeFilter(group.tool, cause=group.key), limit=2) for group in groups]
+    assert [(found.total, len(found.summaries)) for found in results] == [(60, 2), (12, 2), (5, 2), (3, 2), (2, 2)]
