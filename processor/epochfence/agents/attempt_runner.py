@@ -27,6 +27,7 @@ class BeforeFailedError(Exception):
 
 def serialize_before(tool: FencedTool, value: Any) -> dict[str, Any]:
     """Serialize the value returned by `before`. Raises UsageError if part of it would be omitted from the log."""
+    tool.declared_results.check_old_state(value)
     # `shape` and `type_tag` describe what the JSON lacks to rebuild the Python value.
     json_value, shape, type_tag = tool.form_of_before.serialize(value)
     if has_omitted_fields(shape):

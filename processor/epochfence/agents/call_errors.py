@@ -43,6 +43,7 @@ from epochfence.clients.outcomes import Committed, Failed
 from epochfence.clients.round_trip import CallRefusedError
 from epochfence.clients.tool_errors.classification import classify
 from epochfence.clients.tool_errors.messages import is_withheld, safe_str
+from epochfence.clients.tool_errors.returned_errors import ToolReportedError
 from epochfence.errors import MisplacedError
 from epochfence.log.interface import TooLargeError
 from epochfence.protocol.conventions.reason_codes import sanitize_detail
@@ -96,7 +97,7 @@ class CallErrors:
         inputs = self._waiter.advice_inputs
         if self._caller is Caller.UNFENCED_TOOL:
             # The enclosing tool may pass different arguments on a retry.
-            inputs = replace(inputs, deduplicates_repeats=False)
+            inputs = replace(inputs, deduplicates_repeats=False, allows_resend=False)
         if isinstance(cause, Exception):
             self._invocation.withhold_sensitive_message(cause)
             logs_messages = should_record_messages(self._bridge.runtime.log.connection)
@@ -183,7 +184,7 @@ def _summarize_error(error: BaseException, mask: Callable[[str], str], *, logs_m
 
     The message is the first available of:
 
-    1. the backend's reason for refusing the request, which is always shown, as it is for `no_effect` errors;
+    1. an error that the tool returned, or the backend's reason for refusing the request, which are always shown;
     2. the exception's message, if messages are logged and it cannot hold an unlogged value that `mask` might miss;
     3. the HTTP status.
     """
@@ -191,7 +192,7 @@ def _summarize_error(error: BaseException, mask: Callable[[str], str], *, logs_m
     # An exception group's own message only counts its errors.
     while isinstance(first, BaseExceptionGroup):
         first = first.exceptions[0]
-    message = format_refusal(first)
+    message = safe_str(first) if isinstance(first, ToolReportedError) else format_refusal(first)
     if not message and logs_messages and not is_withheld(error):
         message = safe_str(first)
     if not message and (response := classify(first).response) is not None:

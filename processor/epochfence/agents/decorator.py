@@ -33,6 +33,7 @@ from epochfence.clients.misuse import accepts_arguments, warn_of_argument
 from epochfence.clients.tool_errors.classification import is_refusal
 from epochfence.clients.tool_errors.declaration import NoEffectOption, parse_error_matchers
 from epochfence.clients.tool_errors.error_results import is_error_result
+from epochfence.clients.tool_errors.returned_errors import require_predicate
 from epochfence.clients.tool_errors.user_code import register_calling_package
 from epochfence.errors import UsageError, require_type
 from epochfence.logger import Logger
@@ -83,6 +84,8 @@ def fenced(
     was: str | Iterable[str] = (),
     in_doubt: InDoubt = "undo",
     max_attempts: int | None = None,
+    failed: Callable[[Any], object] | None = None,
+    allow_resend: bool = False,
 ) -> Callable[[Function], Function]: ...
 
 
@@ -112,6 +115,8 @@ def fenced(
     was: str | Iterable[str] = (),
     in_doubt: InDoubt = "undo",
     max_attempts: int | None = None,
+    failed: Callable[[Any], object] | None = None,
+    allow_resend: bool = False,
 ) -> Any:
     """Run a tool's calls through the fence. The function keeps its name, signature and docstring.
 
@@ -122,6 +127,7 @@ def fenced(
       deduplicated for as long as the log retains the call.
     - `no_effect`: exception classes and predicates, such as `is_refusal`, for errors that prove the tool did nothing.
     - `refused`: a predicate for return values that prove the same.
+    - `failed`: a predicate, such as `is_error_result`, for other return values that count as if the tool had raised.
     - `idempotent`: the function is safe to retry, because it sends `this_call().uuid` as an idempotency key.
     - `resource`: returns the names of the data that the call modifies. Calls on the same resource run one at a time.
     - `before`: reads the prior state once the call holds its resources. The undo receives it as `undo.before`.
@@ -133,6 +139,8 @@ def fenced(
     - `in_doubt`: "finish" completes a call that timed out or raised, instead of undoing it, using its late result,
       `lookup`, or a retry if it is `idempotent`. The caller waits up to `max_timeout`.
     - `max_attempts`: the maximum number of attempts per call, including the first. By default only time limits them.
+    - `allow_resend`: lets a model repeat an escalated finishing call. Its first repeat only waits until the request can
+      no longer land, and tells it to check. The next one runs.
 
     Each time may be a timedelta. A number that looks like milliseconds, such as `timeout=30000`, logs a warning.
 
@@ -154,6 +162,9 @@ def fenced(
     key_callback = to_key_function(key)
     callbacks = {"key": key_callback, "resource": resource, "before": before, "refused": refused, "labels": labels}
     _validate_callbacks({"undo": None if undo is UNSET else undo, "lookup": lookup} | callbacks, name)
+    if failed is not None:
+        require_predicate("failed", failed)
+        _require_one_parameter("failed", failed, OPTION_EXAMPLES["failed"])
     timeout_ms = _to_ms("timeout", timeout)
     settle_ms = _to_ms("settle", settle)
     max_timeout_ms = None if max_timeout is None else _to_ms("max_timeout", max_timeout)
@@ -166,6 +177,7 @@ def fenced(
     unlogged_names = frozenset([unlogged] if isinstance(unlogged, str) else unlogged)
     former_names = _parse_former_names(was)
     validate_in_doubt(in_doubt)
+    _validate_resend(allow_resend, in_doubt, has_key=key is not None)
     if max_attempts is not None and (type(max_attempts) is not int or max_attempts < 1):
         raise UsageError(
             f"max_attempts is {max_attempts!r:.40}: it must be an integer of at least 1, or None for no limit. "
@@ -197,6 +209,8 @@ def fenced(
             before=before,
             lookup=lookup,
             refused=refused,
+            failed=failed,
+            allow_resend=allow_resend,
             labels=labels,
             unlogged=unlogged_names,
             given_name=name,
@@ -261,6 +275,15 @@ def _validate_finish_options(undo: object, timeout_ms: int, max_timeout_ms: int 
         )
 
 
+def _validate_resend(allow_resend: object, in_doubt: InDoubt, *, has_key: bool) -> None:
+    if not isinstance(allow_resend, bool):
+        raise UsageError(f"allow_resend is {allow_resend!r:.40}: write allow_resend=True or allow_resend=False")
+    if allow_resend and in_doubt != "finish":
+        raise UsageError('allow_resend=True needs in_doubt="finish". Without it, nothing holds an equal call back')
+    if allow_resend and has_key:
+        raise UsageError("key= promises one effect per key, and allow_resend=True risks a second. Remove one of them")
+
+
 def _parse_former_names(was: Any) -> tuple[str, ...]:
     names: tuple[Any, ...] = tuple(was) if isinstance(was, Iterable) and not isinstance(was, str) else (was,)
     if not all(isinstance(name, str) and name for name in names):
@@ -319,7 +342,7 @@ def _require_one_parameter(option: str, function: Callable[..., Any], example: s
     except ValueError:  # some functions in C have no signature
         return
     except TypeError as error:
-        expected = "the tool's result" if option == "refused" else "a dict of the tool's arguments"
+        expected = "the tool's result" if option in ("refused", "failed") else "a dict of the tool's arguments"
         fix = f". Write {option}={example}"
         if option in ("undo", "lookup"):
             expected = "an epochfence.agents.Undo"

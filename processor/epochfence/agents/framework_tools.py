@@ -23,6 +23,7 @@ from typing import Any
 from epochfence.agents.tool_options import FencedTool, Undo
 from epochfence.agents.undo_signature import check_callback
 from epochfence.clients.function_runner import call_function
+from epochfence.clients.tool_errors.returned_errors import ToolReportedError
 from epochfence.errors import UsageError
 from epochfence.system.annotations import wraps
 from epochfence.system.usage_hints import suggest_name
@@ -48,10 +49,6 @@ FENCED_NAME_KEY = "epochfence_tool"
 
 class ToolRefusedError(Exception):
     """The tool had no effect: the framework rejected its arguments, or `refused` matched the server's error."""
-
-
-class ToolReportedError(Exception):
-    """The tool returned an error, possibly after having an effect."""
 
 
 @dataclass(frozen=True)
@@ -91,15 +88,13 @@ def list_class_names(obj: object) -> list[tuple[str, str]]:
     return [(cls.__module__.partition(".")[0], cls.__name__) for cls in type(obj).__mro__]
 
 
-def _is_refusal(result: Any, tool: FencedTool) -> bool:
-    return tool.refused is not None and bool(tool.refused(result))
-
-
 def raise_unless_refused(error_result: Any, tool: FencedTool) -> None:
     """Raise for a server error that the framework returned as a normal value, so it is not logged as a success."""
     # A refusal is returned as it is. `ToolInvocation` applies `refused` again, and logs it as a definite failure.
-    if not _is_refusal(error_result, tool):
-        raise ToolReportedError(_read_error_text(error_result))
+    if not tool.declared_results.is_refused(error_result):
+        error = ToolReportedError(_read_error_text(error_result))
+        error.result = error_result
+        raise error
 
 
 def _read_error_text(result: Any) -> str:
@@ -117,7 +112,7 @@ def _detect_refusals(options: WrapOptions) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        if _is_error_response(error) and _is_refusal(str(error), options.settings):
+        if _is_error_response(error) and options.settings.declared_results.is_refused(str(error)):
             raise ToolRefusedError(str(error)) from error
         raise
 

@@ -47,7 +47,12 @@ def to_model_tool_call(fence: Fence, request: ToolCallRequest, method: str) -> M
         rebuild=tuple if has_artifact(request.tool) else None,  # a stored (content, artifact) is a JSON list
         turn=partial(langchain_turns.find_turn, request.state, request.runtime.config),
         exclusive_run=langgraph_runs.get_or_create_run_if_exclusive(request.runtime.config),
+        is_error=_is_error_message,
     )
+
+
+def _is_error_message(output: object) -> bool:
+    return isinstance(output, ToolMessage) and output.status == "error"
 
 
 def _build_identity(request: ToolCallRequest) -> CallIdentity:
@@ -97,7 +102,7 @@ def classify_output(output: ToolOutput, request: ToolCallRequest) -> ToolOutput 
     if made_no_fenced_call:  # e.g. the tool asked for approval first, and the user denied it
         for message in _list_tool_messages(output, request):
             message.response_metadata[NO_FENCED_CALL_KEY] = True
-    if isinstance(output, ToolMessage) and output.status == "error":
+    if _is_error_message(output):
         return ErrorAnswer(output)
     return output
 

@@ -42,6 +42,7 @@ from pydantic import BaseModel, TypeAdapter, ValidationError
 from epochfence.agents.adapter import CallIdentity, ErrorAnswer
 from epochfence.agents.adapter_hints import describe_adapter, warn_if_not_fence
 from epochfence.agents.fence import Fence
+from epochfence.agents.framework_tools import list_class_names
 from epochfence.agents.history.missed_calls import Audience
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone, mask_like_server
 from epochfence.agents.mcp_versions import (
@@ -185,6 +186,7 @@ class McpToolRequest:
             undo_if_cancelled=not self.has_idempotency_key,
             refuse_changes=True,  # reusing the key with other arguments is an error
             rebuild=_rebuild_result,
+            is_error=_is_flagged_result,
             conversation=lambda: self.conversation,
         )
 
@@ -293,6 +295,12 @@ def _get_meta_string(meta: Mapping[str, Any] | None, field: str) -> str | None:
     if value is not None and field in (MCP_KEY, MCP_CONVERSATION):
         warn_of_argument(f'"{field}" in a request\'s _meta is not a string, so it is ignored: send "7", not 7')
     return None
+
+
+def _is_flagged_result(value: object) -> bool:
+    """Only the servers' own result classes count. A user's record may have a field `is_error` too."""
+    is_result = isinstance(value, CallToolResult) or ("fastmcp", "ToolResult") in list_class_names(value)
+    return is_result and is_error(value)
 
 
 def _rebuild_result(result: Any) -> Any:

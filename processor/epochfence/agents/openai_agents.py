@@ -207,6 +207,7 @@ def _wrap_tool(
             tool=tool,
             undo_if_cancelled=True,
             turn=lambda: turn,
+            reply=partial(_name_reply, context, context.usage.requests),
             exclusive_run=_find_exclusive_run(context),
         )
         try:
@@ -268,6 +269,11 @@ def _build_identity(context: ToolContext[Any], scope: ConversationGetter | None)
     response_key = f"{hashlib.sha256(digest_input.encode()).hexdigest()} {context.usage.requests}"
     identity = CallIdentity(conversation, response_key, context.tool_call_id)
     return replace(identity, ordinal=_assign_ordinal(context, identity))
+
+
+def _name_reply(context: ToolContext[Any], request_count: int) -> str:
+    turn_ids = _find_turn_ids(context)
+    return json.dumps([context.turn_input, turn_ids and turn_ids.turn, request_count], sort_keys=True, default=repr)
 
 
 _ORDINALS: WeakKeyDictionary[ToolContext[Any], int] = WeakKeyDictionary()

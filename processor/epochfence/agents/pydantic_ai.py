@@ -172,6 +172,7 @@ class FenceCapability(AbstractCapability[Any]):
             tool=tool,
             asks=_REQUESTS_FOR_USER_INPUT,
             rebuild=rebuild_result,
+            reply=lambda: build_identity(ctx, call, is_renamed=False).step,
             earlier=partial(legacy_list_identities, ctx, call, is_renamed=is_renamed),
             conversation=lambda: ctx.conversation_id,
             turn=lambda: find_turn(ctx.messages, self._get_turn_ids(ctx)),

@@ -21,7 +21,7 @@ from epochfence.agents.values.undo_arguments import UndoArguments
 from epochfence.calls import Effect, Tool
 from epochfence.clients.bodies import NoBodyError
 from epochfence.clients.function_runner import NoEffect, call_function, use_dedicated_threads
-from epochfence.clients.lazy_results import reject_lazy_result, to_sync_bool
+from epochfence.clients.lazy_results import reject_lazy_result
 from epochfence.clients.tool_errors.api_hints import suggest_fix
 from epochfence.clients.tool_errors.messages import withhold_message
 from epochfence.errors import UsageError
@@ -38,6 +38,7 @@ def to_runtime_tool(tool: FencedTool, agent_prefix: str) -> Tool:
             raise UsageError("the undo has returned a generator, so nothing has run")
         reject_lazy_result(tool.undo, result)
         warn_if_undo_returned_function(tool, result)
+        _check_result(tool.declared_results.check_undo_result, result, tool, effect)
 
     async def run_lookup(effect: Effect) -> bytes | None:
         assert tool.lookup is not None
@@ -45,7 +46,7 @@ def to_runtime_tool(tool: FencedTool, agent_prefix: str) -> Tool:
         # An undo is given its thread by the runtime.
         with use_dedicated_threads(owner=run_lookup, pre_start_check=effect.check_last):
             answer = await _run_callback(tool.lookup, tool, effect)
-        return None if answer is None else _validate_and_serialize_answer(tool, answer)
+        return None if answer is None else _validate_and_serialize_answer(tool, answer, effect)
 
     return Tool(
         agent_prefix + tool.name,
@@ -60,6 +61,7 @@ def to_runtime_tool(tool: FencedTool, agent_prefix: str) -> Tool:
         in_doubt=tool.in_doubt,
         answer_if_too_large=TOO_LARGE_PAYLOAD,
         max_attempts=tool.max_attempts,
+        allows_resend=tool.allow_resend,
         # A user who sets `settle=` says that the backend may apply a write even after it has answered.
         settles_after_answer=tool.has_settle and tool.settle_ms > 0,
         # `no_effect=is_refusal` opts in to judging errors by their status, even the tool's own `ShopError(status=400)`.
@@ -86,8 +88,7 @@ async def _run_callback(function: Callable[[Undo], Any], tool: FencedTool, effec
     try:
         result = await call_function(function, undo)
     except Exception as error:
-        if tool.has_unlogged or SECRETS_DIGEST_KEY in StoredArguments.parse(effect.arguments).digests:
-            withhold_message(error)  # it may echo an argument that is kept out of the log
+        _withhold_if_sensitive(error, tool, effect)
         if undo.args.decode_error is None:
             if suggest_fix(error) is None:  # the runtime logs a known fix itself
                 warn_of_failed_callback(tool, "undo" if function is tool.undo else "lookup", error)
@@ -97,7 +98,20 @@ async def _run_callback(function: Callable[[Undo], Any], tool: FencedTool, effec
     return result
 
 
-def _validate_and_serialize_answer(tool: FencedTool, answer: Any) -> bytes:
+def _withhold_if_sensitive(error: Exception, tool: FencedTool, effect: Effect) -> None:
+    if tool.has_unlogged or SECRETS_DIGEST_KEY in StoredArguments.parse(effect.arguments).digests:
+        withhold_message(error)  # it may echo an argument that is kept out of the log
+
+
+def _check_result(check: Callable[[Any, bytes], None], result: Any, tool: FencedTool, effect: Effect) -> None:
+    try:
+        check(result, effect.arguments)
+    except Exception as error:
+        _withhold_if_sensitive(error, tool, effect)
+        raise
+
+
+def _validate_and_serialize_answer(tool: FencedTool, answer: Any, effect: Effect) -> bytes:
     """Serialize the answer that a lookup has recovered, as if the tool had returned it.
 
     Raises UsageError for a value that proves nothing, such as `[]` or an opaque query object. Raises NoEffect for one
@@ -108,6 +122,7 @@ def _validate_and_serialize_answer(tool: FencedTool, answer: Any) -> bytes:
         fields, encoded = serialize_lookup_result(tool.parameters.codecs["return"], answer)
     except NoBodyError:
         tool.reject_finding(f"a {type(answer).__name__} without a JSON form")
-    if tool.refused is not None and to_sync_bool(tool.refused(answer)):
+    _check_result(tool.declared_results.check_lookup_result, answer, tool, effect)
+    if tool.declared_results.is_refused(answer):
         raise NoEffect(fields | {RETURNED_FAILURE: True})
     return encoded

@@ -6,6 +6,7 @@ function and translates how it ended. Raising `NoEffect` tells the runtime that 
     The function...                                    The callback...
     returns "booked"                                   returns the JSON {"returned": "booked"}
     returns a value that its `refused` option matches  raises NoEffect with that value
+    returns a value that its `failed` option matches   raises ToolReportedError: the effect is unknown
     raises an error declared in its `no_effect` option raises NoEffect with that error
     raises or returns an interrupt                     raises NoEffect, marked NEEDS_USER_INPUT
     raises anything else                               lets it propagate: the effect is unknown
@@ -39,8 +40,9 @@ from epochfence.agents.values.answers import (
 from epochfence.agents.values.arguments import CallArguments
 from epochfence.calls.run_state import ExecutionContext, ToolExecution
 from epochfence.clients.function_runner import NoEffect, should_record_messages
-from epochfence.clients.lazy_results import await_fully, reject_lazy_result, to_sync_bool
+from epochfence.clients.lazy_results import await_fully, reject_lazy_result
 from epochfence.clients.tool_errors.messages import withhold_message
+from epochfence.clients.tool_errors.returned_errors import build_reported_error
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD
 
@@ -172,21 +174,41 @@ class ToolInvocation:
         self.success_payload = None
         if isinstance(value, self.interrupt_types):
             raise NoEffect({NEEDS_USER_INPUT: True})
+        is_refused = self._is_refused(value)
+        if not is_refused:
+            self._raise_if_failed(value)
         stored, payload = serialize_result(self.result_codec, value)
         if was_awaitable:
             stored, payload = mark_awaited(stored)
         self._warn_if_lossy(value, stored)
-        if self._is_refused(value):
+        if is_refused:
             raise NoEffect(stored | {RETURNED_FAILURE: True})
         self.success_payload = payload
         return payload
 
     def _is_refused(self, value: Any) -> bool:
         try:
-            return self.tool.refused is not None and to_sync_bool(self.tool.refused(value))
+            return self.tool.declared_results.is_refused(value)
         except Exception as error:
             warn_of_failed_callback(self.tool, "refused", error)
             raise
+
+    def _raise_if_failed(self, value: Any) -> None:
+        try:
+            if self._is_error_for_framework(value):
+                raise build_reported_error(value)
+            self.tool.declared_results.check_tool_result(value)
+        except Exception as error:
+            self.return_value = UNSET
+            self.error = error
+            raise
+
+    def _is_error_for_framework(self, value: Any) -> bool:
+        """Whether the model requested this tool, and the framework would show it the value as a failure."""
+        if self.scope is None or not self.scope.is_model_tool_call:
+            return False
+        call = self.scope.model_tool_calls[-1].call
+        return call.tool is self.tool and call.is_error is not None and call.is_error(value)
 
     def _warn_if_lossy(self, value: Any, stored: dict[str, Any]) -> None:
         """Warn if a repeated call, which has only the `stored` JSON, would not get `value` back."""

@@ -7,7 +7,8 @@
         resource=lambda args: args["seat"],    # locked while the tool runs
         before=read_seat,                      # saves the seat's old state, for the undo
         no_effect=SoldOut,                     # nothing was booked if the tool raises this...
-        refused=lambda result: not result.ok,  # ...or if its result says that the backend refused
+        refused=lambda result: result.full,    # ...or if its result says that the backend refused
+        failed=is_error_result,                # any other returned error counts as raised
         unlogged="card",                       # stays out of the log
         was="reserve",                         # what it was called before, so that it inherits those logged calls
     )
@@ -34,6 +35,7 @@ from epochfence.calls.tools import SETTLE_MS, Effect, InDoubt, PersonNeeded
 from epochfence.calls.typed_ledger import parse_json_object
 from epochfence.clients.compensator import CompensationRun
 from epochfence.clients.tool_errors.declaration import ErrorMatcher, NoEffectDeclaration
+from epochfence.clients.tool_errors.returned_errors import ResultDeclaration
 from epochfence.errors import UsageError
 from epochfence.logger import Logger
 from epochfence.wire.call_uuid import HasUuid
@@ -141,6 +143,8 @@ class FencedTool:
 
     Such a wrapper could also run the coroutine itself, and only calling it shows which it does.
     """
+    failed: Callable[[Any], object] | None = None
+    allow_resend: bool = False
 
     @property
     def name(self) -> str:
@@ -171,6 +175,11 @@ class FencedTool:
     def declared_errors(self) -> NoEffectDeclaration:
         """The matcher for the exceptions declared in `no_effect`."""
         return NoEffectDeclaration(self.name, self.no_effect)
+
+    @cached_property
+    def declared_results(self) -> ResultDeclaration:
+        """The judge of the values that the tool and its callbacks return."""
+        return ResultDeclaration(self.name, self.refused, self.failed)
 
     def is_defined_again_by(self, other: "FencedTool") -> bool:
         """Return whether `other` is a new definition of this tool, e.g. after a script or a notebook cell reran.

@@ -18,6 +18,7 @@ If another tool, say `book_trip`, made the request, that parent must also learn 
 """
 
 from collections.abc import Callable
+from dataclasses import replace
 
 from epochfence.calls.admission import Admission
 from epochfence.calls.advice.inputs import load_request_inputs
@@ -125,6 +126,8 @@ class Call:
             # A transaction is logged like a call, but has no tool that the model could be advised to retry.
             if isinstance(outcome, AbortedState) and parse_call_kind(outcome.call_id) != TRANSACTION:
                 self.advice_inputs = await load_request_inputs(self._services, self.request, outcome, execution)
+                if isinstance(runner, RetryLoop) and runner.offers_resend:
+                    self.advice_inputs = replace(self.advice_inputs, offers_resend=True)
             await self._create_recorder().record(call_result)
             return call_result
         raise UsageError(f"{self.request.tool.name} was run {_MAX_RUNS:,} times for one call, without an effect")

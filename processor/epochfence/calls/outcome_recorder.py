@@ -54,6 +54,7 @@ class OutcomeRecorder:
         """Build the entry for a caller that got an interim `outcome`. A cancelled caller got none."""
         request, parent = self.request, self.request.outer
         effect = classify_effect(outcome, self.advice_inputs) if isinstance(outcome, AbortedState) else None
+        offers_resend = self.advice_inputs.offers_resend and not self.is_caller_cancelled
         return InterimReported(
             call_id,
             request.tool.name,
@@ -62,6 +63,7 @@ class OutcomeRecorder:
             metadata=request.note,
             expects_escalation=effect in (ReportedEffect.UNKNOWN, ReportedEffect.ESCALATED),
             says_not_done=effect in NOT_DONE_EFFECTS and not self.is_caller_cancelled,
+            resend_offered_in=request.reply_id if offers_resend else None,
         )
 
     async def append(self, entry: InterimReported | OutcomeReported) -> None:

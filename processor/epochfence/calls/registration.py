@@ -166,6 +166,7 @@ class Registration:
             step=identity.step or None,
             rerun_of=identity.first_id if self._runs.number else None,
             metadata=request.note,
+            reply_id=request.reply_id,
             request_digest=self._compute_request_digest(),
         )
 

@@ -16,6 +16,7 @@ A caller can leave early in three ways. What happens depends on how far its requ
 import asyncio
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -54,6 +55,7 @@ from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.errors import require_type
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.relations import ROLLBACK, TRANSACTION
+from epochfence.protocol.conventions.request_metadata import RequestView
 
 WAIT_TIMEOUT_MS = 120_000
 _TOOL_GRACE_FRACTION = 0.8
@@ -359,7 +361,10 @@ class Calls:
         tool = self._services.open_calls.tools.get(seen.call.tool)
         if tool is None or not isinstance(seen.state, AbortedState):
             return seen
-        return seen._replace(facts=await load_call_inputs(self._services, tool, seen.state))
+        facts = await load_call_inputs(self._services, tool, seen.state)
+        if facts.allows_resend and not RequestView(seen.entry).is_top_level:  # a repeat may not be recognized
+            facts = replace(facts, allows_resend=False)
+        return seen._replace(facts=facts)
 
     async def record_told(self, conversation: str, told: Iterable[conversations.LoggedCall]) -> None:
         """Record that the model was told about these lost or ended calls.

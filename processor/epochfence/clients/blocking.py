@@ -252,6 +252,8 @@ class _GatewayOptions(_DispatchOptions, total=False):
     idempotent: Collection[str]
     unknown_tools: Literal["leave", "fail"]
     no_effect: NoEffectOption | Mapping[str, NoEffectOption]
+    refused: gateway.ResultOption
+    failed: gateway.ResultOption
     compensated_elsewhere: bool
 
 

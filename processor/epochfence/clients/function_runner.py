@@ -2,7 +2,7 @@
 
 `run_tool` maps a tool's behaviour to an outcome:
 
-- SUCCESS if it returns.
+- SUCCESS if it returns, unless `refused` (FAILURE) or `failed` (UNKNOWN) covers the value.
 - FAILURE if it raises NoEffect or an error declared in `no_effect`, so it definitely changed nothing.
 - UNKNOWN after any other error. If a connection breaks after a request, the backend may still have processed it.
 
@@ -30,6 +30,7 @@ from epochfence.clients.lazy_results import await_fully
 from epochfence.clients.token import FenceToken
 from epochfence.clients.tool_errors.declaration import NoEffectDeclaration
 from epochfence.clients.tool_errors.messages import format_log_detail, format_refusal_reason, is_withheld, locate_error
+from epochfence.clients.tool_errors.returned_errors import ResultDeclaration, ToolReportedError
 from epochfence.errors import ClusterError, MisplacedError, PortableError
 from epochfence.logger import Logger
 from epochfence.protocol.conventions.reason_codes import ERROR_PREFIX
@@ -107,11 +108,26 @@ async def run_tool(
     *,
     include_messages: bool = False,
     no_effect: NoEffectDeclaration | None = None,
+    results: ResultDeclaration | None = None,
 ) -> FunctionOutcome:
     """Run a tool and classify its outcome. `include_messages` stores error messages. Raises only CancelledError."""
+    has_returned = False
+
+    def check_result(value: Any) -> None:
+        nonlocal has_returned
+        has_returned = True
+        assert results is not None
+        if results.is_refused(value):
+            raise NoEffect(value)
+        results.check_tool_result(value)
+
+    if results is not None:
+        function = with_result_check(function, check_result)
     payload, error = await run_and_capture(function, run, start_deadline_s=run.deadline_s)
     if error is None:
         return FunctionOutcome(Outcome.SUCCESS, payload or b"")
+    if has_returned:
+        no_effect = None  # it speaks only of what the tool itself has raised
     matches_no_effect = no_effect is not None and no_effect.covers(error)
     is_declared = matches_no_effect or isinstance(error, NoEffect)
     if classify_attempt(error, is_declared_no_effect=is_declared) is AttemptVerdict.NO_EFFECT:
@@ -157,9 +173,13 @@ def warn_unknown_outcome(subject: str, tool: str, call_id: str, error: BaseExcep
         log.warning(message, tool=tool, call_id=call_id, why=str(error), **suggest_result_fix(error))
         return f"no body: {error.given}"
     error_type = type(error).__name__
-    details = {"why": str(error)} if isinstance(error, MisplacedError) else {}
-    message = f"{subject} raised, so its outcome is unknown"
-    log.warning(message, tool=tool, call_id=call_id, error=error_type, **locate_error(error), **details)
+    if isinstance(error, ToolReportedError):
+        message = f"{subject} returned an error, so its outcome is unknown"
+        log.warning(message, tool=tool, call_id=call_id, error=error_type)
+    else:
+        details = {"why": str(error)} if isinstance(error, MisplacedError) else {}
+        message = f"{subject} raised, so its outcome is unknown"
+        log.warning(message, tool=tool, call_id=call_id, error=error_type, **locate_error(error), **details)
     return f"{ERROR_PREFIX}{error_type}"
 
 
@@ -256,6 +276,27 @@ def with_early_slot_release(function: Callable[[Any], Any], slot: ThreadSlot) ->
         return value
 
     return wrapper if needs_thread(function) else function
+
+
+def with_result_check(function: Callable[[Any], Any], check: Callable[[Any], None]) -> Callable[[Any], Any]:
+    """Wrap a function so that `check` sees its result before that is serialized."""
+
+    async def await_and_check(awaitable: Awaitable[Any]) -> Any:
+        value = await await_fully(awaitable)
+        check(value)
+        return value
+
+    async def async_wrapper(argument: Any) -> Any:
+        return await await_and_check(function(argument))
+
+    def sync_wrapper(argument: Any) -> Any:
+        value = function(argument)
+        if inspect.isawaitable(value):
+            return await_and_check(value)
+        check(value)
+        return value
+
+    return sync_wrapper if needs_thread(function) else async_wrapper
 
 
 def _is_task_termination(task: "asyncio.Task[Any] | None", error: BaseException) -> bool:

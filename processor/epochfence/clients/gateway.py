@@ -29,6 +29,7 @@ from epochfence.clients.option_rules import check_options
 from epochfence.clients.round_trip import new_id
 from epochfence.clients.token import FenceToken
 from epochfence.clients.tool_errors.declaration import NoEffectDeclaration, NoEffectOption, parse_error_matchers
+from epochfence.clients.tool_errors.returned_errors import ResultDeclaration, ResultPredicate, require_predicate
 from epochfence.errors import FencedError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import TooLargeError
@@ -47,6 +48,8 @@ JOURNAL_RETENTION_MS = 24 * 3600 * 1000
 _PRUNE_INTERVAL_MS = 3600 * 1000
 _INTERRUPTED_REASON = "never answered"
 
+ResultOption = ResultPredicate | Mapping[str, ResultPredicate] | None
+
 
 class ToolGateway(DispatchLoop):
     """Runs the functions in `tools` for calls addressed to `runner`.
@@ -63,6 +66,8 @@ class ToolGateway(DispatchLoop):
     - `compensated_elsewhere`: suppresses the missing-compensator warning when other processes run the undos.
     - `no_effect`: exception classes and predicates, such as `is_refusal`, for errors that prove that a tool changed
       nothing. These are reported as FAILURE. Pass a dict to set them per tool.
+    - `refused`, `failed`: predicates for errors that a tool returns, or dicts of them by tool. A value that `refused`
+      covers is reported as FAILURE. Any other that `failed` covers, such as `is_error_result`, is reported as UNKNOWN.
 
     Use it as an async context manager, or `run` it until `stop` is called. Raises UsageError for an invalid option.
 
@@ -102,6 +107,8 @@ class ToolGateway(DispatchLoop):
         unknown_tools: Literal["leave", "fail"] = "leave",
         compensated_elsewhere: bool = False,
         no_effect: NoEffectOption | Mapping[str, NoEffectOption] = (),
+        refused: ResultOption = None,
+        failed: ResultOption = None,
     ) -> None:
         check_options(journal=journal, runner=runner, idempotent=idempotent)
         validate_tool_functions(tools)
@@ -110,7 +117,15 @@ class ToolGateway(DispatchLoop):
         if str(unknown_tools) not in ("leave", "fail"):
             warn_of_argument(f"unknown_tools={unknown_tools!r} acts as 'fail': write 'leave' or 'fail'")
         no_effect_by_tool = no_effect if isinstance(no_effect, Mapping) else dict.fromkeys(tools, no_effect)
-        for option, tool_names in {"idempotent": idempotent, "no_effect": no_effect_by_tool}.items():
+        refused_by_tool = _to_predicates_by_tool("refused", refused, tools)
+        failed_by_tool = _to_predicates_by_tool("failed", failed, tools)
+        named_tools = {
+            "idempotent": idempotent,
+            "no_effect": no_effect_by_tool,
+            "refused": refused_by_tool,
+            "failed": failed_by_tool,
+        }
+        for option, tool_names in named_tools.items():
             if missing := sorted(set(tool_names) - set(tools)):
                 if isinstance(tool_names, str):
                     raise UsageError(f"`{option}` takes a list of tool names: write {option}=[{tool_names!r}]")
@@ -118,6 +133,9 @@ class ToolGateway(DispatchLoop):
                 raise UsageError(f"{problem}. Its tools are {list(tools)}")
         self._no_effect = {
             tool: NoEffectDeclaration(tool, parse_error_matchers(no_effect_by_tool.get(tool))) for tool in tools
+        }
+        self._results = {
+            tool: ResultDeclaration(tool, refused_by_tool.get(tool), failed_by_tool.get(tool)) for tool in tools
         }
         super().__init__(connection, name or runner, self._is_for_this_runner, concurrency, concurrency_per_tool)
         require_async_connection(connection)
@@ -224,7 +242,9 @@ class ToolGateway(DispatchLoop):
         include_messages = should_record_messages(self._connection)
         no_effect = self._no_effect.get(open_dispatch.tool)
         function = function or _no_such_tool
-        outcome, payload, reason = await run_tool(function, run, include_messages=include_messages, no_effect=no_effect)
+        outcome, payload, reason = await run_tool(
+            function, run, include_messages=include_messages, no_effect=no_effect, results=self._results.get(run.tool)
+        )
         await self._report_outcome(start, outcome, payload, reason)
 
     def _warn_unknown_tool(self, tool: str) -> None:
@@ -329,6 +349,15 @@ class ToolGateway(DispatchLoop):
             self._start_background_task(self._report_without_payload(start, result))
         else:
             self._settled.append(start)
+
+
+def _to_predicates_by_tool(option: str, given: ResultOption, tools: Collection[str]) -> Mapping[str, ResultPredicate]:
+    if given is None:
+        return {}
+    predicates = given if isinstance(given, Mapping) else dict.fromkeys(tools, given)
+    for predicate in predicates.values():
+        require_predicate(option, predicate)
+    return predicates
 
 
 async def _no_such_tool(run: ToolRun) -> None:

@@ -152,7 +152,7 @@ async def test_within_a_transaction_only_a_key_makes_a_repeat_safe(shop, key):
 async def test_no_retry_is_invited_after_max_attempts(shop):
     chat = await Depot(*[RuntimeError("closed")] * 9).chat(shop, in_doubt="finish", idempotent=True, max_attempts=2)
     text = await chat.call("rent")
-    assert ("closed), and no attempt is left" in text, FORBIDDEN in text) == (True, True)
+    assert ("closed). It will not be sent again" in text, FORBIDDEN in text) == (True, True)
     assert "no effect of it stands. Its retries are used up" in await chat.read_notes(after_s=200)
 
 

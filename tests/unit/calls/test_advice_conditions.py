@@ -53,7 +53,7 @@ def test_a_repeat_is_advised_only_if_it_is_safe_and_wanted(kind, reason, facts, 
         (Compensated("a", 1, 2), "can_undo lookup_found_nothing", "has been checked"),
         (Compensated("a", 1, 2, unsettled=True), "lookup_found_nothing", "It is not known whether"),
         (Kept("a", 1, 2), "", "was given up: it failed (OSError). An operator has decided"),
-        (UnderWay("a", 1, 2, "deadline"), "has_used_all_attempts", "it failed (OSError), and no attempt is left"),
+        (UnderWay("a", 1, 2, "deadline"), "has_used_all_attempts", "it failed (OSError). It will not be sent again"),
         (Compensating("a", 1, 2, "cancelled"), "", "the request was cancelled"),
         (Compensating("a", 1, 2, "operator"), "is_cancelled_by_framework", "an operator has ended it"),
     ],
@@ -70,7 +70,7 @@ def test_a_rollback_is_not_called_done_while_a_late_effect_is_undone():
 @pytest.mark.parametrize(
     ("reason", "lands_ms", "end"),
     [
-        (ERROR, 14_999, "something else."),
+        (ERROR, 14_999, "cannot harm a retry with the same arguments, which waits for it."),
         (ERROR, 15_000, "15 s."),
         (ERROR, 119_001, "120 s."),
         (ERROR, 121_000, "3 minutes."),

@@ -23,6 +23,7 @@ from epochfence.clients.outcomes import (
     Kept,
     UnderWay,
 )
+from epochfence.clients.tool_errors.returned_errors import ToolReportedError
 from epochfence.errors import ClusterError, PortableError
 from epochfence.system.usage_hints import explain_attributes, explain_in_note
 
@@ -117,7 +118,8 @@ def mask_like_server(error: NotDone, server_text: str) -> None:
 
     "book failed (ValueError: secret)" becomes "book failed (ValueError)".
     """
-    if error._error_message not in server_text:
+    is_returned = isinstance(error.__cause__, ToolReportedError)  # a server masks only exceptions
+    if not is_returned and error._error_message not in server_text:
         error.args = (str(error).replace(f": {error._error_message})", ")", 1),)
 
 
@@ -129,7 +131,7 @@ def describe_completion(call_text: str, outcome: object, details: AdviceInputs) 
         return f"{call_text} has ended: an operator has decided that its effect stays. Do not repeat it."
     if isinstance(outcome, Escalated):
         report = f"{call_text} could be neither finished nor undone, and its effect may stand."
-        return f"{report} {FLAGGED} {_DO_NOT_REPEAT}"
+        return f"{report} {FLAGGED} {texts.describe_advice(outcome, details)}"
     advice = _RETRY_IF_STILL_WANTED
     if isinstance(outcome, AbortedState):
         delayed_report_details = replace(details, is_restored=True)  # the user may no longer want a retry

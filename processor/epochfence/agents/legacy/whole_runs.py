@@ -217,6 +217,11 @@ class FrameworkExecution:
             payload[_ANSWER] = answer
         if self.tool.refused is not None and self.tool.refused(self.returned):  # say it returned "sold out"
             raise NoEffect(payload)
+        try:
+            self.tool.declared_results.check_tool_result(self.returned)
+        except Exception as error:
+            self.error = error
+            raise
         return payload
 
     def _build_missing_return_error(self, answer: Any) -> BaseException:

@@ -19,6 +19,12 @@ class _Identity(Protocol):
     __dataclass_fields__: ClassVar[dict[str, Any]]
 
     @property
+    def scope(self) -> str: ...
+
+    @property
+    def step(self) -> str: ...
+
+    @property
     def ordinal(self) -> int: ...
 
     @property
@@ -36,7 +42,7 @@ class CallNumbering:
     """
 
     def __init__(self, identity: Callable[[], _Identity], *, deduplicate: bool) -> None:
-        self._identity = identity
+        self.identity = identity
         self.deduplicate = deduplicate
         self._slots: dict[FenceInterface, StepSlots] = {}
         self._transaction_counts: dict[str, int] = {}
@@ -59,7 +65,7 @@ class CallNumbering:
     def get_slots(self, fence: FenceInterface) -> StepSlots:
         """Return the allocator of this fence's numbered ids. Propagates UsageError from `identity`."""
         if fence not in self._slots:
-            identity = self._identity()
+            identity = self.identity()
             first_id = replace(identity, ordinal=0).call_id if identity.ordinal else identity.call_id
 
             def slot_id(slot: int) -> str:

@@ -85,6 +85,10 @@ class ModelCall:
     """Whether an older release skipped converting `arguments` (say "7" to 7), which affects the deduplication key."""
     exclusive_run: ExclusiveRun | None = None
     """The current agent run, if only a conversation's newest run may start calls."""
+    is_error: Callable[[Any], bool] | None = None
+    """Recognizes a return value that is flagged as an error in the framework's own way. It counts as raised."""
+    reply: Callable[[], str] | None = None
+    """Names the model's reply, if the `scope` and `step` of `identity` differ between the calls of one reply."""
 
 
 @dataclass(frozen=True)
@@ -175,6 +179,15 @@ class CallScope(NamedTuple):
         Each rerun is logged as a separate parent call, whose hash is the salt: step "1" becomes "1 9f2c…".
         """
         return replace(identity, step=f"{identity.step} {self.salt}") if self.salt else identity
+
+    @property
+    def reply_id(self) -> str:
+        """A hash that all calls of one model reply, or of one `step`, have in common. May raise UsageError."""
+        call = self.model_tool_calls[-1].call if self.model_tool_calls else None
+        if call is not None and call.reply is not None:
+            return short_hash(call.reply())
+        identity = self.numbering.identity() if call is None else call.identity()
+        return short_hash(ascii((identity.scope, identity.step)))
 
     @property
     def path(self) -> list[ModelCallRef]:

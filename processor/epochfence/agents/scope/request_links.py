@@ -28,6 +28,8 @@ def link_to_enclosing_calls(
     for model_call in scope.model_tool_calls:  # more than one in a sub-agent
         model_call.request_count += 1
     request.note = _build_note(scope, tool.name, is_requested_by_model=is_requested_by_model)
+    if tool.allow_resend and request.conversation is not None:
+        request.reply_id = scope.reply_id
     # An exclusive agent run may start tools only while it is its conversation's newest. The runtime can check
     # that only if the run was recorded in this fence's log.
     if (agent_run := scope.exclusive_run) and agent_run.has_begun_in(bridge.runtime.log):

@@ -16,6 +16,8 @@ from dataclasses import replace
 from epochfence.calls.advice.rules import AbortedState, AdviceInputs, ErrorSummary
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import OpenedState, has_no_effect, parse_call_kind, to_call_ref
+from epochfence.calls.finishing.opened_call import to_recovery_options
+from epochfence.calls.finishing.rules import needs_resend
 from epochfence.calls.repetition_rules import TAKEN_BACK
 from epochfence.calls.request import Request, Services
 from epochfence.calls.run_state import ExecutionPhase, ToolExecution
@@ -44,7 +46,10 @@ async def load_request_inputs(
     # Only without a key can a repeat be a new call. If this one had a single attempt and no nested calls, the model
     # can see all that it did by checking the backend first.
     can_be_checked = execution is not None and is_standalone(execution)
-    return replace(inputs, deduplicates_repeats=is_deduplicated, is_standalone=can_be_checked)
+    allows_resend = inputs.allows_resend and is_deduplicated
+    return replace(
+        inputs, deduplicates_repeats=is_deduplicated, is_standalone=can_be_checked, allows_resend=allows_resend
+    )
 
 
 async def load_call_inputs(
@@ -63,10 +68,13 @@ async def load_call_inputs(
         lookup_found_nothing = await _has_lookup_ruled_out_effect(call_log, state, attempts)
     except LogError:
         can_undo = lookup_found_nothing = False  # the undo needs the same records, so it will be escalated
+    has_attempts_left = tool.has_attempt_after(attempts.started_count)
+    is_resend_needed = needs_resend(to_recovery_options(tool), attempts.outcome, has_attempts_left=has_attempts_left)
     return AdviceInputs(
         can_undo=can_undo,
+        allows_resend=tool.allows_resend and is_resend_needed,
         lookup_found_nothing=lookup_found_nothing,
-        has_used_all_attempts=uses_forward_recovery and not tool.has_attempt_after(attempts.started_count),
+        has_used_all_attempts=uses_forward_recovery and not has_attempts_left,
         is_rolled_back=attempts.outcome is AttemptOutcome.ROLLED_BACK,  # a rollback stopped the retries
         lands_within_ms=_compute_max_effect_delay_ms(tool, state),
         wait_timeout_ms=services.wait_timeout_ms,

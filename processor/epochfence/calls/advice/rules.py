@@ -8,6 +8,7 @@ Models follow the advice literally, so it forbids only what is unsafe or unwante
    can produce an outcome: the call is still being completed, or the repeat would rerun a tool that had no effect.
 4. Exception to 3: a request that raised an error takes effect within a known time or never. After that, the model
    can check the backend itself. A backend that rejects duplicates needs no check.
+5. With `allow_resend`, the fence keeps that time: the first repeat waits it out, and only the second runs.
 """
 
 from dataclasses import dataclass
@@ -46,6 +47,9 @@ class AdviceInputs:
     """The call is a single attempt without nested calls, and a repeat would be a new request."""
     lookup_found_nothing: bool = False
     """A search of the backend found nothing when no request could take effect any more. The call will close soon."""
+    allows_resend: bool = False
+    offers_resend: bool = False
+    """This request repeats an escalated call that can no longer take effect, so the next repeat will run."""
     has_used_all_attempts: bool = False
     is_rolled_back: bool = False
     """A rollback stopped the call's retries. Its `reason` may still refer to an earlier failure."""
@@ -86,6 +90,8 @@ class Advice(Enum):
     TRY_ANOTHER_WAY = auto()
     REPEAT_UNCHANGED = auto()
     CHECK_FIRST = auto()
+    REPEAT_BEFORE_CHECK = auto()
+    CHECK_NOW = auto()
     DO_NOT_REPEAT = auto()
 
 
@@ -115,6 +121,11 @@ def choose_advice(state: AbortedState, inputs: AdviceInputs) -> Advice:
             return Advice.TRY_ANOTHER_WAY
         return Advice.RETRY_IF_STILL_WANTED if inputs.is_restored else Advice.RETRY
 
+    if inputs.offers_resend:
+        return Advice.CHECK_NOW
+    may_be_retried = effect is ReportedEffect.UNDER_WAY and not inputs.has_used_all_attempts
+    if inputs.allows_resend and not is_unwanted and not may_be_retried and effect is not ReportedEffect.KEPT:
+        return Advice.REPEAT_BEFORE_CHECK
     if is_unwanted or inputs.has_used_all_attempts:
         return Advice.DO_NOT_REPEAT
     if not inputs.deduplicates_repeats:

@@ -38,6 +38,16 @@ ADVICE = {
         "Do not repeat this request blindly, because that could duplicate it. A repeat is safe if the service itself "
         "rejects duplicates, or if a check shows that the effect is missing"  # `describe_advice` adds when to check
     ),
+    Advice.REPEAT_BEFORE_CHECK: (
+        "Do not change this request or do it another way, because that could duplicate it. If it is still wanted, "
+        "repeat it with the same arguments. The first repeat is safe: it only waits until a check of the effect is "
+        "reliable, and tells you how to go on."
+    ),
+    Advice.CHECK_NOW: (
+        "This repeat sent nothing, and the time in which the first request could take effect is over. Check now "
+        "whether it did, or ask the user if there is one. The next call with the same arguments will be sent: make it "
+        "only if the effect is missing, or if a duplicate is harmless or would be rejected."
+    ),
     Advice.DO_NOT_REPEAT: (
         "Do not repeat this request or do it another way, because that could duplicate it. Other work can go on."
     ),
@@ -57,6 +67,7 @@ _EFFECT_MESSAGES = {
     ReportedEffect.KEPT: "An operator has decided that its effect stays.",
 }
 _CHECKED_NO_EFFECT = "It has been checked since, and no effect of it stands."
+_LAST_REQUEST_PENDING = "It will not be sent again, but what was sent may have taken effect or may still do so."
 _CAUSE_MESSAGES = {
     "deadline": "it did not answer in time",
     "cancelled": "the request was cancelled",
@@ -64,6 +75,7 @@ _CAUSE_MESSAGES = {
     "size": "its answer is too large",
     "no body": "its answer cannot be recorded",
 }
+_RETRY_IS_SAFE = "The undo cannot harm a retry with the same arguments, which waits for it."
 _LONG_WAIT_MS = 15_000
 
 
@@ -80,8 +92,8 @@ def describe_failure(tool: str, state: AbortedState, inputs: AdviceInputs, cause
         return f"{tool} was given up: {cause}. {_EFFECT_MESSAGES[effect]}"
     if effect is ReportedEffect.UNDER_WAY and not inputs.has_used_all_attempts:
         return f"{tool} is still under way: so far {cause}. {_EFFECT_MESSAGES[effect]}"
-    if inputs.has_used_all_attempts:
-        cause += ", and no attempt is left"
+    if effect is ReportedEffect.UNDER_WAY:
+        return f"It is not known yet whether {tool} was done: {cause}. {_LAST_REQUEST_PENDING}"
     return f"It is not known whether {tool} was done: {cause}. {_EFFECT_MESSAGES[effect]}"
 
 
@@ -94,7 +106,7 @@ def describe_advice(state: AbortedState, inputs: AdviceInputs) -> str:
     if effect is ReportedEffect.UNDER_WAY:
         return f"{ADVICE[advice]} {NO_FOLLOW_UP}"
     if effect is ReportedEffect.BEING_UNDONE and advice in (Advice.RETRY, Advice.RETRY_IF_STILL_WANTED):
-        return f"{ADVICE[advice]} {_describe_wait(state, inputs)}".rstrip()
+        return f"{ADVICE[advice]} {_describe_wait(state, inputs)}"
     return ADVICE[advice]
 
 
@@ -109,7 +121,13 @@ def describe_rollback(call_name: str, undo_state: object) -> str:
 
 def truncate_after_cause(message: str) -> str:
     """Strip the effect and advice from a nested call's error message, since they do not apply to its parent."""
-    for sentence in (*_EFFECT_MESSAGES.values(), _CHECKED_NO_EFFECT, *ADVICE.values(), RETRY_WHEN_FREE):
+    for sentence in (
+        *_EFFECT_MESSAGES.values(),
+        _CHECKED_NO_EFFECT,
+        _LAST_REQUEST_PENDING,
+        *ADVICE.values(),
+        RETRY_WHEN_FREE,
+    ):
         message = message.partition(f". {sentence}")[0]
     return message
 
@@ -127,15 +145,15 @@ def _describe_cause(state: AbortedState, inputs: AdviceInputs) -> str:
 
 
 def _describe_wait(state: AbortedState, inputs: AdviceInputs) -> str:
-    """A retry waits for the undo, which waits until the first request can no longer land. Say so if it matters."""
+    """A retry waits for the undo, which waits until the first request can no longer land."""
     duration = _format_duration(inputs.lands_within_ms)
     if not state.reason.startswith(ERROR_PREFIX):
         duration += ", or longer if the first request still runs"
-    wait = f"A retry with the same arguments waits for the undo, which can take {duration}."
+    wait = f"{_RETRY_IS_SAFE} That can take {duration}."
     retry_may_time_out = inputs.lands_within_ms > inputs.wait_timeout_ms
     if retry_may_time_out:
         return f"{wait} If it is turned away before then, it has no effect and can be sent again."
-    return wait if inputs.lands_within_ms >= _LONG_WAIT_MS else ""
+    return wait if inputs.lands_within_ms >= _LONG_WAIT_MS else _RETRY_IS_SAFE
 
 
 def _format_duration(duration_ms: int) -> str:

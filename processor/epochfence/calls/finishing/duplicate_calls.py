@@ -7,6 +7,9 @@ reported to the model, though, an identical call is deliberate and must run.
 Before a tool starts, its request is appended to the conversation's *ledger*, a list in the log of requested, abandoned
 and reported calls. `find_original` then searches an index of that list, newest first. In the examples below, A, B and
 C are identical calls that the model made in that order.
+
+With `allow_resend`, an escalated A does not block its request for ever. B waits until A can no longer land, and is told
+to check the backend: that *offer* is in the ledger. If C comes in a later reply, it is a *resend*, and runs.
 """
 
 import asyncio
@@ -18,13 +21,14 @@ from epochfence.calls.finishing.attempt_ledger import read_attempt_outcome
 from epochfence.calls.finishing.attempt_state import LEASE_MARGIN_MS
 from epochfence.calls.finishing.duplicate_index import DuplicateIndex, RequestRecord
 from epochfence.calls.finishing.opened_call import to_recovery_options
-from epochfence.calls.finishing.rules import effect_may_remain
+from epochfence.calls.finishing.rules import RecoveryInputs, effect_may_remain, is_ready_for_resend
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.tools import Tool
 from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.ledgers import LedgerHead
-from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, KeptAnswer, Running
+from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Kept, KeptAnswer, Running
 from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.attempts import Attempts, attempts_ledger
 from epochfence.protocol.conventions.ledgers import CallRequested
 from epochfence.protocol.conventions.no_effect import NoEffectKind
 from epochfence.system.bounded_dict import BoundedDict
@@ -57,6 +61,7 @@ class DuplicateDetector:
         index = await self._refresh_index(conversation, head, request)
         original = (
             await self._find_replacement(index, request, tool, undone_call_id)
+            or await self._find_resend_in_same_reply(index, request, tool)
             or await self._find_latest_abandoned(index, request, tool)
             or await self._find_any_abandoned(index, request, tool)
         )
@@ -78,6 +83,36 @@ class DuplicateDetector:
                 return later.entry
         return None
 
+    async def _find_resend_in_same_reply(
+        self, index: DuplicateIndex, request: CallRequested, tool: Tool
+    ) -> CallRequested | None:
+        """One reply has C twice. A is resent only once, so the second C gets the first one's result."""
+        if not index.resend_offers:
+            return None
+        for earlier in index.abandoned_before(request):
+            resend = index.find_resend(request, earlier.entry.call_id)
+            if resend is None or resend is request or resend.reply_id != request.reply_id:
+                continue
+            if await self._is_ready_for_resend(await self._call_log.fetch_state(earlier.entry.call_id), tool):
+                return resend
+        return None
+
+    async def _is_ready_for_resend(self, state: CallState | None, tool: Tool) -> bool:
+        """Check again, since an operator, a late result or another attempt may have followed the offer."""
+        if not isinstance(state, Escalated) or isinstance(state, Kept):
+            return False
+        attempts = await self._call_log.ledger(attempts_ledger(to_call_ref(state))).fetch_newest_entry()
+        is_running = self._open_calls.is_tool_running(state.call_id)
+        inputs = RecoveryInputs(attempts or Attempts(), self._call_log.now_ms(), is_running_locally=is_running)
+        return is_ready_for_resend(to_recovery_options(tool), inputs)
+
+    async def fetch_first_request(self, conversation: str, call_id: str) -> CallRequested | None:
+        head = await self._call_log.ledger(ledgers.conversation(conversation)).fetch_head()
+        if head is None:
+            return None
+        index = await self._refresh_index(conversation, head, request=None)
+        return index.first_requests.get(call_id)
+
     async def _find_latest_abandoned(
         self, index: DuplicateIndex, request: CallRequested, tool: Tool
     ) -> CallRequested | None:
@@ -92,7 +127,7 @@ class DuplicateDetector:
                 break  # its caller has received the outcome, or is waiting for it in this process
             else:
                 state = await self._wait_while_running(earlier, tool)
-            if await self._is_model_owed_result(state, index, tool):
+            if await self._is_model_owed_result(state, index, request, tool):
                 return earlier.entry
             has_failed_before_start = get_failure_kind(state) in (NoEffectKind.DUPLICATE, NoEffectKind.NOT_STARTED)
             if not has_failed_before_start:
@@ -107,15 +142,18 @@ class DuplicateDetector:
             if await self._is_id_taken_by_other_call(earlier.entry, index, tool):
                 continue
             state = await self._call_log.fetch_state(earlier.entry.call_id)
-            if await self._is_model_owed_result(state, index, tool):
+            if await self._is_model_owed_result(state, index, request, tool):
                 return earlier.entry
         return None
 
-    async def _refresh_index(self, conversation: str, head: LedgerHead, request: CallRequested) -> DuplicateIndex:
+    async def _refresh_index(
+        self, conversation: str, head: LedgerHead, request: CallRequested | None
+    ) -> DuplicateIndex:
         index = self._get_index(conversation, head.incarnation)
         index.last_used_ms = head.now_ms
         self._evict_idle_indexes(head.now_ms)
-        if head.accepted and head.count == index.entry_count + 1:  # accepted: `head` answers the append of `request`
+        # `head` is accepted if it answers the append of `request`.
+        if request is not None and head.accepted and head.count == index.entry_count + 1:
             index.apply(LedgerRecord(head.count, head.now_ms, request))  # the only new entry, so skip the read
         else:
             ledger = self._call_log.ledger(ledgers.conversation(conversation))
@@ -184,9 +222,13 @@ class DuplicateDetector:
             call_id, lambda state: not isinstance(state, Running) or call_id in executions, until_s
         )
 
-    async def _is_model_owed_result(self, state: CallState | None, index: DuplicateIndex, tool: Tool) -> bool:
+    async def _is_model_owed_result(
+        self, state: CallState | None, index: DuplicateIndex, request: CallRequested, tool: Tool
+    ) -> bool:
         """Whether the model has not been told the outcome, and the card is charged or may end up charged."""
         if state is None or state.call_id in index.reported or has_no_effect(state):
+            return False
+        if index.find_resend(request, state.call_id) and await self._is_ready_for_resend(state, tool):
             return False
         if isinstance(state, Committed):  # charged, unless it has been rolled back since
             is_abandoned = isinstance(state, KeptAnswer) or state.call_id in index.abandoned

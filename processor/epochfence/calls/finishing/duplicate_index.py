@@ -39,6 +39,10 @@ class DuplicateIndex:
     """Calls that this process has seen succeed on time since their latest request."""
     key_by_call_id: dict[str, _MatchKey | None] = field(default_factory=dict)
     """None if different requests used the id. That can happen because the entry is written before the id is checked."""
+    first_requests: dict[str, CallRequested] = field(default_factory=dict)
+    """By call_id, for the calls that can have duplicates."""
+    resend_offers: dict[str, tuple[int, str]] = field(default_factory=dict)
+    """call_id -> entry number and reply of the first repeat that was told to check the backend."""
 
     def apply(self, record: LedgerRecord[ConversationEntry]) -> None:
         if record.number <= self.entry_count:
@@ -49,6 +53,8 @@ class DuplicateIndex:
             self._add_request(LedgerRecord(record.number, record.at_ms, entry))
         elif isinstance(entry, InterimReported):
             self.abandoned.setdefault(entry.call_id, record.number)
+            if entry.resend_offered_in is not None:
+                self.resend_offers.setdefault(entry.call_id, (record.number, entry.resend_offered_in))
         elif isinstance(entry, OutcomeReported):
             self.reported.add(entry.call_id)
 
@@ -61,6 +67,7 @@ class DuplicateIndex:
             duplicates = self.requests_by_key.setdefault(key, [])
             self.first_positions.setdefault((key, request.base_id), len(duplicates))
             duplicates.append(record)
+            self.first_requests.setdefault(request.call_id, request)
             self.succeeded.discard(request.call_id)  # if the call has expired from the log, this request reopens it
 
     def has_conflicting_requests(self, call_id: str) -> bool:
@@ -89,6 +96,23 @@ class DuplicateIndex:
         if earlier is None or first is None or earlier.entry.base_id != base_id:
             return False
         return self._was_abandoned_before(earlier.entry.call_id, first)
+
+    def find_resend(self, request: CallRequested, call_id: str) -> CallRequested | None:
+        """Return the first duplicate that has taken up the offer to resend `call_id`, which may be `request` itself.
+
+        Return None if the model made `request` before it could read that offer.
+        """
+        if call_id not in self.resend_offers:
+            return None
+        offer_number, offer_reply = self.resend_offers[call_id]
+        original = self.first_requests[call_id]
+        earlier = list(self.duplicates_before(request))
+        unaware_replies = {None, offer_reply, *(one.entry.reply_id for one in earlier if one.number < offer_number)}
+        first = self._find_first_request(request)
+        if request.reply_id in unaware_replies or (first is not None and first.number < offer_number):
+            return None
+        aware = (one.entry for one in reversed(earlier) if one.entry.reply_id not in unaware_replies)
+        return next((entry for entry in aware if entry.base_id != original.base_id), request)
 
     def _find_first_request(self, request: CallRequested) -> RequestRecord | None:
         key = _to_match_key(request)

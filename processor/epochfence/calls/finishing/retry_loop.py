@@ -76,6 +76,9 @@ class RetryLoop:
         self._state_cache = CallStateCache(call, subscription, services.open_calls)
         self.caller = WaitingCaller(services, request, prerequisites, execution, self._state_cache)
         self._launcher = AttemptLauncher(services, self.caller, call, opening_event, self._state_cache, self._lookups)
+        self._wants_resend = False
+        self.offers_resend = False
+        """Whether the caller is to be told that a check is now conclusive, and that its next equal call will run."""
 
     def start_first_attempt(self, resources_to_lock: list[FreeResource], *, is_start_delayed: bool) -> None:
         """Start the tool. `is_start_delayed` means that the call may have opened well before now."""
@@ -84,9 +87,17 @@ class RetryLoop:
     async def join(self) -> RunOutcome:
         """Wait for a call that another caller opened."""
         await self._launcher.join_existing_call()
+        self._wants_resend = await self._is_repeat_from_later_reply()
         call_log = self._call.call_log
         query = build_state_query(self.execution.call_id, call_log.source, call_log.connection.now_ms())
         return await self.wait(require_known(await self._subscription.submit(query, call_log.answer_timeout_ms)))
+
+    async def _is_repeat_from_later_reply(self) -> bool:
+        request = self.caller.request
+        if request.reply_id is None or request.conversation is None:
+            return False
+        first = await self._services.duplicate_calls.fetch_first_request(request.conversation, self.execution.call_id)
+        return first is not None and first.base_id != request.identity.first_id and first.reply_id != request.reply_id
 
     async def wait(self, state: CallState) -> RunOutcome:
         """Return the call's final state, or its current one once this caller can do nothing more."""
@@ -110,11 +121,34 @@ class RetryLoop:
             if action in (RecoveryAction.CLOSE_NO_EFFECT, RecoveryAction.UNDO) and can_attempts_start:
                 await self._try_to_forbid_attempts(inputs.attempts, action)
                 continue
-            if self._should_give_up(state, action):
+            should_give_up = self._should_give_up(state, action)
+            is_out_of_time = self._loop.time() >= self.caller.deadline_s
+            if (should_give_up or is_out_of_time) and self._needs_resend(state, inputs):
+                self.offers_resend = isinstance(state, Escalated) and rules.is_ready_for_resend(
+                    self._call.options, inputs
+                )
+                if not self.offers_resend and not is_out_of_time:
+                    state = await self._wait_for_resend(state, inputs)
+                    continue
+            if should_give_up:
                 return await self._abort_if_running(state)
-            if self._loop.time() >= self.caller.deadline_s:
+            if is_out_of_time:
                 return _as_under_way(await self._abort_if_running(state))
             state = await self._act_or_wait(state, action, until_ms)
+
+    def _needs_resend(self, state: CallState, inputs: RecoveryInputs) -> bool:
+        if not self._wants_resend or not self.caller.wants_retries or isinstance(state, Compensated):
+            return False
+        has_attempts_left = self._call.tool.has_attempt_after(inputs.attempts.started_count)
+        return rules.needs_resend(self._call.options, inputs.attempts.outcome, has_attempts_left=has_attempts_left)
+
+    async def _wait_for_resend(self, state: CallState, inputs: RecoveryInputs) -> CallState:
+        """Wait until no request can land, and then for the escalation. A late result ends the wait."""
+        if isinstance(state, Running):
+            return await self._abort_if_running(state)
+        ready_at_ms = rules.resend_at_ms(self._call.options, inputs.attempts)
+        until_ms = ready_at_ms if inputs.now_ms < ready_at_ms else None
+        return await self._wait_for_change(state, self._to_loop_time_s(until_ms))
 
     async def _try_to_forbid_attempts(self, attempts: Attempts, action: RecoveryAction) -> None:
         """Store the action as `attempts.outcome`, after which every process takes it and none starts an attempt.

@@ -170,6 +170,22 @@ def effect_may_remain(options: RecoveryOptions, outcome: AttemptOutcome | None) 
     return outcome in (None, AttemptOutcome.KEPT) or (outcome is AttemptOutcome.UNKNOWN and not options.has_undo)
 
 
+def needs_resend(options: RecoveryOptions, outcome: AttemptOutcome | None, *, has_attempts_left: bool) -> bool:
+    """Whether only a new call can repeat an escalated one. A retry with the same idempotency key is safer."""
+    can_retry = options.is_idempotent and has_attempts_left and outcome is None
+    return effect_may_remain(options, outcome) and not can_retry
+
+
+def is_ready_for_resend(options: RecoveryOptions, inputs: RecoveryInputs) -> bool:
+    """Whether a check of the backend is conclusive for an escalated call: nothing runs, and no request can land."""
+    is_in_doubt = inputs.attempts.outcome in (None, AttemptOutcome.UNKNOWN) and not inputs.has_result
+    return is_in_doubt and not inputs.is_running_locally and inputs.now_ms >= resend_at_ms(options, inputs.attempts)
+
+
+def resend_at_ms(options: RecoveryOptions, attempts: Attempts) -> int:
+    return max(attempt_state.settled_at_ms(attempts, options.settle_ms), lease_end_ms(attempts))
+
+
 def can_rerun(options: RecoveryOptions, outcome: AttemptOutcome | None) -> bool:
     """Whether the tool may be called afresh after an aborted call, such as a charge that timed out.
 

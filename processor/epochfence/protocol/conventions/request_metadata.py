@@ -108,6 +108,11 @@ class RequestView(RequestMetadata):
     is_awaited = MetadataKey[bool](IS_AWAITED, default=False)
     """Whether the caller was left awaiting the outcome. Not stored: `CallRequested.to_request_dict` adds it."""
 
+    @property
+    def is_top_level(self) -> bool:
+        """Whether the model or the application made the request itself, and not another tool."""
+        return self.parent_id is None and (not self.is_model_call or self.is_direct)
+
 
 def build_model_call_metadata(path: Sequence[ModelCallRef], tool_depth: int, *, is_direct: bool) -> dict[str, Any]:
     return {"path": [list(model_call) for model_call in path], "direct": is_direct, "inside": tool_depth}

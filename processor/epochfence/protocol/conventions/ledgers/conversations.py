@@ -33,6 +33,8 @@ _RERUN_OF = "first"
 _REQUEST_DIGEST = "target"
 _EXPECTS_ESCALATION = "person"
 _SAYS_NOT_DONE = "not_done"
+_REPLY_ID = "in_reply"
+_RESEND_OFFER = "resend_offer"
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +54,8 @@ class CallRequested(RequestMetadata):
     """Extra JSON keys from an agent framework, such as the model's tool call id. The base class has accessors."""
     request_digest: str | None = None
     """A hash of the arguments, to recognise a later duplicate. None if the call needs no such check."""
+    reply_id: str | None = None
+    """Names the model reply that made the request, if the tool allows a resend."""
 
     @property
     def base_id(self) -> str:
@@ -60,6 +64,7 @@ class CallRequested(RequestMetadata):
     def to_fields(self) -> dict[str, Any]:
         call_fields = {_REQUESTED_ID: self.call_id, "tool": self.tool, _PARENT_ID: self.parent_id, "agent": self.agent}
         identity_fields = {"step": self.step, _RERUN_OF: self.rerun_of, _REQUEST_DIGEST: self.request_digest}
+        identity_fields[_REPLY_ID] = self.reply_id
         return {**drop_none(**call_fields), **self.metadata, **drop_none(**identity_fields)}
 
     def to_request_dict(self, *, has_interim_result: bool) -> dict[str, Any]:
@@ -80,9 +85,12 @@ class InterimReported:
     """Whether the caller was told that the call was, or may be, escalated (handed to an operator)."""
     says_not_done: bool = False
     """Whether the caller was told that the call was not done. A successful undo then needs no report."""
+    resend_offered_in: str | None = None
+    """The reply whose repeat was told to check the backend. An equal request in a later reply is a new call."""
 
     def to_fields(self) -> dict[str, Any]:
         call_fields = {_INTERIM_ID: self.call_id, "tool": self.tool, "agent": self.agent, _PARENT_ID: self.parent_id}
+        call_fields[_RESEND_OFFER] = self.resend_offered_in
         flags = {_EXPECTS_ESCALATION: self.expects_escalation or None, _SAYS_NOT_DONE: self.says_not_done or None}
         return {**self.metadata, **drop_none(**call_fields, **flags)}
 
@@ -137,7 +145,7 @@ ConversationEntry = (
 )
 
 _RESERVED_FIELDS = {_REQUESTED_ID, _INTERIM_ID, "tool", "agent", _PARENT_ID, "step", _RERUN_OF, _REQUEST_DIGEST}
-_RESERVED_FIELDS |= {_EXPECTS_ESCALATION, _SAYS_NOT_DONE}
+_RESERVED_FIELDS |= {_EXPECTS_ESCALATION, _SAYS_NOT_DONE, _REPLY_ID, _RESEND_OFFER}
 
 
 def _parse_conversation_entry(fields: Fields) -> ConversationEntry:
@@ -146,11 +154,12 @@ def _parse_conversation_entry(fields: Fields) -> ConversationEntry:
     metadata = {name: value for name, value in fields.items() if name not in _RESERVED_FIELDS}
     if _REQUESTED_ID in fields:
         step, rerun_of, digest = fields.get("step"), fields.get(_RERUN_OF), fields.get(_REQUEST_DIGEST)
-        return CallRequested(fields[_REQUESTED_ID], fields["tool"], agent, parent_id, step, rerun_of, metadata, digest)
+        call_id, tool, reply_id = fields[_REQUESTED_ID], fields["tool"], fields.get(_REPLY_ID)
+        return CallRequested(call_id, tool, agent, parent_id, step, rerun_of, metadata, digest, reply_id)
     if _INTERIM_ID in fields:
         expects_escalation, says_not_done = fields.get(_EXPECTS_ESCALATION, False), fields.get(_SAYS_NOT_DONE, False)
-        call_id, tool = fields[_INTERIM_ID], fields["tool"]
-        return InterimReported(call_id, tool, agent, parent_id, metadata, expects_escalation, says_not_done)
+        call_id, tool, offer = fields[_INTERIM_ID], fields["tool"], fields.get(_RESEND_OFFER)
+        return InterimReported(call_id, tool, agent, parent_id, metadata, expects_escalation, says_not_done, offer)
     if _REPORTED_ID in fields:
         return OutcomeReported(fields[_REPORTED_ID], agent, fields.get("request"))
     if _ROLLED_BACK_ID in fields:
