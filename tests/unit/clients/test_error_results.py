@@ -56,6 +56,28 @@ TRANSIENT = [
     "Rate limit exceeded",
     "502 Server Error: Bad Gateway for url: http://shop.example/not_found",
     b"Error: status code 507",
+    # `return str(error)`
+    "('Connection aborted.', RemoteDisconnected('Remote end closed connection without response'))",
+    "HTTPSConnectionPool(host='shop.example', port=443): Read timed out. (read timeout=5)",
+    "<urlopen error [Errno 111] Connection refused>",
+    "[Errno 104] Connection reset by peer",
+    "Server disconnected without sending a response.",
+    "timed out",
+    # A response as text
+    {"status": "success", "content": [{"text": "Status Code: 403"}, {"text": "Body: no"}]},
+    "<html>\r\n<head><title>502 Bad Gateway</title></head>",
+    # Other wrappers and phrases of public toolkits
+    [{"error": "Read timed out."}],
+    (False, "Error while executing the action: Read timed out."),
+    {"result": "Error inputting to sheet: Read timed out.", "content": ""},
+    {"successful": False, "message": "ratelimited"},
+    {"status": "failed", "reason": "ratelimited"},
+    {"data": None, "errors": [{"message": "Internal server error"}]},
+    "Function `send` execution timed out, exceeded 5 seconds.",
+    "The request timed out.",
+    "Network error while posting: Connection refused",
+    "Exception occured in method : send. Details - Read timed out.",
+    "Something went wrong while trying to execute the request. Details: Read timed out.",
 ]
 DEFINITE = [
     *(httpx.Response(status) for status in (400, 404, 409, 410)),
@@ -63,6 +85,8 @@ DEFINITE = [
     {"success": False, "error": "already cancelled", "title": "502 Bad Gateway", "timeout": 30},
     {"status": 404, "message": "no rate limit rule has this id"},
     "Error: not found",
+    "Status Code: 404",
+    "[Errno 2] No such file or directory: 'a'",
     "Error: booking 503 not found",
     "Error: seat 503 is free",
     "Error: 500 rows are archived",
@@ -79,6 +103,14 @@ SUCCESSES = [
     ["Error: timeout", "another title"],
     *("errors.csv", "error.log was written", "failed_orders", "512 rows deleted", "502 Bad Gateway"),
     *("Created ticket Build failed: main", "Imported 5, failed: 0", "No error: all is well"),
+    *("Successfully created issue Build failed: main", "Sent mail Login error: again", "Issue created for error: 7"),
+    *("Status Code: 201", "Status: 500 rows were written", "timed out sessions were removed"),
+    "<html><head><title>500 best songs</title>",
+    [{"error": "timeout"}, {"sent": True}],
+    [{"id": 7, "error": "timeout"}],
+    (False, "it existed"),
+    {"id": 7, "status": "failed"},
+    {"imported": 5, "errors": ["row 6: timeout"]},
 ]
 
 

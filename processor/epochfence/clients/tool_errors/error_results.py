@@ -23,16 +23,27 @@ _ERROR_PHRASE = re.compile(
     r"""\W*(
         (
             (database\ |http\ ?|unexpected\ )?error | an?\ (\w+\ ){0,2}(error|exception)\ (has\ )?occurr?ed
-            | (failed|unable)\ to | could\ not | rate\ limit\ (exceeded|reached) | request\ (failed|timed\ out)
+            | (failed|unable)\ to | could\ not | rate\ limit\ (exceeded|reached) | (the\ )?request\ (failed|timed\ out)
+            | something\ went\ wrong | (function\ \S+\ )?execution\ timed\ out
         )(?![\w/=-]|\.\w)                                   # but not "errors.csv" or "error.log"
-        | (?!no\ |(?!unhandled|failed)\w+ed\ )(             # but not "Created ticket Build failed: main"
+        | (?!no\ |(?!unhandled|failed)\w+ed\ )              # but not "Created ticket Build failed: main"
+          (?!(\w+\ ){0,2}(?<!not\ )(successfully|sent|created|added|posted|saved|updated|deleted)\ )(
             ([a-z][\w.]*\ ){0,5}failed(:(?!\ 0\b)|\ with\ )
-            | ([a-z]\w*\ ){0,3}(error|exception)(\ \(?\d+\)?)?:
+            | ([a-z]\w*\ ){0,3}(error|exception)((\ \(?\d+\)?)?:|\ (while|occurr?ed)\b)
         )
         | [\w.]+(?-i:Error|Exception)[:(]
+        # `str` of the errors of requests, httpx, urllib and the operating system:
         | \d{3}\ (client|server)\ error: | (client|server)\ error\ '\d{3}
+        | connection\ (aborted\.'|broken:) | https?connectionpool\( | urlopen\ error | errno\ -?\d+\]
+        | server\ disconnected\ without | remote\ end\ closed | all\ connection\ attempts\ failed
+        | (the\ \w+\ operation\ )?timed\ out\Z
     )""",
     re.IGNORECASE | re.VERBOSE,
+)
+_RESPONSE_AS_TEXT = re.compile(
+    r"(?:status[ _]code: ?|HTTP/[\d.]+ )([45]\d\d)\b"
+    r"|<(?:!doctype|html).*<title>([45]\d\d) (?:bad|gateway|internal|service|too many|forbidden|not found)\b",
+    re.IGNORECASE | re.DOTALL,
 )
 _STATUS_FIELDS = ("status", "status_code", "statusCode", "http_status")
 _REASON_FIELD = re.compile(r"err|message|msg|detail|reason|exception|^code$", re.IGNORECASE)
@@ -65,8 +76,9 @@ def is_error_result(result: object) -> bool:
 
     - an exception, or a response with a status of 400 or above;
     - a mapping, its JSON text or an object with a non-empty `error`, a false `success` or `ok`, `status: "error"`, an
-      HTTP error status and no `id`, or an error as the first text of `content`;
-    - a text that begins with a phrase such as "Error", "Failed to" or "Upload failed:".
+      HTTP error status and no `id`, or an error as the first text of `content` or as `result`;
+    - a text that begins with a phrase such as "Error", "Failed to" or "Upload failed:", or that is the message of
+      an HTTP client's exception.
 
     Write your own predicate for a tool whose successes can look like that, or whose errors do not.
     """
@@ -91,12 +103,19 @@ def read_error_result(value: object, depth: int = 0) -> ErrorResult | None:
         return ErrorResult(f"{type(value).__name__}: {value}", find_status(value))
     if (status := _find_response_status(value)) is not None:
         return ErrorResult(find_text(value, "_content _body"), status) if status >= 400 else None
-    if type(value) is tuple and len(value) == 2:  # LangChain's content and artifact
-        return read_error_result(value[0], depth + 1)
+    if type(value) is tuple and len(value) == 2:  # a flag and a message, or LangChain's content and artifact
+        return read_error_result(value[1] if value[0] is False else value[0], depth + 1)
     if isinstance(value, list):
-        is_content = bool(value) and _get_fields(value[0]).get("type") == "text"
-        return read_error_result(_find_first_text(value), depth + 1) if is_content else None
+        return _read_list(value, depth)
     return _read_fields(_get_fields(value), depth)
+
+
+def _read_list(items: list[Any], depth: int) -> ErrorResult | None:
+    """Read content blocks, or the `[{"error": …}]` of a tool that must return a list."""
+    first = _get_fields(items[0]) if items else {}
+    if first.get("type") == "text":
+        return read_error_result(_find_first_text(items), depth + 1)
+    return _read_fields(first, depth) if len(items) == 1 and list(first) == ["error"] else None
 
 
 def _find_response_status(value: object) -> int | None:
@@ -113,12 +132,14 @@ def _read_text(text: str, depth: int) -> ErrorResult | None:
     if head.startswith(("{'", "[{'", "['")):  # `str` of a dict or a list
         with suppress(ValueError, TypeError, SyntaxError, RecursionError, MemoryError):
             return read_error_result(ast.literal_eval(text[:_MAX_LITERAL_CHARS]), depth + 1)
+    if response := _RESPONSE_AS_TEXT.match(head):
+        return ErrorResult(text, int(response[1] or response[2]))
     return ErrorResult(text) if _ERROR_PHRASE.match(head) else None
 
 
 def _read_fields(fields: Mapping[Any, Any], depth: int) -> ErrorResult | None:
     status = _find_error_status(fields)
-    content = _find_first_text(fields.get("content"))
+    content = _find_first_text(fields.get("content")) or _find_first_text([fields.get("result")])
     if not _has_error_flag(fields):
         if "id" in fields and "tool_call_id" not in fields:
             return None  # a record, whose status and content are data
@@ -132,14 +153,17 @@ def _read_fields(fields: Mapping[Any, Any], depth: int) -> ErrorResult | None:
 
 
 def _has_error_flag(fields: Mapping[Any, Any]) -> bool:
-    if fields.get("success") is False or fields.get("ok") is False:
+    if any(fields.get(name) is False for name in ("success", "successful", "ok")):
         return True
     if fields.get("isError") is True or fields.get("is_error") is True:
         return True
     status = fields.get("status")
-    if isinstance(status, str) and status.lower() == "error":
+    error_states = ("error",) if "id" in fields else ("error", "failed", "failure")
+    if isinstance(status, str) and status.lower() in error_states:
         return True
     error = fields.get("error")
+    if fields.get("data") is None and all(name in ("errors", "data", "extensions") for name in fields):  # GraphQL
+        error = fields.get("errors")
     if error is None:
         return False
     return bool(error if isinstance(error, str | int | list | BaseException) else _get_fields(error))
