@@ -42,11 +42,12 @@ def test_the_predicate_covers_a_missing_repository_and_the_sdk_sends_once(serve,
 
 
 def test_only_the_named_error_in_an_answer_is_a_refusal(serve, call):
-    invalid = {"errors": ["invalid_address"]}
-    serve(answer(200, invalid), answer(200, {"id": 1}), answer(200, {"errors": ["internal"]}))
+    invalid = {"error": "invalid_address"}
+    serve(answer(200, invalid), answer(200, {"id": 1}), answer(200, {"error": "internal"}), "cut")
     assert [call("repeated", "order_pickup", "depot") for _ in range(3)] == [invalid, {"id": 1}, {"id": 1}]
-    with pytest.raises(NotDone, match="not known"):
-        call("failed", "order_pickup", "depot")
+    for conversation in ("failed", "lost"):
+        with pytest.raises(NotDone, match="not known"):
+            call(conversation, "order_pickup", "depot")
 
 
 @pytest.mark.parametrize("fault", [answer(429), answer(404), "cut"])
