@@ -88,10 +88,14 @@ def list_class_names(obj: object) -> list[tuple[str, str]]:
     return [(cls.__module__.partition(".")[0], cls.__name__) for cls in type(obj).__mro__]
 
 
+def _is_refusal(result: Any, tool: FencedTool) -> bool:
+    return tool.refused is not None and bool(tool.refused(result))
+
+
 def raise_unless_refused(error_result: Any, tool: FencedTool) -> None:
     """Raise for a server error that the framework returned as a normal value, so it is not logged as a success."""
     # A refusal is returned as it is. `ToolInvocation` applies `refused` again, and logs it as a definite failure.
-    if not tool.declared_results.is_refused(error_result):
+    if not _is_refusal(error_result, tool):
         error = ToolReportedError(_read_error_text(error_result))
         error.result = error_result
         raise error
@@ -112,7 +116,7 @@ def _detect_refusals(options: WrapOptions) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        if _is_error_response(error) and options.settings.declared_results.is_refused(str(error)):
+        if _is_error_response(error) and _is_refusal(str(error), options.settings):
             raise ToolRefusedError(str(error)) from error
         raise
 

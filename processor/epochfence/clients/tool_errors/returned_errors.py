@@ -54,7 +54,7 @@ def _describe(result: Any) -> str:
 def require_predicate(option: str, predicate: object) -> None:
     is_exception_class = isinstance(predicate, type) and issubclass(predicate, BaseException)
     if not callable(predicate) or is_exception_class or inspect.iscoroutinefunction(predicate):
-        raise UsageError(f"{option} is {predicate!r:.60}: it must be a plain function that tests the tool's result")
+        raise UsageError(f"{option} is {predicate!r:.60}: it must be a plain function. Write {option}=lambda result: …")
 
 
 class ResultDeclaration:
