@@ -21,7 +21,7 @@ import requests
 import trustme
 from aiohttp import web
 
-from epochfence.agents import fenced, is_refusal, this_call
+from epochfence.agents import fenced, is_error_result, is_refusal, this_call
 from epochfence.testing import ProbeCheck, probe, probe_blocking
 from tests.support.recipes.backends import AWS_VARIABLES, smtp_mail
 from tests.support.recipes.network import serving
@@ -31,6 +31,7 @@ PATIENT = {"timeout": 3600, "settle": 3600}
 """A probe that waited for these would exceed the limit of the test."""
 QUICK = {"timeout": 0.05, "settle": 0.02}
 DOUBLED = "is lost: the tool succeeds, and the effect is not that of one call"
+MISSING = "its effect is missing"
 HIDDEN = "the call is declared to have no effect"
 
 
@@ -150,7 +151,7 @@ def test_each_http_client_is_reached_and_stays_usable(any_api, name, habit):
     assert_verdict(report, *HABITS[habit])
     assert not any_api.notes
     if report.ok:
-        assert f"faults played: {6 if habit == 'reads first' else 3}." in report
+        assert f"faults played: {15 if habit == 'reads first' else 10}." in report
 
 
 # ---- SDKs with their default retries --------------------------------------------------------------------------------
@@ -337,7 +338,7 @@ def test_a_tool_that_retries_for_ever_passes_without_its_backoff(api, client):
     def write() -> str:
         while True:
             try:
-                return client.post("/notes", headers={"Idempotency-Key": this_call().uuid}).text
+                return client.post("/notes", headers={"Idempotency-Key": this_call().uuid}).raise_for_status().text
             except httpx.TransportError as error:
                 time.sleep(3600 if isinstance(error, httpx.ConnectError) else 0)
 
@@ -361,6 +362,8 @@ def test_a_value_that_the_healthy_calls_share_by_chance_is_no_finding(api, clien
         try:
             client.post("/notes")
         except httpx.TransportError:
+            if not api.notes:
+                raise
             minute[0] += 1
         for note in api.notes.values():
             note["minute"] = minute[0]
@@ -379,7 +382,189 @@ def test_inner_calls_are_left_to_their_own_probe(api, client):
 
     report = probed(ship, api.notes, in_doubt="finish", idempotent=True)
     assert_verdict(report)
-    assert "faults played: 3." in report
+    assert "faults played: 6." in report
+
+
+# ---- errors that are returned or swallowed --------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("caught", "returned", "options", "words", "fix"),
+    [
+        (Exception, "Error: sorry", {}, ["is lost", "hides its effect"], "failed=is_error_result"),
+        (Exception, {"success": False}, {"failed": lambda _: False}, ["hides its effect"], "failed=is_error_result"),
+        (Exception, "sorry", {"failed": is_error_result}, [MISSING], "failed=lambda"),
+        (Exception, None, {}, [MISSING], "failed=lambda"),
+        (httpx.ConnectError, "Error: down", {}, ["from the start", MISSING], "failed=is_error_result"),
+        (httpx.HTTPStatusError, "Error: sorry", {}, ["502", "hides its effect"], "failed=is_error_result"),
+        (httpx.HTTPStatusError, "Error: sorry", {"refused": is_error_result}, ["502", HIDDEN], "failed="),
+        (Exception, "Error: sorry", {"failed": is_error_result, "no_effect": Exception}, [], ""),
+        (Exception, None, {"failed": lambda result: result is None}, [], ""),
+        (httpx.ConnectError, "Error: down", {"refused": is_error_result}, [], ""),
+    ],
+)
+def test_a_tool_that_returns_from_an_except_needs_a_declaration(api, client, caught, returned, options, words, fix):
+    def write():
+        try:
+            return client.post(api.url).raise_for_status().json()
+        except caught:
+            return returned
+
+    report = probed(write, api.notes, **options)
+    assert_verdict(report, *words)
+    assert all(fix in finding.fix for finding in report.findings)
+
+
+@pytest.mark.parametrize("framework", ["langchain", "mcp"])
+def test_an_error_that_the_framework_flags_needs_no_declaration(api, client, framework):
+    from langchain_core.messages import ToolMessage
+    from mcp.types import CallToolResult
+
+    def write():
+        with suppress(httpx.HTTPError):
+            return client.post("/notes").raise_for_status().text
+        if framework == "mcp":
+            return CallToolResult(content=[], is_error=True)
+        return ToolMessage("sorry", tool_call_id="a", status="error")
+
+    assert_verdict(probed(write, api.notes))
+
+
+def test_a_thread_that_the_tool_starts_is_reached(api, client):
+    def write() -> None:
+        thread = threading.Thread(target=post)
+        thread.start()
+        thread.join()
+
+    def post():
+        with suppress(httpx.HTTPError):
+            client.post("/notes")
+
+    assert_verdict(probed(write, api.notes), MISSING)
+
+
+@pytest.mark.parametrize(("options", "words"), [({}, ["hides its effect"]), ({"failed": lambda _: False}, [])])
+def test_the_author_can_accept_an_error_of_a_step_after_the_write(api, client, options, words):
+    def write() -> dict:
+        note = client.post("/notes").raise_for_status().json()
+        with suppress(httpx.HTTPError):
+            return note | {"count": len(client.get("/").json())}
+        return note | {"error": "the notes could not be counted"}
+
+    assert_verdict(probed(write, api.notes, **options), *words)
+
+
+def test_a_success_that_looks_like_an_error_is_no_finding(api, client):
+    def write() -> str:
+        client.post("/notes").raise_for_status()
+        return "Error report 7 is filed"
+
+    assert_verdict(probed(write, api.notes))
+
+
+def test_a_retry_that_returns_an_error_hides_the_first_effect():
+    notes = set()
+
+    def write() -> str:
+        result = "Error: it exists" if this_call().uuid in notes else "written"
+        notes.add(this_call().uuid)
+        return result
+
+    assert probed(write, notes, idempotent=True).failed == [ProbeCheck.ONE_EFFECT_PER_KEY]
+
+
+@pytest.mark.parametrize(
+    ("swallows", "returned", "words"),
+    [
+        ("DELETE", False, ["exchange 1 (DELETE", "the undo returned"]),
+        ("DELETE", "Error: sorry", ["the undo returned"]),
+        ("GET", None, ["exchange 1 (GET", "the undo returned"]),
+        ("GET DELETE", "Error: connection reset", []),
+        ("HEAD", None, []),
+    ],
+)
+def test_an_undo_must_not_swallow_a_broken_connection(api, client, swallows, returned, words):
+    def write() -> str:  # only the undo uses the network
+        api.notes[this_call().uuid] = {"path": "/", "call": this_call().uuid}
+        return "written"
+
+    def delete(undo):
+        for method in ("DELETE", "HEAD") if undo.result else ("GET", "DELETE"):
+            try:
+                client.request(method, "/", headers={"Call": undo.uuid})
+            except httpx.TransportError:
+                if method not in swallows:
+                    raise
+                return returned
+        return True
+
+    report = probe_blocking(fenced(undo=delete, **QUICK)(write), {}, observe=api.notes.copy, limit=60)
+    assert_verdict(report, *words)
+    assert all("Add `raise`" in finding.fix for finding in report.findings)
+    assert not api.notes
+
+
+@pytest.mark.parametrize(("parts", "words"), [(["order", "label"], ["the undo's retry"]), (["label", "order"], [])])
+def test_an_undo_that_stops_between_two_requests_must_resume(api, client, parts, words):
+    def ship() -> None:
+        for part in ("order", "label"):
+            client.post("/", headers={"Call": this_call().uuid + part})
+
+    def delete(undo):
+        if api.keys_of(undo.uuid + "order"):
+            for part in parts:
+                client.delete("/", headers={"Call": undo.uuid + part})
+
+    assert_verdict(probed(ship, api.notes, undo=delete), *words)
+
+
+def test_an_undo_that_swallows_only_a_refused_connection_is_found(api, client):
+    def write() -> None:
+        client.post("/", headers={"Call": this_call().uuid})
+
+    def delete(undo):
+        with suppress(httpx.ConnectError):
+            client.delete("/", headers={"Call": undo.uuid})
+
+    assert_verdict(probed(write, api.notes, undo=delete), "from the start: the undo returned")
+
+
+def test_a_kept_connection_of_the_undo_is_left_alone():
+    notes = set()
+
+    def write() -> None:
+        notes.add(this_call().uuid)
+
+    def delete(undo):
+        relay.noop()
+        notes.discard(undo.uuid)
+
+    with smtp_mail() as backend, smtplib.SMTP(*backend.proxy.upstream, "localhost") as relay:
+        report = probed(write, notes, undo=delete)
+    assert report.ok, report
+    assert any("was not broken" in note for note in report.notes)
+
+
+@pytest.mark.parametrize(
+    ("returned", "options", "words"),
+    [
+        (None, {}, ["lookup reports an effect as absent"]),
+        ("Error: sorry", {}, ["lookup finds a call that never"]),
+        ("Error: sorry", {"failed": is_error_result}, []),
+        ("Error: connection reset", {}, []),
+    ],
+)
+def test_a_lookup_must_not_guess_after_a_broken_connection(api, client, returned, options, words):
+    def write() -> str:
+        client.post("/notes", headers={"Call": this_call().uuid})
+        return "written"
+
+    def find(call):
+        with suppress(httpx.TransportError):
+            return "written" if call.uuid in client.get("/").text else None
+        return returned
+
+    assert_verdict(probed(write, api.notes, lookup=find, **options), *words)
 
 
 # ---- the rest of the process ----------------------------------------------------------------------------------------
@@ -424,7 +609,7 @@ def test_a_server_on_the_same_event_loop_can_make_requests_of_its_own(api):
 
         @fenced(undo=None, no_effect=is_refusal, **PATIENT)
         async def write() -> str:
-            async with session.post(f"http://127.0.0.1:{runner.addresses[0][1]}") as response:
+            async with session.post(f"http://127.0.0.1:{runner.addresses[0][1]}", raise_for_status=True) as response:
                 return await response.text()
 
         runner = web.ServerRunner(web.Server(forward))
@@ -437,7 +622,7 @@ def test_a_server_on_the_same_event_loop_can_make_requests_of_its_own(api):
 
     report = asyncio.run(main())
     assert_verdict(report)
-    assert "faults played: 3." in report
+    assert "faults played: 6." in report
 
 
 @pytest.mark.parametrize(("options", "reason", "calls"), [({"network": False}, "network=False", 1), ({}, "reset=", 2)])

@@ -94,12 +94,20 @@ DELAYED_EFFECT_NOTE = (
     "the effect appears after the response, and an undo in between misses it. An aborted call is undone again after "
     "settle, but a rollback runs the undo only once: let the undo cancel a pending job, or raise until it has ended"
 )
+RETURNED_REFUSAL_FIX = (
+    "Add refused=lambda result: … to @fenced, for the results that prove that nothing was written. Add "
+    "failed=is_error_result for the tool's other errors. If its result does not show the refusal, let it raise."
+)
+REJECTED_RETRY_FIX = (
+    "Add failed=is_error_result to @fenced, and a lookup that finds the first answer. If this result is a success, add "
+    "failed=lambda _: False."
+)
 DECLINED_REQUEST_FIX = (
     "Let lookup return None for the record of a declined request, or declare the refusal with no_effect=."
 )
 
 COVERAGE_NOTE = (
-    "Not reached: drivers with I/O in C (such as psycopg, sqlite3, gRPC and uvloop), subprocesses, background threads "
+    "Not reached: drivers with I/O in C (such as psycopg, sqlite3, gRPC and uvloop), subprocesses, long-lived threads "
     "and inner fenced calls"
 )
 VARYING_NUMBERS_NOTE = (
@@ -115,10 +123,31 @@ SDK_RETRY_FIX = (
     "retry_handlers=[], redis-py: retry=Retry(NoBackoff(), 0), PyGithub: retry=None, boto3: total_max_attempts=1), or "
     "send this_call().uuid as an idempotency key. If a part is missing, let the tool raise the error that it catches."
 )
+RETURNED_ERROR_FIX = (
+    "Add failed=is_error_result to @fenced, or extend your own failed=, so that this result leaves the call in doubt. "
+    "Do not put it into refused=: the request may have arrived."
+)
+SWALLOWED_ERROR_FIX = (
+    "Let the tool raise the error that it catches. Or, if only a failure has this result, add failed=lambda result: … "
+    "to @fenced, with a condition that tells it from a success."
+)
+SWALLOWED_UNDO_ERROR_FIX = (
+    "The fence would report the call as undone. Add `raise` to the undo's except block, or, if it calls a tool that "
+    "returns its errors, `if is_error_result(result): raise RuntimeError(result)`. Ignore only the error that says "
+    "that the effect is already gone."
+)
+INTERRUPTED_UNDO_FIX = (
+    "An undo can stop between two requests. Let it remove each part of the effect, also if other parts are gone, and "
+    "remove last what leads to the others. Its client must reconnect after a broken connection."
+)
+SWALLOWED_LOOKUP_ERROR_FIX = (
+    "A lookup that cannot tell must raise. Add `raise` to its except block. If it calls a tool that returns its "
+    "errors, add `if is_error_result(result): raise RuntimeError(result)`."
+)
 FALSE_REFUSAL_FIX = (
     "The failed request was not the first: the SDK has reconnected for a retry, or the tool polls or reads back after "
     "its write. Turn the SDK's retries off. Declare no_effect=is_refusal only if the write is the last request, and "
-    "never let no_effect= or refused= cover a broken connection."
+    "never let no_effect= or refused= cover a broken connection or a 5xx: such a result belongs in failed=."
 )
 FENCE_RETRY_FIX = (
     "The fence retries the whole tool. Give each of its writes an idempotency key, such as "

@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any
 
 from epochfence.agents.attempt_runner import serialize_before
+from epochfence.agents.framework_tools import list_class_names
 from epochfence.agents.identity.call_identity import list_key_call_ids
 from epochfence.agents.runtime_tools import to_runtime_tool
 from epochfence.agents.tool_options import UNSET, FencedTool
@@ -27,6 +28,7 @@ from epochfence.clients.compensator import CompensationRun
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.lazy_results import await_fully, reject_lazy_result
 from epochfence.clients.token import FenceToken
+from epochfence.clients.tool_errors.returned_errors import build_reported_error
 from epochfence.errors import MisplacedError
 from epochfence.system.event_loops import find_running_loop
 from epochfence.testing.direct_calls import DirectCall, PassThroughFence
@@ -139,22 +141,27 @@ class ProbedCall:
                 if is_lazy and not self._result_codec.is_annotated:
                     self.return_value = list(self.return_value)
             reject_lazy_result(self.tool.function, self.return_value)  # rejects, say, a coroutine that was not awaited
-            self.declares_no_effect = self.tool.refused is not None and bool(self.tool.refused(self.return_value))
-            if not self.declares_no_effect:
+            self.declares_no_effect = self.tool.declared_results.is_refused(self.return_value)
+            if self.declares_no_effect:
+                return
+            if _is_flagged_error(self.return_value) or self.tool.declared_results.is_failed(self.return_value):
+                self.error = build_reported_error(self.return_value)
+            else:
                 _, self.stored_result = serialize_result(self._result_codec, self.return_value)
         except Exception as error:  # noqa: BLE001 - the scenario inspects it
             self.error = error
             self.declares_no_effect = self.tool.declared_errors.covers(error)
 
-    async def look_up(self) -> bytes | None:
+    async def look_up(self, traffic: Traffic | None = None) -> bytes | None:
         """Run the tool's lookup. Return the serialized result, or None if it finds no effect."""
         assert self._runtime_tool.lookup is not None
         try:
-            return await self._runtime_tool.lookup(self._build_callback_input(result=None))
+            with attribute_sends_to(traffic):
+                return await self._runtime_tool.lookup(self._build_callback_input(result=None))
         except NoEffect:
             return None
 
-    async def undo(self, *, with_result: bool) -> None:
+    async def undo(self, *, with_result: bool, traffic: Traffic | None = None) -> None:
         """Undo the nested calls and then this one. As in production, fall back to the lookup if there is no result."""
         await self.undo_nested_calls(with_result=with_result)
         if self._runtime_tool.undo is None:
@@ -164,7 +171,8 @@ class ProbedCall:
         if result is None and self._runtime_tool.lookup is not None:
             with suppress(Exception):
                 result = await self.look_up()
-        await self._runtime_tool.undo(self._build_callback_input(result))
+        with attribute_sends_to(traffic):
+            await self._runtime_tool.undo(self._build_callback_input(result))
         self._keyed_calls.pop(self._keyed_call_id, None)
 
     async def undo_nested_calls(self, *, with_result: bool) -> None:
@@ -248,6 +256,16 @@ class _NestedCallInterceptor(PassThroughFence):
         if tool.wraps_coroutine_function and nested.returned_awaitable:
             return await_fully(nested.get_result())  # already awaited, so wrap the value in a coroutine again
         return nested.get_result()
+
+
+def _is_flagged_error(value: Any) -> bool:
+    """Whether this is a framework's own error result, which its adapter treats as failed without a declaration."""
+    classes = set(list_class_names(value))
+    if ("langchain_core", "ToolMessage") in classes:
+        return bool(value.status == "error")
+    if classes & {("mcp", "CallToolResult"), ("mcp_types", "CallToolResult"), ("fastmcp", "ToolResult")}:
+        return any(vars(value).get(flag) for flag in ("is_error", "isError"))
+    return False
 
 
 def _with_nonblocking_callbacks(tool: FencedTool) -> FencedTool:

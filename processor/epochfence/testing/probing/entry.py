@@ -62,7 +62,8 @@ async def probe(
     - `other`: for a tool with `key`, overrides for `arguments` that produce a different key.
     - `context`: for a tool object: LangChain's config, OpenAI's context, Pydantic AI's deps, or ADK's session state.
     - `limit`: seconds until a function counts as hanging. Default: `(max_timeout or timeout) + settle`, at least 5.
-    - `network`: whether to fail each network exchange of the tool in turn. That takes up to six calls for each.
+    - `network`: whether to fail each network exchange of the tool, its undo and its lookup in turn. That takes up to
+      twelve calls for each.
 
     It uses the real clock, and needs no fence. Raises UsageError if the tool is not fenced.
 

@@ -1,4 +1,4 @@
-"""Tracks the network exchanges of one tool attempt, and decides when the probe injects a fault.
+"""Tracks the network exchanges of one run of a tool, undo or lookup, and decides when the probe injects a fault.
 
 An *exchange* is a request sent on a connection plus the first bytes of its response. A response is dropped only once it
 starts to arrive, so the server has received the whole request. This module does no I/O: the patches in `sockets` report
@@ -11,6 +11,7 @@ import time
 from collections.abc import Collection
 from dataclasses import dataclass
 from enum import Enum
+from itertools import groupby
 from weakref import WeakKeyDictionary, WeakSet
 
 # A simulated outage ends at either limit, because a tool may retry forever.
@@ -18,6 +19,10 @@ _MAX_OUTAGE_S = 10.0
 _MAX_REFUSALS = 300
 
 CLOSE_HEADER = b"Connection: close\r\n"
+BAD_GATEWAY_RESPONSE = (
+    b"HTTP/1.1 502 Bad Gateway\r\nConnection: close\r\nContent-Type: application/json\r\nContent-Length: 24\r\n\r\n"
+    b'{"error": "Bad Gateway"}'
+)
 _FINAL_STATUS_LINE = re.compile(rb"HTTP/1\.[01] [2-5]\d\d[^\r\n]*\r\n")
 _HTTP_REQUEST = re.compile(rb"([A-Z]{3,10}) (?:https?://[^/ ]+)?(/[!-~]*?)(?:[? ]|\Z)")
 _REDIS_COMMAND = re.compile(rb"\*\d+\r\n\$\d+\r\n([A-Za-z._]+)\r\n")
@@ -32,6 +37,9 @@ class NetworkFault(Enum):
     RESPONSE_LOST = "the answer to {} is lost"
     RESPONSE_LOST_THEN_OUTAGE = "the answer to {} is lost, and the server is gone"
     OUTAGE_AFTER_RESPONSE = "the server is gone after its answer to {}"
+    REQUEST_LOST_THEN_OUTAGE = "the request of {} is lost, and the server is gone"
+    BAD_GATEWAY = "the answer to {} is replaced by a 502"
+    OUTAGE = "the server is gone from the start"
 
 
 @dataclass
@@ -39,6 +47,7 @@ class NetworkExchange:
     number: int  # from 1
     request: str  # appears in the report, so only a method and path, or a command: no query, headers or body
     peer: str
+    is_http: bool
     has_response: bool = False
 
     def __str__(self) -> str:
@@ -53,8 +62,19 @@ def _summarize_request(data: bytes) -> str:
     return "data"
 
 
+def _drop_repeated_polls(exchanges: list[NetworkExchange]) -> list[NetworkExchange]:
+    """Reduce each run of identical GET requests to its first two and its last."""
+    selected = []
+    for (request, _), group in groupby(exchanges, lambda exchange: (exchange.request, exchange.peer)):
+        repeats = list(group)
+        if request.startswith("GET "):
+            del repeats[2:-1]
+        selected += repeats
+    return selected
+
+
 class Traffic:
-    """The exchanges of one attempt. A connection is a socket or an `ssl.SSLObject`.
+    """The exchanges of one run. A connection is a socket or an `ssl.SSLObject`.
 
     - `fault` is injected at exchange number `fault_exchange`.
     - `exempt` connections are neither counted nor broken.
@@ -75,26 +95,41 @@ class Traffic:
         self.stateful_connections: WeakKeyDictionary[object, str] = WeakKeyDictionary()
         """The peer of each connection that is neither HTTP/1 nor Redis. Such clients may never reconnect."""
         self.injected_fault = ""  # its description for the report, once it has been injected
+        self.has_answered_write = False  # the client got the real response to a request other than a GET
         self.disable_keep_alive = disable_keep_alive
         self.fault = fault
         self._fault_exchange = fault_exchange
         self._ignored = WeakSet(exempt)
         self._pending_exchanges: WeakKeyDictionary[object, NetworkExchange] = WeakKeyDictionary()
-        self._outage_until_s = 0.0
+        self._outage_until_s = time.monotonic() + _MAX_OUTAGE_S if fault is NetworkFault.OUTAGE else 0.0
         self._refusals = 0
         self._is_backing_off = False
         self._lock = threading.Lock()
+
+    def list_targets(self, fault: NetworkFault) -> list[int]:
+        """Return the numbers of the exchanges at which an equal run should meet `fault`."""
+        completed = _drop_repeated_polls([exchange for exchange in self.exchanges if exchange.has_response])
+        if fault is NetworkFault.OUTAGE:
+            return [0] if completed else []
+        return [exchange.number for exchange in completed if exchange.is_http or fault is not NetworkFault.BAD_GATEWAY]
+
+    def find_persistent_connections(self, earlier: "Traffic") -> dict[object, str]:
+        """Return the stateful connections that both runs have used, with their peers."""
+        stateful = self.stateful_connections.items()
+        return {connection: peer for connection, peer in stateful if connection in earlier.connections}
 
     def try_reach_server(self) -> bool:
         """Return True if the server is reachable. During a simulated outage, count a refusal and return False."""
         if time.monotonic() >= self._outage_until_s or self._refusals >= _MAX_REFUSALS:
             return True
+        if self.fault is NetworkFault.OUTAGE:
+            self.injected_fault = self.fault.value
         self._refusals += 1
         self._is_backing_off = True
         return False
 
     def shorten_sleep(self, seconds: float) -> float:
-        """Return how long to really sleep. The first sleep after a refusal is assumed to be backoff, and skipped."""
+        """Return how long to really sleep. The first sleep after a refusal or 502 counts as backoff, and is skipped."""
         if not self._is_backing_off or seconds <= 0:
             return seconds
         self._is_backing_off = False
@@ -111,12 +146,25 @@ class Traffic:
                 return True
             if not self.try_reach_server():
                 return False
-            if connection not in self.connections and not (_HTTP_REQUEST.match(data) or _REDIS_COMMAND.match(data)):
+            is_http = _HTTP_REQUEST.match(data) is not None
+            if connection not in self.connections and not (is_http or _REDIS_COMMAND.match(data)):
                 self.stateful_connections[connection] = peer
             self.connections.add(connection)
-            self.exchanges.append(NetworkExchange(len(self.exchanges) + 1, _summarize_request(data), peer))
-            self._pending_exchanges[connection] = self.exchanges[-1]
+            exchange = NetworkExchange(len(self.exchanges) + 1, _summarize_request(data), peer, is_http)
+            self.exchanges.append(exchange)
+            if self._try_inject(NetworkFault.REQUEST_LOST_THEN_OUTAGE, exchange):
+                return False
+            self._pending_exchanges[connection] = exchange
             return True
+
+    def _try_inject(self, fault: NetworkFault, exchange: NetworkExchange) -> bool:
+        """If this fault is due at this exchange, record it, start its outage, and return True."""
+        if fault is not self.fault or exchange.number != self._fault_exchange:
+            return False
+        self.injected_fault = fault.value.format(exchange)
+        if fault not in (NetworkFault.RESPONSE_LOST, NetworkFault.BAD_GATEWAY):
+            self._outage_until_s = time.monotonic() + _MAX_OUTAGE_S
+        return True
 
     def release(self, connection: object) -> None:
         """Drop the pending exchange: other code sent on this connection, so the response may not be the tool's."""
@@ -131,12 +179,15 @@ class Traffic:
         if exchange is None:
             return data
         exchange.has_response = True
-        if self.fault is not None and exchange.number == self._fault_exchange:
-            self.injected_fault = self.fault.value.format(exchange)
-            if self.fault is not NetworkFault.RESPONSE_LOST:
-                self._outage_until_s = time.monotonic() + _MAX_OUTAGE_S
-            if self.fault is not NetworkFault.OUTAGE_AFTER_RESPONSE:
-                return None
+        if self._try_inject(NetworkFault.RESPONSE_LOST, exchange):
+            return None
+        if self._try_inject(NetworkFault.RESPONSE_LOST_THEN_OUTAGE, exchange):
+            return None
+        if _FINAL_STATUS_LINE.match(data) and self._try_inject(NetworkFault.BAD_GATEWAY, exchange):
+            self._is_backing_off = True
+            return BAD_GATEWAY_RESPONSE
+        self._try_inject(NetworkFault.OUTAGE_AFTER_RESPONSE, exchange)
+        self.has_answered_write |= not exchange.request.startswith("GET ")
         if self.disable_keep_alive and (status := _FINAL_STATUS_LINE.match(data)):
             return status[0] + CLOSE_HEADER + data[status.end() :]
         return data

@@ -3,7 +3,7 @@
 After a fault it recovers as the fence would (lookup, retry or undo), and checks that the backend agrees with the
 outcome reported to the caller: exactly one effect after a success, and none after a refusal or an undo. Fault-free
 *baseline* calls show what one effect looks like. A call that the fence would escalate to an operator (`PersonNeeded`)
-passes, because no wrong outcome is reported.
+passes, because no wrong outcome is reported. `callback_faults` then breaks the connections of the undo and the lookup.
 
 Example: the response to `POST /bookings` is dropped, and the tool's SDK silently resends the request. The tool succeeds
 with two bookings where each baseline made one, so the check fails.
@@ -12,15 +12,16 @@ with two bookings where each baseline made one, so the check fails.
 import asyncio
 import time
 from contextlib import suppress
-from itertools import groupby
 from typing import Any
 from weakref import WeakSet
 
 from epochfence.calls.tools import PersonNeeded
+from epochfence.clients.tool_errors.error_results import is_error_result
 from epochfence.stories.probe_report import ProbeCheck
 from epochfence.testing.probing import advice
+from epochfence.testing.probing.callback_faults import CallbackFaultRunner
 from epochfence.testing.probing.calls import ProbedCall
-from epochfence.testing.probing.exchanges import NetworkExchange, NetworkFault, Traffic
+from epochfence.testing.probing.exchanges import NetworkFault, Traffic
 from epochfence.testing.probing.scenarios import CannotRepeatError, undo_until_settled
 from epochfence.testing.probing.session import CheckFailedError, ProbeSession
 from epochfence.testing.probing.state_changes import StateChange, has_stable_sum_delta
@@ -39,37 +40,27 @@ async def check_network_faults(session: ProbeSession) -> None:
     if session.results.findings:  # an earlier check has failed
         return
     runner = _NetworkFaultRunner(session)
+    callbacks = CallbackFaultRunner(session, runner.reset_and_open_call)
     try:
         with session.run_check(check, record_pass=False):
             await runner.run_all()
+            await callbacks.run_all()
     except CannotRepeatError as error:
         session.results.add_skip(check, f"{error}: give a reset= that lets the tool repeat its call")
         session.results.add_note("not every network fault was injected, so a retry by the tool's SDK may go unnoticed")
     else:
-        if runner.injected_count:
+        if session.fault_count:
             session.results.add_pass(check)
         else:
             session.results.add_skip(check, "the tool has no connection that the probe may break")
-    session.results.network = f"faults played: {runner.injected_count}. {advice.COVERAGE_NOTE}"
+    session.results.network = f"faults played: {session.fault_count}. {advice.COVERAGE_NOTE}"
     with session.run_check(check, record_pass=False):
         await session.clean_up()
         await session.reset_and_observe()
 
 
-def _drop_repeated_polls(exchanges: list[NetworkExchange]) -> list[NetworkExchange]:
-    """Reduce each run of identical GET requests to its first two and its last."""
-    selected = []
-    for (request, _), group in groupby(exchanges, lambda exchange: (exchange.request, exchange.peer)):
-        repeats = list(group)
-        if request.startswith("GET "):
-            del repeats[2:-1]
-        selected += repeats
-    return selected
-
-
 class _NetworkFaultRunner:
     def __init__(self, session: ProbeSession) -> None:
-        self.injected_count = 0
         self._session = session
         self._tool = session.tool
         self._can_restore = session.has_reset or session.tool.undo is not None  # the backend's start state
@@ -77,6 +68,7 @@ class _NetworkFaultRunner:
         self._baselines: list[StateChange] = []
         self._baseline_durations_s: list[float] = []
         self._last_baseline_states: tuple[Any, Any] = (None, None)  # (before, after), reported as the expected change
+        self._success_looks_like_error = False
         self._last_fault = ""
         self._call_started_s = 0.0  # of the latest call with a fault
 
@@ -86,31 +78,29 @@ class _NetworkFaultRunner:
         baseline = await self._run_baseline()
         # Do not break reused connections of stateful protocols: their clients may never reconnect.
         reused_connections = first_baseline.connections & baseline.connections
-        for connection in reused_connections & WeakSet(baseline.stateful_connections):
+        for connection, peer in baseline.find_persistent_connections(first_baseline).items():
             self._exempt.add(connection)
-            peer = baseline.stateful_connections[connection]
             self._session.results.add_note(advice.PERSISTENT_CONNECTION_NOTE.format(peer))
         if self._exempt:
             baseline = await self._run_baseline()  # record the exchanges again, without those connections
         uses_keep_alive = bool(reused_connections - self._exempt)
 
-        completed = [exchange for exchange in baseline.exchanges if exchange.has_response]
-        selected = _drop_repeated_polls(completed)
         for fault in NetworkFault:
-            disable_keep_alive = fault is NetworkFault.OUTAGE_AFTER_RESPONSE  # only a new connection can be refused
-            for exchange in selected:
+            # Only a new connection can be refused.
+            disable_keep_alive = fault in (NetworkFault.OUTAGE_AFTER_RESPONSE, NetworkFault.OUTAGE)
+            for number in baseline.list_targets(fault):
                 # The previous fault closed the keep-alive connection. Reopen it with a baseline call, so that the
-                # exchange numbers match those in `selected`.
-                if uses_keep_alive and self.injected_count:
+                # exchange numbers match those in `baseline`.
+                if uses_keep_alive and self._last_fault:
                     await self._run_baseline(disable_keep_alive=disable_keep_alive)
-                traffic = Traffic(fault, exchange.number, exempt=self._exempt, disable_keep_alive=disable_keep_alive)
+                traffic = Traffic(fault, number, exempt=self._exempt, disable_keep_alive=disable_keep_alive)
                 await self._run_with_fault(traffic)
         if uses_keep_alive:
             await self._run_baseline()  # check that the tool reconnects after the last fault too
         if not self._can_restore and not has_stable_sum_delta(self._baselines):
             self._session.results.add_note(advice.VARYING_NUMBERS_NOTE)  # serial ids could mask a double increment
 
-    async def _reset_and_open_call(self) -> ProbedCall:
+    async def reset_and_open_call(self) -> ProbedCall:
         session = self._session
         if not await session.clean_up():
             raise CannotRepeatError("the undo could not restore the backend")
@@ -125,7 +115,7 @@ class _NetworkFaultRunner:
 
     async def _run_baseline(self, *, disable_keep_alive: bool = False, observe_after_s: float = 0) -> Traffic:
         session = self._session
-        call = await self._reset_and_open_call()
+        call = await self.reset_and_open_call()
         traffic = Traffic(exempt=self._exempt, disable_keep_alive=disable_keep_alive)
         started_s = time.monotonic()
         await session.send(call, traffic=traffic)
@@ -136,6 +126,7 @@ class _NetworkFaultRunner:
                 problem = f"after {self._last_fault}, the next call does not reach the server: it {outcome}"
                 raise CheckFailedError(problem, fix=advice.NO_RECONNECT_FIX)
             raise CannotRepeatError(f"an equal call {outcome}")
+        self._success_looks_like_error |= is_error_result(call.return_value)
         await asyncio.sleep(observe_after_s)
         state = await self._wait_for_change() if self._can_restore else await session.observe()
         if state == session.start_state:
@@ -153,32 +144,44 @@ class _NetworkFaultRunner:
         return self._session.start_state
 
     async def _run_with_fault(self, traffic: Traffic) -> None:
-        call = await self._reset_and_open_call()
+        call = await self.reset_and_open_call()
         self._call_started_s = time.monotonic()
         await self._session.send(call, traffic=traffic)
         if not traffic.injected_fault:  # the call ended before the targeted exchange
             await self._run_baseline()  # check that the tool still works
             return
-        self.injected_count += 1
         self._last_fault = traffic.injected_fault
         # The backend may still be processing the interrupted request. Allow it 1.5 times a normal call's duration.
         await asyncio.sleep(self._call_started_s + 1.5 * min(self._baseline_durations_s) - time.monotonic())
         try:
-            await self._verify_outcome(call)
+            await self._verify_outcome(call, traffic)
         except CheckFailedError as failure:
             if isinstance(failure.__cause__, PersonNeeded):
                 return
             failure.problem = f"{traffic.injected_fault}: {failure.problem}"
             raise
 
-    async def _verify_outcome(self, call: ProbedCall) -> None:
+    async def _verify_outcome(self, call: ProbedCall, traffic: Traffic) -> None:
         if call.has_succeeded:
-            await self._expect_one_effect("the tool succeeds", advice.SDK_RETRY_FIX)
+            await self._verify_success(call, traffic)
         elif call.declares_no_effect:
             problem = "the call is declared to have no effect, and it changed the state"
             await self._session.expect_restored(self._session.start_state, problem, advice.FALSE_REFUSAL_FIX)
         else:
             await self._recover(call)
+
+    async def _verify_success(self, call: ProbedCall, traffic: Traffic) -> None:
+        """Check a result that the fence would commit: it must have one effect, and must not deny it."""
+        is_error = is_error_result(call.return_value) and not self._success_looks_like_error
+        if await self._wait_for_change() == self._session.start_state:
+            problem = "the tool's result would be committed as a success, and its effect is missing"
+            raise CheckFailedError(problem, fix=advice.RETURNED_ERROR_FIX if is_error else advice.SWALLOWED_ERROR_FIX)
+        # The author's `failed=` may accept an error in an optional step after the write, such as a notification.
+        is_accepted = self._tool.failed is not None and traffic.has_answered_write
+        if is_error and not is_accepted:
+            problem = "the tool returns an error that hides its effect, so the caller may repeat the call"
+            raise CheckFailedError(problem, fix=advice.RETURNED_ERROR_FIX)
+        await self._expect_one_effect("the tool succeeds", advice.SDK_RETRY_FIX)
 
     async def _recover(self, call: ProbedCall) -> None:
         """Recover a call whose outcome is unknown, as the fence would: look it up, retry if safe, otherwise undo."""

@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
 from epochfence.calls.typed_ledger import parse_json_object
+from epochfence.clients.tool_errors.error_results import is_error_result
 from epochfence.stories.probe_report import ProbeCheck
 from epochfence.testing.probing import advice
 from epochfence.testing.probing.calls import ProbedCall
@@ -32,6 +33,11 @@ class CannotRepeatError(Exception):
 # ---- A successful call -----------------------------------------------------------------------------------------------
 
 
+def _watch_traffic(session: ProbeSession) -> Traffic | None:
+    """Watching the first call shows whether the check of network faults has any connection to break."""
+    return None if ProbeCheck.NETWORK_FAULTS in session.results.skipped else Traffic()
+
+
 async def _check_first_call(session: ProbeSession) -> None:
     """Run as many checks as possible on a single call, because the backend may accept it only once."""
     problem = "two readings differ, with no write between them"
@@ -39,9 +45,8 @@ async def _check_first_call(session: ProbeSession) -> None:
     call = await session.open_call()
     if session.tool.lookup is not None:
         with session.run_check(ProbeCheck.LOOKUP_BEFORE_CALL):
-            _expect_not_found(await session.look_up(call, when="before its request is sent"))
-    # Record its network traffic, so that a later check can fail each exchange in turn.
-    await session.send(call, traffic=None if ProbeCheck.NETWORK_FAULTS in session.results.skipped else Traffic())
+            _expect_not_found(await session.look_up(call, "before its request is sent", _watch_traffic(session)))
+    await session.send(call, traffic=_watch_traffic(session))
     if not call.has_succeeded:
         problem = f"the tool does not succeed with these arguments: it {session.describe_outcome(call)}"
         raise CheckFailedError(problem) from call.error
@@ -77,11 +82,16 @@ async def _check_sibling_and_rollback(session: ProbeSession, call: ProbedCall, s
 
 async def _check_idempotent_retry(session: ProbeSession, call: ProbedCall, state_after_call: Any) -> None:
     first_result = call.stored_result
+    success_looks_like_error = is_error_result(call.return_value)
     await session.send(call, description="is sent again with the same key")
     problem = "the tool says idempotent=True, and its second request changed the state"
     await session.expect_unchanged(state_after_call, problem)
     if not call.has_succeeded and session.tool.lookup is None:
         raise CheckFailedError(f"a retry cannot recover a lost answer: it {session.describe_outcome(call)}")
+    is_undeclared_success = call.has_succeeded and session.tool.failed is None
+    if is_undeclared_success and is_error_result(call.return_value) and not success_looks_like_error:
+        problem = "a retry returns an error, which would be committed as the answer and hide the effect"
+        raise CheckFailedError(problem, fix=advice.REJECTED_RETRY_FIX)
     if call.stored_result != first_result:
         session.results.add_note(advice.RETRY_RESULT_NOTE)
 
@@ -89,7 +99,7 @@ async def _check_idempotent_retry(session: ProbeSession, call: ProbedCall, state
 async def _check_rollback(session: ProbeSession, call: ProbedCall) -> bool:
     """Undo the call twice, passing its result. Return whether the state was restored and stayed that way."""
     with session.run_check(ProbeCheck.UNDO_WITH_ANSWER, record_pass=False):
-        await session.undo(call, with_result=True)
+        await session.undo(call, _watch_traffic(session), with_result=True)
         await session.expect_restored(session.start_state, _NOT_RESTORED)
     if session.has_failed(ProbeCheck.UNDO_WITH_ANSWER):
         return False
@@ -281,7 +291,8 @@ async def _check_refused_call(session: ProbeSession) -> None:
     if call.has_succeeded:
         problem = "the backend accepted the call"
         await session.expect_unchanged(session.start_state, problem, "Give refused= arguments that it refuses.")
-        raise CheckFailedError("the tool returned normally, so the fence would commit the refused call as a success")
+        problem = "the tool returned normally, so the fence would commit the refused call as a success"
+        raise CheckFailedError(problem, fix=advice.RETURNED_REFUSAL_FIX)
     if call.declares_no_effect:
         problem = "the call is declared to have no effect, and it changed the state"
         await session.expect_restored(session.start_state, problem)

@@ -11,7 +11,7 @@ import inspect
 import time
 import traceback
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -19,6 +19,7 @@ from typing import Any, TypeVar
 
 from epochfence.agents.scope.call_sites import CURRENT_SCOPE
 from epochfence.clients.tool_errors.api_hints import suggest_fix
+from epochfence.clients.tool_errors.returned_errors import ToolReportedError
 from epochfence.errors import PortableError
 from epochfence.stories.probe_report import ProbeCheck, ProbeFinding, ProbeResults
 from epochfence.system.backoff import backoff_delays
@@ -83,6 +84,7 @@ class ProbeSession:
         self.sibling_description = "equal arguments" if self.sibling_overrides is None else "another key"
         self.has_reset = reset is not None
         self.has_seen_exchange = False  # a network request with a response
+        self.fault_count = 0  # of injected network faults
         self.start_state: Any = None  # of the backend, when the current scenario began
         self._sent_calls: list[ProbedCall] = []  # the scenario's calls whose tool has run
         self._invoker = invoker
@@ -140,6 +142,8 @@ class ProbeSession:
         return f"call {chr(ord('A') + list(self._arguments_by_call).index(call))}"
 
     def describe_outcome(self, call: ProbedCall) -> str:
+        if isinstance(call.error, ToolReportedError):
+            return f"returns the error {self._redact(str(call.error))}"
         if call.error is not None:
             return f"raises {self._describe_error(call.error)}"
         return f"returns {self._redact(repr(call.return_value))}"
@@ -326,8 +330,7 @@ class ProbeSession:
         call.traffic = traffic
         has_fault = traffic is not None and traffic.fault is not None
         attempt = partial(invoke_and_intercept, self._invoker, self._arguments_by_call[call], call)
-        with nullcontext() if traffic is None else self._capture_traffic(traffic):
-            await self._run_user_code("the tool", attempt, _RECONNECT_ALLOWANCE_S if has_fault else 0)
+        await self._run_with_traffic("the tool", attempt, traffic)
         if traffic is not None and traffic.injected_fault:
             self.record_step(f"the tool {self.describe_outcome(call)}")
         else:
@@ -338,29 +341,41 @@ class ProbeSession:
         if call.declares_no_effect and call.stored_result is None:  # no earlier attempt has succeeded
             await self._run_user_code("the undo of an inner call", partial(call.undo_nested_calls, with_result=True))
 
-    @contextmanager
-    def _capture_traffic(self, traffic: Traffic) -> Iterator[None]:
-        """Watch the tool's sockets, and record any injected fault as a step even if the tool then hangs."""
+    async def _run_with_traffic(
+        self, label: str, function: Callable[[], Awaitable[Value]], traffic: Traffic | None
+    ) -> Value:
+        """Run user code and watch its sockets. Record any injected fault as a step, even if the code then hangs."""
+        if traffic is None:
+            return await self._run_user_code(label, function)
         try:
             with patch_sockets(traffic):
-                yield
+                return await self._run_user_code(label, function, _RECONNECT_ALLOWANCE_S if traffic.fault else 0)
         finally:
             self.has_seen_exchange |= any(exchange.has_response for exchange in traffic.exchanges)
             if traffic.injected_fault:
+                self.fault_count += 1
                 traffic.injected_fault = self._redact(traffic.injected_fault)
                 self.record_step(traffic.injected_fault)
 
-    async def undo(self, call: ProbedCall, *, with_result: bool, when: str = "") -> None:
-        """Run the undo, with up to two retries if it raises. `when` only describes the step in the report."""
+    async def undo_once(
+        self, call: ProbedCall, traffic: Traffic | None = None, *, with_result: bool, when: str = ""
+    ) -> None:
+        """Run the undo. `when` only describes the step in the report."""
         result_text = "with the answer" if with_result else "without an answer"
         step = f"the undo of {self.get_call_label(call)} runs {result_text}"
         self.record_step(f"{step}, {when}" if when else step)
+        self.results.undos += 1
+        await self._run_with_traffic("the undo", partial(call.undo, with_result=with_result, traffic=traffic), traffic)
+
+    async def undo(
+        self, call: ProbedCall, traffic: Traffic | None = None, *, with_result: bool, when: str = ""
+    ) -> None:
+        """Run the undo, with up to two retries if it raises."""
         failures: list[CheckFailedError] = []
         for delay_s in (0, self.wait_timeout_s / 4, self.wait_timeout_s * 3 / 4):
             await asyncio.sleep(delay_s)
-            self.results.undos += 1
             try:
-                await self._run_user_code("the undo", partial(call.undo, with_result=with_result))
+                await self.undo_once(call, traffic, with_result=with_result, when=when)
             except CheckFailedError as failure:
                 failures.append(failure)
                 continue
@@ -369,9 +384,9 @@ class ProbeSession:
             return
         raise failures[0]
 
-    async def look_up(self, call: ProbedCall, when: str) -> bytes | None:
+    async def look_up(self, call: ProbedCall, when: str, traffic: Traffic | None = None) -> bytes | None:
         """Run the tool's lookup. Return the serialized result, or None if it finds no effect."""
         step = f"lookup is asked for {self.get_call_label(call)}, {when}"
         if step not in self._steps:
             self.record_step(step)
-        return await self._run_user_code("lookup", call.look_up)
+        return await self._run_with_traffic("lookup", partial(call.look_up, traffic), traffic)

@@ -1,11 +1,12 @@
 """Monkey-patches Python's sockets so that the probe can watch and break a tool's connections.
 
-The patches are installed only while a probed tool runs. They report to the attempt's `Traffic`, which decides when to
+The patches are installed only while probed user code runs. They report to the run's `Traffic`, which decides when to
 inject a fault. Sends are attributed to the tool through a context variable. Reads are attributed by connection, because
 an event loop reads in a different context. TLS is intercepted on the plaintext side, so that handshakes and session
 tickets are not mistaken for responses.
 
-Every module's `sleep` is patched too, to skip the tool's backoff, and so is `ThreadPoolExecutor.submit`.
+Every module's `sleep` is patched too, to skip the tool's backoff. So are `Thread.start` and
+`ThreadPoolExecutor.submit`, because threads do not inherit context variables.
 """
 
 import asyncio
@@ -26,7 +27,7 @@ from types import ModuleType
 from typing import Any
 from unittest.mock import patch
 
-from epochfence.testing.probing.exchanges import CLOSE_HEADER, Traffic
+from epochfence.testing.probing.exchanges import BAD_GATEWAY_RESPONSE, CLOSE_HEADER, Traffic
 
 _Function = Callable[..., Any]
 _Connection = socket.socket | ssl.SSLObject
@@ -60,7 +61,7 @@ def patch_sockets(traffic: Traffic) -> Iterator[None]:
 
 @contextmanager
 def attribute_sends_to(traffic: Traffic | None) -> Iterator[None]:
-    """Attribute the sends of this block, including those of its tasks and executor jobs, to `traffic`."""
+    """Attribute the sends of this block, including those of its tasks, threads and executor jobs, to `traffic`."""
     token = _CURRENT_TRAFFIC.set(traffic)
     try:
         yield
@@ -174,6 +175,10 @@ def _read_response(traffic: Traffic, connection: _Connection, read: Callable[[in
     response = traffic.record_response(connection, data)
     if response is None:  # `traffic` injects a fault
         raise _break_connection(connection)
+    if response is BAD_GATEWAY_RESPONSE:
+        error = _break_connection(connection)  # discards the rest of the real response
+        if len(response) > size:
+            raise error
     return response if len(response) <= size else data  # without the inserted header if that does not fit
 
 
@@ -209,9 +214,15 @@ def _read_tls(original: _Function, connection: _Connection, len: int = 1024, buf
 
 
 def _submit(original: _Function, executor: ThreadPoolExecutor, job: _Function, /, *args: Any, **kwargs: Any) -> Any:
-    """Propagate the current traffic to an executor job, which does not inherit context variables."""
     traffic = _get_current_traffic()
-    return original(executor, job if traffic is None else attribute_sends_to(traffic)(job), *args, **kwargs)
+    with attribute_sends_to(None):  # a new worker thread also runs the jobs of other code
+        return original(executor, job if traffic is None else attribute_sends_to(traffic)(job), *args, **kwargs)
+
+
+def _start_thread(original: _Function, thread: threading.Thread) -> Any:
+    if (traffic := _get_current_traffic()) is not None:
+        vars(thread)["run"] = attribute_sends_to(traffic)(thread.run)
+    return original(thread)
 
 
 def _sleep(original: _Function, delay: float, *args: Any, **kwargs: Any) -> Any:
@@ -241,4 +252,5 @@ _WRAPPERS: tuple[tuple[object, str, _Function], ...] = (
     (ssl.SSLObject, "write", _send),
     (ssl.SSLObject, "read", _read_tls),
     (ThreadPoolExecutor, "submit", _submit),
+    (threading.Thread, "start", _start_thread),
 )
