@@ -73,6 +73,8 @@ class Settings(BaseSettings):
     """`host:port` of /metrics, /ready and /live. Worker K uses the port + K, port 0 is any free port. Empty: off."""
     error_messages: bool = True
     """Store the messages of tool and undo errors in the log. False: only the exception class."""
+    digest_keys: list[str] | str = Field(default_factory=list, repr=False)
+    """Secret HMAC keys for the digests of hidden arguments, newest first. Unset: scrypt."""
     schema_registry_url: str | None = None
     """Schema registry for events in Confluent's wire format. Needs the `registry` extra."""
     skip_topic_settings: list[str] | str = Field(default_factory=list)
@@ -141,6 +143,15 @@ class Settings(BaseSettings):
         if isinstance(value, list | tuple):
             return list(map(str, value))
         return re.findall(r"[^\s,\"']+", str(value))
+
+    @field_validator("digest_keys", mode="before")
+    @classmethod
+    def _split_keys(cls, value: Any) -> Any:
+        """Accept a string with commas or spaces between the keys. A variable of digits arrives as a number."""
+        keys = re.findall(r"[^\s,\"'\[\]]+", str(value)) if type(value) in (str, int) else value
+        if not isinstance(keys, list | tuple) or not all(isinstance(key, str) and key.strip() for key in keys):
+            raise PydanticCustomError("list_type", "Input should be a list of non-empty strings")
+        return list(keys)
 
     @field_validator("store_directory")
     @classmethod

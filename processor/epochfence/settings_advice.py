@@ -47,6 +47,7 @@ _EXAMPLES = {
     "store_directory": '"/var/lib/epochfence"',
     "schema_registry_url": '"http://registry:8081"',
     "skip_topic_settings": '["segment.ms"]',
+    "digest_keys": '["NEW_KEY", "OLD_KEY"]',
     "token_provider": '"auth:fetch_token"',
     "kafka": '{ "security.protocol" = "SSL" }',
 }

@@ -15,6 +15,7 @@ from epochfence.agents.scope.call_sites import CallScope
 from epochfence.agents.scope.transaction_member import TransactionMember
 from epochfence.calls import BusyError, Identity, OuterCallEndedError, Request
 from epochfence.calls.advice.rules import AdviceInputs
+from epochfence.calls.equality import DigestKeyMissingError
 from epochfence.calls.exclusive_runs import SupersededError
 from epochfence.calls.key_conflicts import KeyConflict, KeyConflictError
 from epochfence.calls.request import CallResult
@@ -22,7 +23,7 @@ from epochfence.calls.runtime import Started
 from epochfence.calls.transactions import Transaction
 from epochfence.clients.outcomes import Failed
 
-NOT_STARTED_ERRORS = (BusyError, KeyConflictError, OuterCallEndedError, BeforeFailedError)
+NOT_STARTED_ERRORS = (BusyError, KeyConflictError, OuterCallEndedError, BeforeFailedError, DigestKeyMissingError)
 
 
 class _WaiterCount:

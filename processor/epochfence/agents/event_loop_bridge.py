@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 from epochfence.agents.history.model_messages import FenceAwayError
 from epochfence.agents.history.step_outcomes import StepOutcomes
 from epochfence.agents.scope.accessors import record_fatal_error
+from epochfence.calls.equality import DigestKey
 from epochfence.calls.exclusive_runs import SupersededError
 from epochfence.calls.runtime import CallRuntime
 from epochfence.clients.connections.interface import ConnectionClosedError, OwnerLoop
@@ -34,6 +35,7 @@ class RuntimeBridge:
     waiters_by_key: Counter[str] = field(default_factory=Counter)  # how many callers await each keyed call
     step_outcomes: StepOutcomes = field(default_factory=StepOutcomes)
     show_errors: bool = True  # whether the model sees the messages of undeclared exceptions
+    digest_keys: tuple[DigestKey, ...] = ()
 
     def call_soon(self, function: Callable[[], object]) -> None:
         """Run `function` on the fence's event loop, ahead of any work submitted later."""

@@ -65,6 +65,7 @@ from epochfence.agents.sync_wrappers import call_wrapper
 from epochfence.agents.tool_collection import collect_tools
 from epochfence.agents.tool_options import OPEN_FENCES, UNSET, FencedTool, find_fenced_tool
 from epochfence.calls.bounded_close import UNWIND_TIMEOUT_S, close_within
+from epochfence.calls.equality import read_digest_keys
 from epochfence.calls.labels import belongs_to_agent
 from epochfence.calls.monitoring.monitor import Health, Monitor
 from epochfence.calls.rollback.reports import RollbackReport
@@ -212,7 +213,8 @@ class Fence(LegacyRunMixin):
             # find this fence for their nested calls.
             registrations = stack.enter_context(ExitStack())
             runtime = await stack.enter_async_context(runtime_context)
-            bridge = RuntimeBridge(runtime, OwnerLoop(), show_errors=show_errors)
+            digest_keys = read_digest_keys(log_connection)
+            bridge = RuntimeBridge(runtime, OwnerLoop(), show_errors=show_errors, digest_keys=digest_keys)
             fence = cls(bridge, agent_prefix, tools_by_name, instances)
             registrations.callback(fence._monitor.mark_closed)
             await stack.enter_async_context(fence._monitor.running(has_journal=journal is not None))
@@ -636,7 +638,8 @@ class Fence(LegacyRunMixin):
     async def call_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
         """Run an async tool as a fenced call. `named` holds the keyword arguments."""
         arguments = _bind_arguments(tool, args, named)
-        with use_digests(await precompute_digests(tool, self._runtime_tools[tool.name].name, arguments)):
+        name_in_log = self._runtime_tools[tool.name].name
+        with use_digests(await precompute_digests(tool, name_in_log, arguments, self._bridge.digest_keys)):
             fenced_call = self._create_call(tool, arguments)
         try:
             attempt = fenced_call.invocation.build_attempt_callback(args, named)

@@ -97,6 +97,9 @@ class FencedCall:
             instance=instance,
             identity_ignores_self=identity_ignores_self,
             model_arguments=None if own_tool_call is None else own_tool_call.arguments,
+            sent=None if own_tool_call is None else own_tool_call.sent,
+            conversation=self._conversation,
+            digest_keys=bridge.digest_keys,
         )
         self._identity = resolve_identity(fence, self._arguments, scope, own_tool_call)
 
@@ -194,6 +197,7 @@ class FencedCall:
         request.needs_thread = needs_thread(attempt) or (tool.before is not None and needs_thread(tool.before))
         # The runtime first waits for aborted calls on the same target, whose undo could remove the new effect.
         request.target = arguments.fingerprint.encode()
+        request.comparable = arguments
         request.resources = {format_key(name, "resource", arguments.secret_texts) for name in resource_names}
         request.labels = {str(name): str(value) for name, value in labels.items()}
         if scope is not None:

@@ -43,6 +43,7 @@ from epochfence.agents.tool_collection import list_tools
 from epochfence.agents.values.answers import NOT_STORED, serialize_result
 from epochfence.agents.values.codec import ValueCodec
 from epochfence.agents.values.model_arguments import InvalidArgumentsError, validate_arguments
+from epochfence.agents.values.whole_values import copy_containers
 from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.calls.turn_order import TurnId
 from epochfence.clients.function_runner import run_in_owner_thread
@@ -62,7 +63,8 @@ _FORMATS: dict[str, MessageFormat] = {
 
 class _BoundTool(NamedTuple):
     function: Callable[..., Any]
-    raw_arguments: Mapping[str, Any]  # as the model sent them
+    sent: Mapping[str, Any]  # as the model sent them
+    raw_arguments: Mapping[str, Any]  # the copy that the validators got, and may have changed
     arguments: Mapping[str, Any]  # converted to the function's annotated types
 
     @property
@@ -86,14 +88,15 @@ def _bind_tool(
             warn_of_argument('the name of the tool comes first, as a str: write loop.call("book", arguments, …)')
         message = f"there is no such tool. The tools are: {', '.join(tools)}"
         raise build_no_effect_error(name, outcome=None, message=message)
-    raw_arguments = arguments if isinstance(arguments, Mapping) else parse_arguments(arguments)
-    if raw_arguments is None:
+    sent = arguments if isinstance(arguments, Mapping) else parse_arguments(arguments)
+    if sent is None:
         raise build_no_effect_error(name, outcome=None, message="its arguments are not a JSON object")
+    raw_arguments = copy_containers(dict(sent))
     try:
         values = validate_arguments(function, raw_arguments, validate=validate)
     except InvalidArgumentsError as error:
         raise build_no_effect_error(name, outcome=None, message=str(error)) from None
-    return _BoundTool(function, raw_arguments, values)
+    return _BoundTool(function, sent, raw_arguments, values)
 
 
 async def _run_tool(name: str, function: Callable[[], Any]) -> Any:
@@ -262,6 +265,7 @@ class ToolLoop:
             name=name,
             tool_call_id=tool_call_id or "",
             arguments=bound.raw_arguments,
+            sent=bound.sent,
             tool=self._fence.tool_of(bound.function),
             turn=lambda: reply.turn,
             # An older release did not convert arguments, so it may have logged this call under a different key.

@@ -58,7 +58,7 @@ from epochfence.agents.history.pydantic_ai_history import (
 from epochfence.agents.history.pydantic_ai_restoring import HistoryRestorer, find_tool_function_or_name, rebuild_result
 from epochfence.agents.history.rules import ModelToolCall
 from epochfence.agents.history.turns import TurnIds, is_exclusive
-from epochfence.agents.identity.pydantic_ai_identity import build_identity, legacy_list_identities
+from epochfence.agents.identity.pydantic_ai_identity import build_identity, legacy_list_identities, read_sent_arguments
 from epochfence.agents.restoring import BOOKMARK, History, Restore
 from epochfence.agents.scope.call_sites import ModelCall
 from epochfence.agents.tool_options import FencedTool, find_fenced_tool
@@ -169,6 +169,7 @@ class FenceCapability(AbstractCapability[Any]):
             name=call.tool_name,
             tool_call_id=call.tool_call_id,
             arguments=args,
+            sent=None if tool is None else read_sent_arguments(call, args),
             tool=tool,
             asks=_REQUESTS_FOR_USER_INPUT,
             rebuild=rebuild_result,

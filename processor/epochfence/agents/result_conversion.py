@@ -16,7 +16,11 @@ from typing import Any, NoReturn
 
 from epochfence.agents.call_errors import Caller, CallErrors
 from epochfence.agents.call_waiter import CallWaiter
-from epochfence.agents.identity.call_identity import record_for_repeat_warning, warn_key_conflict
+from epochfence.agents.identity.call_identity import (
+    record_for_repeat_warning,
+    warn_if_instance_may_differ,
+    warn_key_conflict,
+)
 from epochfence.agents.identity.changed_tools import ToolChangedError
 from epochfence.agents.tool_invocation import ToolInvocation
 from epochfence.agents.tool_options import UNSET, FencedTool
@@ -65,6 +69,8 @@ class ResultConverter:
         payload = parse_json_object(outcome.payload) if isinstance(outcome, Committed | Failed) else {}
         if isinstance(outcome, Committed):
             record_for_repeat_warning(self._invocation.arguments, self._invocation.scope)
+            if _is_duplicate(call_result):
+                warn_if_instance_may_differ(self._invocation.arguments)
             return self._get_return_value(call_result, payload)
         if RETURNED_FAILURE in payload:
             return self._get_return_value(call_result, payload)

@@ -16,7 +16,7 @@ from contextlib import aclosing
 
 from epochfence.calls import undo_refusals
 from epochfence.calls.call_states import is_settled
-from epochfence.calls.open_calls import compute_target, hash_target
+from epochfence.calls.open_calls import Target, hash_target, list_targets
 from epochfence.calls.request import Request, Services
 from epochfence.calls.resources import NO_WAIT, BusyError, FreeResource, ResourceWait
 from epochfence.clients.outcomes import Escalated
@@ -53,6 +53,8 @@ class Admission:
         )
         self.has_waited_for_undo = False
         """Whether it waited for a call on its target. The caller then guards against a repeated undo of that call."""
+        self.shared_targets: set[Target] = set()
+        """The targets that it shares with calls that were undone, or may be."""
         self.resources_to_lock: list[FreeResource] = []
         """The request's resources, as of when `_queue_behind_conflicts` found them all free."""
         self._slot: ThreadSlot | None = None
@@ -156,13 +158,18 @@ class Admission:
             await self._wait_until_settled(blocker_ids[0], deadline_s)
 
     async def _find_blocking_duplicate(self, call_id: str) -> str | None:
-        """Return a duplicate that may be undone. A tool without an undo has no target (None), and so no duplicates."""
-        target = compute_target(self._request.tool, self._request.arguments, self._request.target)
-        if target is not None or self._request.tool.finishes:  # an earlier call may be undone or retried
+        """Return a duplicate that may be undone. A tool without an undo has no target, and so no duplicates."""
+        request, index = self._request, self._open_calls.targets
+        targets = list_targets(request.tool, request.arguments, request.target)
+        if targets or request.tool.finishes:  # an earlier call may be undone or retried
             await self._services.wait_until_current()
-        for other_id in self._open_calls.targets.find_possible_blockers(target):
-            if other_id != call_id and await self._may_be_undone(other_id):
-                return other_id
+        for target in dict.fromkeys(targets + index.list_rehashed_targets(request.tool, request.comparable)):
+            if index.may_get_late_result(target):
+                self.shared_targets.add(target)
+            for other_id in index.find_possible_blockers(target):
+                if other_id != call_id and await self._may_be_undone(other_id):
+                    self.shared_targets.add(target)
+                    return other_id
         return None
 
     async def _may_be_undone(self, call_id: str) -> bool:

@@ -8,7 +8,7 @@ A call that left no effect may run again. `first_id` is the call_id of run 0, fr
 """
 
 import asyncio
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, nullcontext
 
 from epochfence.calls.call_log import CallLog
@@ -27,6 +27,8 @@ AmbiguityCheck = Callable[[ToolCall], Exception | None]
 For example, the tool's parameters changed between a crash and the retry. Running the tool could then book twice, and
 reusing the stored result could skip a booking, so the request must fail.
 """
+ChangedIdSource = Callable[[CallLog, ToolCall], Awaitable[str]]
+"""Choose another id for a request, given the different call that has its own."""
 
 
 class Identity:
@@ -60,7 +62,7 @@ class Identity:
         call_id: str | None = None,
         *,
         is_same: IsSame = lambda _: False,
-        changed_id: str | None = None,
+        changed_id: str | ChangedIdSource | None = None,
         earlier: Iterable[str] = (),
         doubt_about: AmbiguityCheck = lambda _: None,
     ) -> None:
@@ -103,7 +105,8 @@ class Identity:
         error = await find_ambiguity_error(calls, self._check_ambiguity, [call])
         if error is not None:
             raise error
-        self.first_id = self._id_if_request_changed
+        changed_id = self._id_if_request_changed
+        self.first_id = changed_id if isinstance(changed_id, str) else await changed_id(calls, call)
         self._id_if_request_changed = None
         return False
 

@@ -26,6 +26,7 @@ from epochfence.protocol.conventions.ledgers import ConversationEntry, InterimRe
 from epochfence.protocol.conventions.no_effect import NoEffectKind
 from epochfence.protocol.conventions.relations import CONVERSATION_LABEL, KEY_LABEL
 from epochfence.protocol.conventions.request_metadata import RequestView
+from epochfence.protocol.conventions.requests import are_equal_logged_calls
 
 _InterimRecord = LedgerRecord[InterimReported]
 
@@ -117,7 +118,7 @@ async def _has_failed_and_been_made_again(
         if request.number > original.number and request.entry.tool == original.call.tool:
             state = await scan.call_log.fetch_state(request.entry.call_id)
             later = await load_call(scan.call_log, request, scan.conversation, state)
-            if later is not None and later.may_stand and later.call.arguments == original.call.arguments:
+            if later and later.may_stand and are_equal_logged_calls(later.call.arguments, original.call.arguments):
                 return True
     return False
 

@@ -22,6 +22,7 @@ from collections.abc import Iterator, Mapping
 from functools import partial
 from hashlib import sha256
 
+from epochfence.calls.equality import ComparableRequest
 from epochfence.calls.legacy.undo_barrier import LegacyReplicaActivity
 from epochfence.calls.run_state import ToolExecution
 from epochfence.calls.tools import Tool
@@ -31,6 +32,7 @@ from epochfence.clients.token import FenceToken
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.conventions.finishing import parse_result_source
 from epochfence.protocol.conventions.relations import is_undo
+from epochfence.protocol.conventions.requests import needs_key, parse_request
 from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.vocabulary import Action, Reason, Status, Verdict
 from epochfence.stories.progress import ends_call, is_new_undo_request, is_out_of_epochs
@@ -110,7 +112,7 @@ class OpenCalls:
         call.undo_decision = record
         if is_new_undo_request(record.decision):  # e.g. by an operator, as opposed to an automatic retry
             call.is_undo_refused = False
-        self.targets.add(call_id, compute_target(tool, dispatch.arguments))
+        self.targets.add(call_id, tool, dispatch.arguments)
         return call
 
     def _on_tool_dispatched(
@@ -122,7 +124,7 @@ class OpenCalls:
         # a call running here need not be indexed until it is aborted.
         is_from_other_replica = call.call_id not in self.local_task_counts
         if is_from_other_replica:
-            self.targets.add(call.call_id, compute_target(tool, arguments))
+            self.targets.add(call.call_id, tool, arguments)
 
     def _reopen(self, record: CommittedDecision) -> UnfinishedCall | None:
         """Track a dropped call again, because a late result arrived and its undo could not be dispatched.
@@ -212,6 +214,14 @@ def compute_target(tool: Tool, arguments: bytes | None, precomputed: bytes | Non
     return None if value is None else hash_target(tool, value)
 
 
+def list_targets(tool: Tool, arguments: bytes | None, precomputed: bytes | None = None) -> list[Target]:
+    """Return a call's target, and one for each digest of its request, since equal requests may log other values."""
+    target = compute_target(tool, arguments, precomputed)
+    if target is None:
+        return []
+    return [target, *(hash_target(tool, digest.encode()) for digest in parse_request(arguments).global_digests)]
+
+
 def hash_target(tool: Tool, value: bytes) -> Target:
     return tool.target_scope or tool.name, sha256(value).digest()
 
@@ -228,7 +238,8 @@ class _TargetIndex:
 
     def __init__(self) -> None:
         self._call_ids_by_target: dict[Target, set[str]] = {}
-        self._target_by_call_id: dict[str, Target] = {}
+        self._targets_by_call_id: dict[str, list[Target]] = {}
+        self._schemes_by_scope: dict[str, set[str]] = {}
         self._at_risk_targets: BoundedDict[Target, list[tuple[int, str]]] = BoundedDict(_MAX_AT_RISK_TARGETS)
         """Each with the (opened_ms, call_id) of its newest calls."""
 
@@ -236,14 +247,33 @@ class _TargetIndex:
         """Return the ids of calls on `target` that are aborted or open in another process. Some may have ended."""
         return [] if target is None else sorted(self._call_ids_by_target.get(target, ()))
 
-    def add(self, call_id: str, target: Target | None) -> None:
-        if target is not None and call_id not in self._target_by_call_id:
-            self._target_by_call_id[call_id] = target
+    def list_rehashed_targets(self, tool: Tool, request: ComparableRequest | None) -> list[Target]:
+        """Return a request's targets in the digest scheme of each indexed call, which differs during a key rotation."""
+        if request is None:
+            return []
+        values = []
+        for scheme in sorted(self._schemes_by_scope.get(tool.target_scope or tool.name, ())):
+            if needs_key(scheme) and request.hasher.lacks_key(scheme):
+                values.append(scheme.encode())  # any call with that key may be equal
+                continue
+            values.append(request.compute_target_in(scheme))
+            if scheme and (rehashed := request.hasher.hash_in(scheme)):
+                values += map(str.encode, rehashed.global_digests)
+        return [hash_target(tool, value) for value in values]
+
+    def add(self, call_id: str, tool: Tool, arguments: bytes | None) -> None:
+        if call_id in self._targets_by_call_id or not (targets := list_targets(tool, arguments)):
+            return
+        scheme = parse_request(arguments).scheme
+        self._schemes_by_scope.setdefault(tool.target_scope or tool.name, set()).add(scheme)
+        if needs_key(scheme):
+            targets.append(hash_target(tool, scheme.encode()))
+        self._targets_by_call_id[call_id] = targets
+        for target in targets:
             self._call_ids_by_target.setdefault(target, set()).add(call_id)
 
     def discard(self, call_id: str) -> None:
-        target = self._target_by_call_id.pop(call_id, None)
-        if target is not None:
+        for target in set(self._targets_by_call_id.pop(call_id, ())):
             self._call_ids_by_target[target].discard(call_id)
             if not self._call_ids_by_target[target]:
                 del self._call_ids_by_target[target]
@@ -253,9 +283,9 @@ class _TargetIndex:
         duplicates = [] if target is None else self._at_risk_targets.get(target, [])
         return [later_id for opened_ms, later_id in duplicates if opened_ms > since_ms and later_id != call_id]
 
-    def may_get_late_result(self, tool: Tool, arguments: bytes) -> bool:
+    def may_get_late_result(self, target: Target | None) -> bool:
         """Return whether a call with this target was undone before its tool returned."""
-        return bool(self._at_risk_targets) and compute_target(tool, arguments) in self._at_risk_targets
+        return target in self._at_risk_targets
 
     def watch_if_undone_early(self, call: UnfinishedCall) -> None:
         """If the call was undone before its tool returned, start recording its duplicates."""
@@ -266,15 +296,13 @@ class _TargetIndex:
         dispatch = call.undo_decision.decision.dispatch
         if dispatch is None:
             return
-        target = compute_target(call.tool, dispatch.arguments)
-        if target is not None:
+        for target in list_targets(call.tool, dispatch.arguments):
             # Assign even if the target is present, because the least recently written one is evicted first.
             self._at_risk_targets[target] = self._at_risk_targets.get(target, [])
 
     def record_if_target_at_risk(self, call: UnfinishedCall, arguments: bytes | None, opened_ms: int) -> None:
         if not self._at_risk_targets or is_undo(call.call_id):
             return
-        target = compute_target(call.tool, arguments)
-        if target is not None and target in self._at_risk_targets:
+        for target in filter(self.may_get_late_result, list_targets(call.tool, arguments)):
             duplicates = sorted([*self._at_risk_targets[target], (opened_ms, call.call_id)])
             self._at_risk_targets[target] = duplicates[-_MAX_DUPLICATES_PER_TARGET:]

@@ -12,7 +12,7 @@ Each write goes to a ledger, an append-only list in the shared log. If one is re
 
 from epochfence.calls.admission import Admission
 from epochfence.calls.legacy.undo_barrier import try_block_undo_by_old_replicas
-from epochfence.calls.open_calls import compute_target
+from epochfence.calls.open_calls import list_targets
 from epochfence.calls.registration import Registration
 from epochfence.calls.request import Request, Services
 from epochfence.calls.resources import FreeResource
@@ -109,11 +109,15 @@ class Prerequisites:
         triggers another undo, possibly in a process that has not seen this call yet. So list this call under the
         undo's target, seat 12. The undo finds the entry and escalates to an operator instead.
         """
-        arguments = self._request.arguments
-        follows_undo = self.admission.has_waited_for_undo or self._runs.undone_previous_run_id is not None
-        if not follows_undo and not self._services.open_calls.targets.may_get_late_result(self._tool, arguments):
-            return  # this process knows of no call on this target whose undo could run again
-        target = compute_target(self._tool, arguments)
-        if target is not None:
+        own_targets = list_targets(self._tool, self._request.arguments, self._request.target)
+        at_risk = {
+            *self.admission.shared_targets,
+            *filter(self._services.open_calls.targets.may_get_late_result, own_targets),
+        }
+        # The undo reads the ledger of each of its targets, so one that both calls share is enough.
+        targets = [target for target in own_targets if target in at_risk][:1] or sorted(at_risk)[:1]
+        if self.admission.has_waited_for_undo or self._runs.undone_previous_run_id is not None:
+            targets = targets or own_targets
+        for target in targets:
             target_ledger = self._call_log.ledger(ledgers.equal_calls(*target))  # never closed, so it rejects no append
             await target_ledger.append(EqualCall(execution.call_id), keep_ms=self._tool.quiet_ms)

@@ -28,7 +28,7 @@ from collections.abc import Awaitable
 from typing import Any
 
 from epochfence.calls.exclusive_runs import CALL_OPEN_TIMEOUT_S, SupersededError
-from epochfence.calls.finishing.duplicate_calls import target_digest
+from epochfence.calls.finishing.duplicate_index import CurrentRequest, target_digest
 from epochfence.calls.request import OuterCallEndedError, Request, Services
 from epochfence.calls.run_sequence import RunSequence
 from epochfence.calls.run_state import ToolExecution, compute_retention_for_undo_ms
@@ -37,6 +37,7 @@ from epochfence.clients.ledgers import LedgerHead
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRequested, CallWaiting, NestedCallEntry, RollbackStarted
 from epochfence.protocol.conventions.no_effect import DUPLICATE_OF_FIELD
+from epochfence.protocol.conventions.requests import NO_REQUEST
 
 
 class Registration:
@@ -158,7 +159,9 @@ class Registration:
 
     def _build_request_entry(self, call_id: str) -> CallRequested:
         request, identity = self._request, self._runs.identity
-        return CallRequested(
+        request_digest = self._compute_request_digest()
+        comparable = None if request_digest is None else request.comparable
+        return CurrentRequest(
             call_id,
             self._tool.name,
             self._services.agent,
@@ -167,7 +170,9 @@ class Registration:
             rerun_of=identity.first_id if self._runs.number else None,
             metadata=request.note,
             reply_id=request.reply_id,
-            request_digest=self._compute_request_digest(),
+            request_digest=request_digest,
+            request=NO_REQUEST if comparable is None else comparable.listed_request,
+            comparable=comparable,
         )
 
     # ---- duplicates --------------------------------------------------------------------------------------------------

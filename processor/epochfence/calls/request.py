@@ -18,6 +18,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from epochfence.calls.call_log import CallLog
+from epochfence.calls.equality import ComparableRequest
 from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.calls.finishing.duplicate_calls import DuplicateDetector
 from epochfence.calls.identity import Identity
@@ -75,6 +76,14 @@ class Request:
     """Set if only the newest run of the agent may make calls. The tool does not start once this one is superseded."""
     reply_id: str | None = None
     """Names the model reply that made the request. Set only in a conversation, for a tool that `allows_resend`."""
+    comparable: ComparableRequest | None = None
+    """Without it, `arguments` are the whole request."""
+
+    def has_values_of(self, logged_arguments: bytes | None) -> bool:
+        """Whether this request may run the tool for a call that was logged with those arguments."""
+        if logged_arguments == self.arguments:
+            return True
+        return self.comparable is not None and self.comparable.has_values_of(logged_arguments or b"")
 
 
 class Ended(NamedTuple):

@@ -138,7 +138,8 @@ class RunOpener:
             # With no deduplication key to derive it from, the idempotency key may be random, and the only difference.
             # Compete again with the stored one, in case its sender never started the tool.
             stored_event = await self._call_log.fetch_tool_call(call_id, response.state.incarnation)
-            if (stored_event.tool, stored_event.arguments) == (event.tool, event.arguments):
+            if stored_event.tool == event.tool and self._request.has_values_of(stored_event.arguments):
+                self._request.arguments = stored_event.arguments or b""  # their digests may differ
                 event = build_opening_event(self._call_log, self._request, self._runs, stored_event.idempotency_key)
                 return await self._compete_to_start(driver, event)
         return response

@@ -19,7 +19,6 @@ from epochfence.calls.finishing.lease import AttemptLease
 from epochfence.calls.large_results import replace_if_oversized
 from epochfence.calls.lost_results import complete_by_lookup, execute_with_lookup
 from epochfence.calls.nested_calls import roll_back_nested_calls
-from epochfence.calls.open_calls import compute_target
 from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.request import Request, RunOutcome, Services
 from epochfence.calls.resources import FreeResource
@@ -93,8 +92,7 @@ class SingleAttempt:
                 # The tool may still be running, and the undo needs its late result, so keep the execution. Index
                 # the call by what it acts on, so that a duplicate call waits for the undo.
                 self.execution.apply(ExecutionEvent.ABORTED)
-                target = compute_target(self.execution.tool, self._tool_call.arguments)
-                open_calls.targets.add(self.execution.call_id, target)
+                open_calls.targets.add(self.execution.call_id, self.execution.tool, self._tool_call.arguments)
         assert not isinstance(state, Running), "the run has ended"
         return state
 
@@ -124,7 +122,7 @@ class SingleAttempt:
         if self.execution.tool.lookup is not None:
             lookup = complete_by_lookup(self._call_log, self._request, open_state, self._attempt_ledger)
             tasks.append(asyncio.create_task(lookup))
-        if self._attempt_ledger is not None and self._tool_call.arguments == self._request.arguments:
+        if self._attempt_ledger is not None and self._request.has_values_of(self._tool_call.arguments):
             tasks.append(asyncio.create_task(self._take_over(self._attempt_ledger)))
         return tasks
 

@@ -14,7 +14,7 @@ import math
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass, field
 
-from epochfence.calls.open_calls import Target, compute_target
+from epochfence.calls.open_calls import Target, list_targets
 from epochfence.calls.tools import Tool
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.connections.log_reader import as_log_reader
@@ -103,8 +103,8 @@ class SkippedCalls:
         async for committed in self._read_to_end(start_offsets):
             decision = committed.decision
             # Only an aborted call gets another `dispatch` (an order to run the tool or its undo) after it opens.
-            if decision.verdict is not Verdict.OPEN and (target := self._get_target(decision)):
-                targets.add(target)
+            if decision.verdict is not Verdict.OPEN:
+                targets.update(self._list_targets(decision))
         # Register the targets before the second scan, so that no decision falls between the scan and `apply`.
         histories = [self._history_by_target.setdefault(target, _TargetHistory()) for target in targets]
         async for committed in self._read_to_end(start_offsets):
@@ -121,12 +121,12 @@ class SkippedCalls:
 
     def _record_opening(self, committed: CommittedDecision) -> None:
         decision = committed.decision
-        target = self._get_target(decision) if decision.verdict is Verdict.OPEN else None
-        if target is not None and target in self._history_by_target:
-            self._history_by_target[target].opened_ms_by_id[decision.call_id] = committed.timestamp_ms
+        for target in self._list_targets(decision) if decision.verdict is Verdict.OPEN else ():
+            if target in self._history_by_target:
+                self._history_by_target[target].opened_ms_by_id[decision.call_id] = committed.timestamp_ms
 
-    def _get_target(self, decision: Decision) -> Target | None:
+    def _list_targets(self, decision: Decision) -> list[Target]:
         dispatch = decision.dispatch
         if dispatch is None or dispatch.tool not in self._tools or is_undo(decision.call_id):
-            return None
-        return compute_target(self._tools[dispatch.tool], dispatch.arguments)
+            return []
+        return list_targets(self._tools[dispatch.tool], dispatch.arguments)

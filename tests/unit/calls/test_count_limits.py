@@ -6,6 +6,7 @@ from dataclasses import replace
 import pytest
 
 from epochfence.calls import Identity, lifecycle
+from epochfence.calls.open_calls import compute_target
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import (
     Committed,
@@ -61,4 +62,4 @@ async def test_late_answers_are_awaited_for_ten_thousand_targets(fleet, others, 
     await asyncio.sleep(60)
     unfinished = replica.calls._services.open_calls
     unfinished.targets._at_risk_targets.update({("other", b"%d" % number): [] for number in range(others)})
-    assert (unfinished.targets.may_get_late_result(replica.tool, b"a"), fleet.seats) == (is_awaited, [])
+    assert (unfinished.targets.may_get_late_result(compute_target(replica.tool, b"a")), fleet.seats) == (is_awaited, [])

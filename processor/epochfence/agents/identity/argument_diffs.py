@@ -33,6 +33,7 @@ from epochfence.agents.values.stored_arguments import SECRETS_DIGEST_KEY, Stored
 from epochfence.agents.values.type_tags import has_enum
 
 _TYPES_LOGGED_AS_TEXT = (Decimal, date, time, timedelta, UUID)
+HARMLESS_DIFFERENCES = {Difference.ADDED_NONE, Difference.ADDED_DEFAULT, Difference.NUMBER_TYPE}
 _ADDITIONS = {Difference.ADDED, Difference.ADDED_NONE, Difference.ADDED_DEFAULT}
 
 

@@ -14,25 +14,34 @@ epochfence. So an identity also lists the call's earlier ids, and a `CallMatcher
 import sys
 import warnings
 from contextlib import suppress
+from functools import partial
 from typing import Any, NamedTuple
 
 from epochfence.agents.adapter_hints import suggest_adapter
 from epochfence.agents.fence_hints import describe_call_in_undo
 from epochfence.agents.history.model_messages import KeyConflictWarning, RepeatedCallWarning
 from epochfence.agents.identity.changed_tools import CallMatcher
-from epochfence.agents.identity.instance_tags import get_identifying_attributes, is_attribute_digest
+from epochfence.agents.identity.instance_tags import (
+    get_identifying_attributes,
+    has_ignored_attributes,
+    is_attribute_digest,
+)
 from epochfence.agents.identity.key_text import format_key, list_former_key_texts
 from epochfence.agents.legacy.identities import is_older_than_0_4_0, list_legacy_key_texts
 from epochfence.agents.scope.call_numbering import CallNumbering
 from epochfence.agents.scope.call_sites import IS_IN_UNDO, CallScope, ModelCall
 from epochfence.agents.tool_options import UNSET, ArgumentsCallback, FenceInterface
 from epochfence.agents.values.arguments import CallArguments, CallbackArguments
-from epochfence.agents.values.stored_arguments import INSTANCE_KEY
+from epochfence.agents.values.stored_arguments import INSTANCE_KEY, StoredArguments
 from epochfence.calls import Identity, Key
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.changed_requests import assign_changed_id
 from epochfence.calls.key_conflicts import KeyConflict
 from epochfence.calls.step_identity import StepIdentity
 from epochfence.clients import call_ids
 from epochfence.errors import UsageError
+from epochfence.protocol.conventions.requests import NO_SCHEME
+from epochfence.protocol.events import ToolCall
 
 
 class NoKeyError(UsageError):
@@ -78,9 +87,8 @@ def _identify_by_model_call(
     earlier_ids = []
     if model_call.earlier is not None and not scope.salt:
         earlier_ids = [identity.call_id for identity in model_call.earlier()]
-    changed_id = None  # the fallback if `call_id` exists with other arguments; without one, that is an error
-    if not model_call.refuse_changes:
-        changed_id = call_ids.for_business_key("changed", call_id, arguments.name_in_log, arguments.digest)
+    # The fallback if `call_id` exists with other arguments. Without one, that is an error.
+    changed_id = None if model_call.refuse_changes else partial(_choose_changed_id, arguments, call_id)
     return Identity(
         call_id,
         is_same=matcher.is_same,
@@ -88,6 +96,21 @@ def _identify_by_model_call(
         earlier=earlier_ids,
         doubt_about=matcher.get_ambiguity_error,  # fail if a logged call may or may not be this one
     )
+
+
+async def _choose_changed_id(arguments: CallArguments, call_id: str, call_log: CallLog, holder: ToolCall) -> str:
+    """Prefer the id that 0.7 derives, so that its replicas and this one find each other's changed calls."""
+    name = arguments.name_in_log
+    logged = StoredArguments.parse(holder.arguments)
+    may_follow_older_release = bool(logged.digests) and not logged.request.scheme
+    if arguments.withholds_legacy_digests and not may_follow_older_release:
+        digest = "0"
+    else:
+        digest = arguments.as_logged_by(name, NO_SCHEME).digest
+    changed_id = call_ids.for_business_key("changed", call_id, name, digest)
+    if not arguments.serialized.request.scheme and not arguments.secret_parameter_names:
+        return changed_id  # the logged arguments are the whole request
+    return await assign_changed_id(call_log, call_id, name, arguments.hasher, changed_id)
 
 
 def _identify_by_step(
@@ -216,7 +239,9 @@ def _list_unconverted_key_texts(
 
 
 def _get_call_fingerprint(arguments: CallArguments) -> str:
-    return f"{arguments.tool.name} {arguments.fingerprint}"
+    request = arguments.serialized.request
+    hidden_digest = request.values if request.hidden else ""
+    return f"{arguments.tool.name} {arguments.fingerprint} {hidden_digest}"
 
 
 def record_for_repeat_warning(arguments: CallArguments, scope: CallScope | None) -> None:
@@ -248,6 +273,16 @@ def _require_same_instance(arguments: CallArguments, first: object) -> None:
     may_differ = has_no_id or get_identifying_attributes(first) != get_identifying_attributes(arguments.instance)
     if may_differ and (first == arguments.instance) is not True:
         raise UsageError("another object made an identical call in this step. Give each object a unique attribute `id`")
+
+
+def warn_if_instance_may_differ(arguments: CallArguments) -> None:
+    """Warn of a replayed result that may be another object's. Comparing its secrets would break a rotating token."""
+    tag = arguments.serialized.digests.get(INSTANCE_KEY)
+    if is_attribute_digest(tag) and has_ignored_attributes(arguments.instance):
+        arguments.tool.warn_once(
+            "a method got the result of an earlier call, whose object may differ in a private or secret attribute",
+            what_to_do="give each object a unique attribute `id`",
+        )
 
 
 def warn_key_conflict(tool: str, conflict: KeyConflict) -> None:

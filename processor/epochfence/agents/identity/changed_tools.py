@@ -7,25 +7,30 @@ skips a real call. So the retry is rejected if the code change could explain the
     book(seat=14)             different
     book(seat="12")           ambiguous  the parameter's type has changed
 
-`match_call` compares the current call with a logged call of the same tool. The arguments of both are `StoredArguments`:
+`match_call` first asks `calls.equality`. It compares the logged arguments only if the call has no digests, or if they
+differ and a deploy may be the cause. Those arguments are `StoredArguments`:
 `explicit` has the JSON of what was passed, `json_values` adds the defaults, and `digests` has what is only hashed.
 """
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection
 from enum import Enum
-from typing import Any
 
-from epochfence.agents.identity.argument_diffs import diff_arguments, diff_parameter, has_same_signature, secrets_differ
+from epochfence.agents.identity.argument_diffs import (
+    HARMLESS_DIFFERENCES,
+    diff_arguments,
+    has_same_signature,
+    secrets_differ,
+)
 from epochfence.agents.identity.instance_tags import is_attribute_digest, parse_instance_id
+from epochfence.agents.identity.key_differences import find_differences_of_equal_request, name_differences
 from epochfence.agents.legacy.identities import is_equal_in_0_2_0
 from epochfence.agents.values.arguments import CallArguments, fingerprint_arguments
 from epochfence.agents.values.differences import Difference
 from epochfence.agents.values.stored_arguments import INSTANCE_KEY, NORMALIZED_INPUT_KEY, StoredArguments
-from epochfence.calls.key_conflicts import find_differing_keys
+from epochfence.calls.equality import DigestKeyMissingError, Equality
 from epochfence.errors import UsageError
+from epochfence.protocol.conventions.requests import parse_request
 from epochfence.protocol.events import ToolCall
-
-_HARMLESS_DIFFERENCES = {Difference.ADDED_NONE, Difference.ADDED_DEFAULT, Difference.NUMBER_TYPE}
 
 
 class ToolChangedError(UsageError):
@@ -49,6 +54,11 @@ class CallMatch(Enum):
     INSTANCE_UNKNOWN = (
         "it was equal, on this object or on another. Give the objects an attribute `id`, or the tool a key"
     )
+    HIDDEN_VALUE = (
+        "the arguments differ only in a value that is not logged, such as an excluded field. "
+        "Pass the same value in each try"
+    )
+    KEY_MISSING = "the setting digest_keys lacks its key"
     NEWER_VERSION = "a newer version of epochfence has made that call. Leave the step to a replica of that version"
 
 
@@ -62,7 +72,6 @@ class CallMatcher:
     def __init__(
         self, arguments: CallArguments, former_names: Collection[str], is_unknown_tool: Callable[[str], bool]
     ) -> None:
-        self._arguments_by_tool = {arguments.name_in_log: arguments}
         self._arguments = arguments
         self._former_names = former_names
         self._is_unknown_tool = is_unknown_tool
@@ -74,6 +83,8 @@ class CallMatcher:
         verdict = self._match(logged_call)
         if verdict in (CallMatch.SAME, CallMatch.DIFFERENT):
             return None
+        if verdict is CallMatch.KEY_MISSING:
+            return DigestKeyMissingError(logged_call.call_id)
         message = f"{self._arguments.tool.name} was not called, and must not be tried again. "
         message += f"An earlier try of this step made a call that may be this one ({logged_call.call_id}): "
         message += verdict.value
@@ -83,55 +94,26 @@ class CallMatcher:
 
     def find_differing_parameters(self, logged_call: ToolCall) -> list[str]:
         """Name the parameters that differ from a logged call with the same key, unless a deploy may explain it."""
-        arguments = self._get_arguments_for(logged_call.tool)
-        logged = StoredArguments.parse(logged_call.arguments)
+        arguments = self._get_arguments_for(logged_call)
         verdict = match_call(arguments, logged_call)
-        is_unexplained = verdict is CallMatch.TOOL_CHANGED and has_same_signature(arguments, logged)
-        if verdict is CallMatch.DIFFERENT or is_unexplained:
-            return sorted(_iter_differing_names(arguments, logged))
-        return []
+        if verdict is CallMatch.KEY_MISSING:
+            raise DigestKeyMissingError(logged_call.call_id)
+        if verdict is CallMatch.SAME:
+            return find_differences_of_equal_request(arguments, logged_call)
+        if verdict in (CallMatch.NEWER_VERSION, CallMatch.INSTANCE_UNKNOWN):
+            return []
+        return name_differences(arguments, StoredArguments.parse(logged_call.arguments))
 
     def _match(self, logged_call: ToolCall) -> CallMatch:
         name = logged_call.tool
         if name == self._arguments.name_in_log or name in self._former_names:
-            return match_call(self._get_arguments_for(name), logged_call)
-        if self._is_unknown_tool(name) and _may_be_renamed_tool(self._get_arguments_for(name), logged_call):
+            return match_call(self._get_arguments_for(logged_call), logged_call)
+        if self._is_unknown_tool(name) and _may_be_renamed_tool(self._get_arguments_for(logged_call), logged_call):
             return CallMatch.TOOL_RENAMED
         return CallMatch.DIFFERENT
 
-    def _get_arguments_for(self, name: str) -> CallArguments:
-        if name not in self._arguments_by_tool:
-            self._arguments_by_tool[name] = self._arguments.with_tool_name(name)
-        return self._arguments_by_tool[name]
-
-
-def _iter_differing_names(arguments: CallArguments, logged: StoredArguments) -> Iterator[str]:
-    current = arguments.serialized
-    same_signature = has_same_signature(arguments, logged)
-    for name in current.explicit.keys() | logged.explicit.keys():
-        diffs = diff_parameter(arguments, logged, name) - _HARMLESS_DIFFERENCES
-        is_different = bool(diffs) if same_signature else Difference.VALUE_CHANGED in diffs
-        if not is_different:
-            continue
-        current_json, logged_json = current.json_values.get(name), logged.json_values.get(name)
-        if name == arguments.tool.parameters.kwargs_name:
-            yield from find_differing_keys(current_json or {}, logged_json or {})
-        elif not _are_equal_after_coercion(arguments, name, current_json, logged_json):
-            yield name
-    if same_signature and arguments.secret_parameter_names and secrets_differ(current, logged):
-        yield " or ".join(arguments.secret_parameter_names)  # they share one digest
-
-
-def _are_equal_after_coercion(arguments: CallArguments, name: str, current: Any, logged: Any) -> bool:
-    """Return whether two JSON values differ only because one was not validated, like "7" and 7."""
-    if {type(current), type(logged)} == {int, str} and str(current) == str(logged):
-        return True
-    codec = arguments.tool.parameters.codecs.get(name)
-    # Equal JSON means that the objects differ in class, like Cat(name="x") and Dog(name="x"). That is no coercion.
-    if codec is None or current == logged:
-        return False
-    # Decode by the annotation alone. `==` may return a non-bool, as for a NumPy array.
-    return (codec.deserialize(current, shape=None) == codec.deserialize(logged, shape=None)) is True
+    def _get_arguments_for(self, logged_call: ToolCall) -> CallArguments:
+        return self._arguments.as_logged_by(logged_call.tool, parse_request(logged_call.arguments).scheme)
 
 
 def _may_be_renamed_tool(arguments: CallArguments, logged_call: ToolCall) -> bool:
@@ -148,16 +130,34 @@ def match_call(arguments: CallArguments, logged_call: ToolCall) -> CallMatch:
     logged = StoredArguments.parse(logged_call.arguments)
     if logged.has_newer_format:
         return CallMatch.NEWER_VERSION
+    if logged.request.scheme:
+        return _match_by_digests(arguments, logged)
     is_equal = fingerprint_arguments(arguments.tool, logged) == arguments.fingerprint
     if is_equal or _has_equal_model_input(arguments, logged) or is_equal_in_0_2_0(arguments, logged, logged_call):
         return CallMatch.SAME
     return _match_unequal_arguments(arguments, logged)
 
 
+def _match_by_digests(arguments: CallArguments, logged: StoredArguments) -> CallMatch:
+    equality = arguments.hasher.compare(logged.request)
+    if equality is Equality.EQUAL:
+        return CallMatch.SAME
+    if equality is Equality.KEY_MISSING:
+        return CallMatch.KEY_MISSING
+    same_signature = has_same_signature(arguments, logged)
+    if same_signature and arguments.sent is not None and logged.request.sent:
+        return CallMatch.DIFFERENT
+    is_equal = fingerprint_arguments(arguments.tool, logged) == arguments.fingerprint
+    verdict = CallMatch.SAME if is_equal else _match_unequal_arguments(arguments, logged)
+    if verdict is CallMatch.SAME and equality is Equality.HIDDEN_VALUES_DIFFER:
+        return CallMatch.HIDDEN_VALUE  # it may be another account, or only another trace id
+    return verdict
+
+
 def _match_unequal_arguments(arguments: CallArguments, logged: StoredArguments) -> CallMatch:
     current = arguments.serialized
     same_signature = has_same_signature(arguments, logged)
-    diffs = set(diff_arguments(arguments, logged)) - _HARMLESS_DIFFERENCES
+    diffs = set(diff_arguments(arguments, logged)) - HARMLESS_DIFFERENCES
     # `move(a=1, b=2)` is now `move(b=1, c=2)`: `b` has another value, but a deploy may only have renamed parameters.
     may_be_renamed = not same_signature and logged.explicit != current.explicit and _has_equal_values(current, logged)
     if Difference.VALUE_CHANGED in diffs and not may_be_renamed:

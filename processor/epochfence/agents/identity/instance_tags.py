@@ -11,6 +11,8 @@ from hashlib import sha256
 from typing import Any
 from uuid import UUID
 
+from epochfence.agents.values.classes import is_secret
+
 _ID_ATTRIBUTES = ("pk", "id", "uuid")
 _ID_PREFIX = "id "
 _PRIVATE = re.compile(r"^_|password|secret|token|key", re.IGNORECASE)
@@ -42,10 +44,24 @@ def parse_instance_id(tag: str | None) -> str | None:
 def get_identifying_attributes(instance: Any) -> dict[str, str]:
     """Return the public string attributes and id-like integers. Other numbers, such as balances, change too often."""
     attributes = {}
-    for name in (*getattr(instance, "__dict__", ()), *getattr(type(instance), "__slots__", ())):
+    for name in _list_attribute_names(instance):
         if _PRIVATE.search(name):
             continue
         value = getattr(instance, name, None)
         if isinstance(value, str | UUID) or (isinstance(value, int) and _IDENTIFIER_NAME.search(name)):
             attributes[name] = str(value)
     return attributes
+
+
+def has_ignored_attributes(instance: Any) -> bool:
+    """Whether a private or secret attribute, which the tag ignores, could tell this instance from another."""
+    private_fields = getattr(instance, "__pydantic_private__", None) or ()
+    for name in (*_list_attribute_names(instance), *private_fields):
+        value = getattr(instance, name, None)
+        if is_secret(value) or (_PRIVATE.search(name) and type(value) in (str, bytes, int, UUID)):
+            return True
+    return False
+
+
+def _list_attribute_names(instance: Any) -> tuple[str, ...]:
+    return (*getattr(instance, "__dict__", ()), *getattr(type(instance), "__slots__", ()))

@@ -20,7 +20,8 @@ from epochfence.agents.scope.call_sites import CallScope, get_current_scope
 from epochfence.agents.tool_options import UNSET, FencedTool
 from epochfence.agents.values.arguments import CallArguments
 from epochfence.agents.values.context_parameters import is_context
-from epochfence.agents.values.redaction import iter_secrets
+from epochfence.agents.values.whole_values import has_hidden_fields
+from epochfence.calls.equality import DigestKey
 from epochfence.clients.bodies import NoBodyError
 from epochfence.errors import UsageError
 from epochfence.system.threads import digest_threads
@@ -39,13 +40,15 @@ def use_digests(digests: Digests) -> Iterator[None]:
         PRECOMPUTED_DIGESTS.reset(token)
 
 
-async def precompute_digests(tool: FencedTool, name_in_log: str, arguments: dict[str, Any]) -> Digests:
+async def precompute_digests(
+    tool: FencedTool, name_in_log: str, arguments: dict[str, Any], keys: tuple[DigestKey, ...]
+) -> Digests:
     """Return the digests to pass to `use_digests` while the call's request is built."""
     has_secrets = _has_secrets(tool, arguments)
     scope = get_current_scope()  # the enclosing step, transaction, tool or model's tool call
     if (not has_secrets and tool.resource is None) or _must_start_immediately(scope):
         return {}
-    needed = _dry_run(tool, name_in_log, arguments, scope) if has_secrets else {}
+    needed = _dry_run(tool, name_in_log, arguments, scope, keys) if has_secrets else {}
     # Even a call with nothing to hash takes the lock, to keep its place among the calls that lock a resource.
     async with nullcontext() if tool.resource is None else _get_order_lock():
         return {(text, salt): await digest_threads.start(partial(slow_digest, text, salt)) for text, salt in needed}
@@ -56,7 +59,7 @@ def _has_secrets(tool: FencedTool, arguments: dict[str, Any]) -> bool:
         return True
     values = (value for name, value in arguments.items() if name != "self" and name not in tool.contexts)
     objects = (value for value in values if not isinstance(value, str | int) and not is_context(value))
-    return any(list(iter_secrets(value)) for value in objects)
+    return any(map(has_hidden_fields, objects))
 
 
 def _must_start_immediately(scope: CallScope | None) -> bool:
@@ -70,7 +73,9 @@ def _get_order_lock() -> asyncio.Lock:
     return _ORDER_LOCKS.setdefault(asyncio.get_running_loop(), asyncio.Lock())
 
 
-def _dry_run(tool: FencedTool, name_in_log: str, arguments: dict[str, Any], scope: CallScope | None) -> Digests:
+def _dry_run(
+    tool: FencedTool, name_in_log: str, arguments: dict[str, Any], scope: CallScope | None, keys: tuple[DigestKey, ...]
+) -> Digests:
     """Return a dict whose keys are the (text, salt) pairs to hash. The real call reports invalid arguments.
 
     `CallArguments` and `list_key_call_ids` run only because they call `slow_digest`. That looks each pair up in a
@@ -83,8 +88,15 @@ def _dry_run(tool: FencedTool, name_in_log: str, arguments: dict[str, Any], scop
     instance = values.pop("self", UNSET)
     needed: Digests = defaultdict(str)
     with use_digests(needed), suppress(NoBodyError, UsageError):
-        model_arguments = None if model_call is None else model_call.arguments
-        call_arguments = CallArguments(tool, values, name_in_log, instance=instance, model_arguments=model_arguments)
+        call_arguments = CallArguments(
+            tool,
+            values,
+            name_in_log,
+            instance=instance,
+            model_arguments=None if model_call is None else model_call.arguments,
+            sent=None if model_call is None else model_call.sent,
+            digest_keys=keys,
+        )
         if tool.key is not None:
             list_key_call_ids(call_arguments, tool.key, former_names=[], model_call=model_call)
     return needed

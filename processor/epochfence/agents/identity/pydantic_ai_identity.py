@@ -10,6 +10,7 @@ from typing import Any
 
 from epochfence.agents.adapter import CallIdentity
 from epochfence.agents.history.pydantic_ai_history import get_prompt_text
+from epochfence.agents.values.classes import get_field_values
 from epochfence.errors import UsageError, extra
 
 with extra("pydantic-ai"):
@@ -61,3 +62,14 @@ def legacy_list_identities(ctx: RunContext[Any], call: ToolCallPart, *, is_renam
         return []
     identity = CallIdentity(ctx.conversation_id or "", _build_timestamp_key(response), call.tool_call_id, ordinal)
     return [_legacy_renamed_identity(identity) if is_renamed else identity]
+
+
+def read_sent_arguments(call: ToolCallPart, validated: dict[str, Any]) -> dict[str, Any]:
+    """Return the model's JSON by parameter. The framework validates a copy, and puts an approval's overrides here."""
+    sent = call.args_as_dict()
+    if len(validated) != 1:
+        return sent
+    ((name, value),) = validated.items()
+    is_object = isinstance(value, dict) or get_field_values(value) is not None
+    is_spread = is_object and name not in sent  # the model sets the fields of a sole parameter directly
+    return {name: sent} if is_spread else sent

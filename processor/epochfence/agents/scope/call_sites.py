@@ -26,6 +26,7 @@ from epochfence.agents.history.turns import Turn
 from epochfence.agents.scope.block_coverage import WithStatement, find_block_frame, walk_stack
 from epochfence.agents.scope.call_numbering import CallNumbering, short_hash
 from epochfence.agents.tool_options import FencedTool, FenceInterface
+from epochfence.agents.values.whole_values import copy_containers
 from epochfence.calls.exclusive_runs import ExclusiveRun, SupersededError
 from epochfence.calls.run_state import ExecutionContext, ToolExecution
 from epochfence.calls.transactions import Transaction
@@ -85,6 +86,13 @@ class ModelCall:
     """Whether an older release skipped converting `arguments` (say "7" to 7), which affects the deduplication key."""
     exclusive_run: ExclusiveRun | None = None
     """The current agent run, if only a conversation's newest run may start calls."""
+    sent: Mapping[str, Any] | None = field(default=None, repr=False, compare=False)
+    """The model's JSON, if `arguments` are already validated. By default it is a copy of them, made now."""
+
+    def __post_init__(self) -> None:
+        if self.sent is None and self.tool is not None and isinstance(self.arguments, Mapping):
+            object.__setattr__(self, "sent", copy_containers(dict(self.arguments)))
+
     is_error: Callable[[Any], bool] | None = None
     """Recognizes a return value that is flagged as an error in the framework's own way. It counts as raised."""
     reply: Callable[[], str] | None = None

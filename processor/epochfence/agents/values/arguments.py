@@ -6,15 +6,18 @@ For `book(ctx, day=date(2030, 1, 2), card=SecretStr(...))`, `CallArguments` has 
     values        those and the defaults, for callbacks such as `key=`
     serialized    `day` as JSON, `card` only as a salted digest, and nothing of the framework's `ctx`
     body          `serialized` as bytes, for the log
-    fingerprint   `serialized` as a canonical string, for comparison with logged calls
+    fingerprint   `serialized` as a canonical string: what the undo would act on
+    hasher        the whole request, for comparison with logged calls
 
 Arguments like `card` are *unlogged*: Pydantic secrets, and the parameters named in `@fenced(unlogged=...)`.
 """
 
 import json
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from copy import deepcopy
+from dataclasses import replace
+from functools import cached_property, partial
 from hashlib import sha256
 from typing import Any
 
@@ -25,6 +28,7 @@ from epochfence.agents.values.classes import JSON_SCALARS, is_secret
 from epochfence.agents.values.codec import StoredValue
 from epochfence.agents.values.context_parameters import is_context
 from epochfence.agents.values.redaction import MIN_SECRET_LENGTH, iter_secrets, redact_secrets
+from epochfence.agents.values.request_parts import RequestParts
 from epochfence.agents.values.serialization import pack_value
 from epochfence.agents.values.shapes import get_snapshot
 from epochfence.agents.values.stored_arguments import (
@@ -32,10 +36,13 @@ from epochfence.agents.values.stored_arguments import (
     NORMALIZED_INPUT_KEY,
     SECRETS_DIGEST_KEY,
     TYPES_KEY,
+    UNKNOWN_TO_0_7,
     StoredArguments,
 )
 from epochfence.agents.values.undo_arguments import FlattenedArguments
+from epochfence.calls.equality import DigestKey, RequestHasher
 from epochfence.clients.bodies import NoBodyError, as_bytes
+from epochfence.protocol.conventions.requests import NO_REQUEST, PLAIN, StoredRequest, needs_key, parse_request
 from epochfence.wire.jsonl import canonical_json
 
 _PYDANTIC_MASK = "**********"
@@ -56,6 +63,7 @@ class CallArguments:
     - `name_in_log`: the tool's name, which also salts the digests of secrets.
     - `instance`: the `self` of a method. Unless `identity_ignores_self`, calls on different objects count as different.
     - `model_arguments`: the raw arguments before the framework converted them, if an LLM requested this call.
+    - `sent`: a copy of those that no validator has touched.
     """
 
     def __init__(
@@ -67,34 +75,128 @@ class CallArguments:
         instance: Any = UNSET,
         identity_ignores_self: bool = True,
         model_arguments: Mapping[str, Any] | None = None,
+        sent: Mapping[str, Any] | None = None,
+        conversation: str | None = None,
+        digest_keys: tuple[DigestKey, ...] = (),
     ) -> None:
         self.tool = tool
         self.passed = arguments
         self.name_in_log = name_in_log
         self.instance = instance
         self.model_arguments = model_arguments
+        self.sent = sent
+        self.conversation = conversation
         self._identity_ignores_self = identity_ignores_self
+        self._digest_keys = digest_keys
+        self._copies: dict[tuple[str, tuple[DigestKey, ...]], CallArguments] = {}
 
         self.values = self._build_callback_arguments()
         self._serializer = _ArgumentSerializer(tool, arguments, model_arguments)
         self.serialized = self._serializer.stored
+        if instance is not UNSET and not identity_ignores_self:
+            self.serialized.digests[INSTANCE_KEY] = make_instance_tag(instance)
+        self._has_keyed_secrets = bool(digest_keys) and self._serializer.has_secrets and needs_key(self.hasher.scheme)
+        self._hash_secret = partial(digest_keys[0].digest if self._has_keyed_secrets else slow_digest, salt=name_in_log)
         self.model_input = (
-            None if model_arguments is None else _ModelInput(model_arguments, self._serializer, salt=name_in_log)
+            None if model_arguments is None else _ModelInput(model_arguments, self._serializer, self._hash_secret)
         )
         self._store_digests()
-        self.body = as_bytes(canonical_json(self.serialized.to_json()))
         self.fingerprint = fingerprint_arguments(tool, self.serialized)
+        self.withholds_legacy_digests = False
+        """Whether the digests that 0.7 compares, and the id that it derives from them, would expose a hidden value."""
+        to_log = self.serialized if self._is_whole_in_log() else self._add_request_digests()
+        self.body = as_bytes(canonical_json(to_log.to_json()))
 
-    def with_tool_name(self, name: str) -> "CallArguments":
-        """Return a copy serialized under a former tool name, which changes the salt."""
-        return CallArguments(
-            self.tool,
-            self.passed,
-            name,
-            instance=self.instance,
-            identity_ignores_self=self._identity_ignores_self,
-            model_arguments=self.model_arguments,
-        )
+    def as_logged_by(self, name: str, scheme: str) -> "CallArguments":
+        """Return the arguments as a call with that tool name and digest scheme logs them. Both affect the digests."""
+        keys = self._digest_keys
+        if self._has_keyed_secrets and scheme not in (keys[0].id, PLAIN):
+            keys = tuple(key for key in keys if key.id == scheme)
+        if (name, keys) == (self.name_in_log, self._digest_keys):
+            return self
+        if (name, keys) not in self._copies:
+            self._copies[name, keys] = CallArguments(
+                self.tool,
+                self.passed,
+                name,
+                instance=self.instance,
+                identity_ignores_self=self._identity_ignores_self,
+                model_arguments=self.model_arguments,
+                sent=self.sent,
+                conversation=self.conversation,
+                digest_keys=keys,
+            )
+        return self._copies[name, keys]
+
+    @cached_property
+    def request_parts(self) -> RequestParts:
+        serializer = self._serializer
+        passed = self.tool.parameters.flatten(self.passed)
+        received = {name: value for name, value in passed.items() if not serializer.is_context(name, value)}
+        unlogged = {name for name, value in received.items() if serializer.is_unlogged(name, value)}
+        return RequestParts(self.tool, received, unlogged, self.sent)
+
+    @cached_property
+    def hasher(self) -> RequestHasher:
+        parts = self.request_parts.build(self.serialized.digests.get(INSTANCE_KEY), self.conversation)
+        has_secrets = bool(self._get_comparable_unlogged())  # the scheme also names the key of their own digest
+        return RequestHasher(parts, self.name_in_log, self._digest_keys, slow_digest, has_hidden_values=has_secrets)
+
+    @property
+    def listed_request(self) -> StoredRequest:
+        is_covered_by_target = self.serialized.request is NO_REQUEST and self.hasher.scheme != PLAIN
+        return NO_REQUEST if is_covered_by_target else self.hasher.stored  # this saves a second scrypt digest
+
+    def compute_target_in(self, scheme: str) -> bytes:
+        return self.as_logged_by(self.name_in_log, scheme).fingerprint.encode()
+
+    def has_values_of(self, logged_arguments: bytes) -> bool:
+        logged = parse_request(logged_arguments)
+        current = self.hasher.hash_in(logged.scheme) if logged.scheme else NO_REQUEST
+        if current is None or current.hidden != logged.hidden:
+            return False
+        return self.compute_target_in(logged.scheme) == fingerprint_target(self.tool, logged_arguments)
+
+    def _is_whole_in_log(self) -> bool:
+        """Whether `serialized` is the whole request, as for `book(seat=12)`, so that it needs no further digests.
+
+        The call then has the same bytes as on 0.7, whose replicas take over only a call with the same bytes.
+        """
+        stored, serializer = self.serialized, self._serializer
+        if self.sent != self.model_arguments or stored.verbatim_input_digest:
+            return False  # validation, the framework or the application has changed or added something
+        if not (stored.type_tags or stored.shapes or serializer.unlogged or self.tool.unlogged):
+            return True  # plain JSON
+        if self._has_keyed_secrets or (self.request_parts.added_hidden and self.tool.key is not None):
+            return False
+        # The digest of the secrets is exact for texts and numbers that are parameters of their own.
+        exact_names = {name for name in serializer.unlogged if self._is_hidden_scalar(name)}
+        omitted_names = self.tool.unlogged - self.tool.parameters.flatten(self.passed).keys()
+        return not omitted_names and self.request_parts.names_with_hidden_fields <= exact_names
+
+    def _is_hidden_scalar(self, name: str) -> bool:
+        value = self.values.get(name)
+        value = value.get_secret_value() if value is not None and is_secret(value) else value
+        return type(value) in (str, int) and (self.sent is None or self.sent.get(name) == value)
+
+    def _add_request_digests(self) -> StoredArguments:
+        """Return what to log. `serialized` keeps the digests that it omits, for comparison with older calls."""
+        stored = self.serialized
+        stored.request = self.hasher.stored
+        self.withholds_legacy_digests = self._has_keyed_secrets or self._has_guessable_input_digest()
+        if not self.withholds_legacy_digests:
+            return stored
+        digests = {key: digest for key, digest in stored.digests.items() if key != NORMALIZED_INPUT_KEY}
+        # Under a key, 0.7 never runs the tool again, and a changed tool would make it overlook other arguments.
+        signature = UNKNOWN_TO_0_7 + stored.signature if self.tool.key is None else stored.signature
+        return replace(stored, digests=digests, verbatim_input_digest="", signature=signature)
+
+    def _has_guessable_input_digest(self) -> bool:
+        if self.model_input is None or self._serializer.has_secrets or self.hasher.scheme == PLAIN:
+            return False
+        if not self.request_parts.names_with_hidden_fields and not self._digest_keys:
+            return False  # a validator has changed a value that is not declared as hidden
+        return bool(self.request_parts.find_hidden_texts(self.model_input.to_json()))
 
     def _build_callback_arguments(self) -> CallbackArguments:
         parameters = self.tool.parameters
@@ -104,14 +206,12 @@ class CallArguments:
         return values
 
     def _store_digests(self) -> None:
-        """Hash what distinguishes calls but is not logged: the LLM's input, secrets, and a method's `self`."""
+        """Hash what distinguishes calls but is not logged: the LLM's input, and secrets."""
         if self.model_input is not None:
             self.model_input.add_digests_to(self.serialized)
         if unlogged := self._get_comparable_unlogged():
             unlogged_json = json.dumps(unlogged, sort_keys=True, default=repr)
-            self.serialized.digests[SECRETS_DIGEST_KEY] = slow_digest(unlogged_json, salt=self.name_in_log)
-        if self.instance is not UNSET and not self._identity_ignores_self:
-            self.serialized.digests[INSTANCE_KEY] = make_instance_tag(self.instance)
+            self.serialized.digests[SECRETS_DIGEST_KEY] = self._hash_secret(unlogged_json)
 
     def _get_comparable_unlogged(self) -> dict[str, list[Any]]:
         """Skip the unlogged arguments that the framework injected: an access token may change with each attempt."""
@@ -120,7 +220,7 @@ class CallArguments:
 
     @property
     def digest(self) -> str:
-        """A digest for deriving a call id. It must be stable across attempts, so the LLM's input takes precedence."""
+        """The digest from which 0.7 derives the id of a changed call. The LLM's input takes precedence."""
         digests = self.serialized.digests
         text = self.fingerprint
         if NORMALIZED_INPUT_KEY in digests:
@@ -198,9 +298,9 @@ class _ArgumentSerializer:
         for name, value in self.passed.items():
             if name == parameters.kwargs_name and isinstance(value, dict):
                 self._store_kwargs(name, value)
-            elif self._is_context(name, value):
+            elif self.is_context(name, value):
                 continue
-            elif self._is_unlogged(name, value):
+            elif self.is_unlogged(name, value):
                 self._add_unlogged(name, value)
             else:
                 self._store(name, value)
@@ -211,18 +311,18 @@ class _ArgumentSerializer:
     def _store_kwargs(self, parameter: str, kwargs: dict[str, Any]) -> None:
         logged = {}
         for name, value in kwargs.items():
-            if self._is_context(name, value):
+            if self.is_context(name, value):
                 continue
-            if self._is_unlogged(name, value):
+            if self.is_unlogged(name, value):
                 self._add_unlogged(name, value)
             else:
                 logged[name] = value
         self._store(parameter, logged)
 
-    def _is_context(self, name: str, value: Any) -> bool:
+    def is_context(self, name: str, value: Any) -> bool:
         return name in self.tool.contexts or (type(value) not in JSON_SCALARS and is_context(value))
 
-    def _is_unlogged(self, name: str, value: Any) -> bool:
+    def is_unlogged(self, name: str, value: Any) -> bool:
         return name in self.tool.unlogged or (type(value) not in JSON_SCALARS and is_secret(value))
 
     def _add_unlogged(self, name: str, value: Any) -> None:
@@ -255,20 +355,19 @@ class _ArgumentSerializer:
 
 
 class _ModelInput:
-    """Hashes the raw arguments that an LLM sent, to recognize a retry even if the framework alters them.
+    """Hashes the raw arguments that an LLM sent as 0.7 does, for its logged calls and its replicas.
 
     The LLM sends `{"item": "tea"}`, but the tool receives an `Order(item="tea", id=uuid4())`, whose id differs on
     a retry. The *normalized* digest ignores arguments that equal their defaults, and reads 20.0 as 20. The *verbatim*
     digest ignores nothing, so it still matches after a deploy has changed the defaults.
-
-    Two limits, both in the manual: the digests leave out a whole argument that has a secret inside, and Pydantic AI
-    passes its input after validation, random id included. Logged calls and older replicas depend on these digests.
     """
 
-    def __init__(self, raw_arguments: Mapping[str, Any], serializer: _ArgumentSerializer, salt: str) -> None:
+    def __init__(
+        self, raw_arguments: Mapping[str, Any], serializer: _ArgumentSerializer, hash_secret: Callable[[str], str]
+    ) -> None:
         self._raw_arguments = raw_arguments
         self._serializer = serializer
-        self._salt = salt
+        self._hash_secret = hash_secret
 
     def to_json(self) -> dict[str, Any]:
         """Return the input without the arguments that are unlogged, contain a secret, or are unserializable."""
@@ -289,7 +388,7 @@ class _ModelInput:
 
     def _hash(self, text: str) -> str:
         if self._serializer.has_secrets:
-            return slow_digest(text, self._salt)  # resists guessing a secret
+            return self._hash_secret(text)  # resists guessing a secret
         return sha256(text.encode()).hexdigest()[:32]
 
 

@@ -42,6 +42,8 @@ def _is_model(cls: type) -> bool:
 def get_field_values(value: Any) -> dict[str, Any] | None:
     """Return the fields of a Pydantic model or dataclass instance, or None for any other value."""
     if _is_model(type(value)):
+        if value.__pydantic_root_model__:  # a subclass often iterates over its items instead
+            return {"root": value.root}
         # dict() prefers a `keys` method to iteration, and would mistake a field named `keys` for one.
         return dict(value if callable(getattr(value, "keys", None)) else iter(value))
     if is_dataclass(value) and not isinstance(value, type):
@@ -57,7 +59,7 @@ def get_class_fields(cls: type) -> dict[str, ClassField]:
     """Return the fields of a Pydantic model, dataclass, TypedDict or NamedTuple, or {} for any other class."""
     if _is_model(cls):
         declared = cast(Any, cls).model_fields
-        return {name: ClassField(field.annotation, _get_model_default(field)) for name, field in declared.items()}
+        return {name: ClassField(field.annotation, get_model_default(field)) for name, field in declared.items()}
     if is_dataclass(cls):
         hints = _get_hints(cls)
         return {field.name: ClassField(hints.get(field.name), _get_dataclass_default(field)) for field in fields(cls)}
@@ -74,7 +76,7 @@ def _get_hints(cls: type) -> dict[str, Any]:
         return get_raw_annotations(cls)
 
 
-def _get_model_default(field: Any) -> Any:
+def get_model_default(field: Any) -> Any:
     if field.default_factory is not None:
         return _get_factory_default(field.default_factory)
     return NO_DEFAULT if field.is_required() else field.default

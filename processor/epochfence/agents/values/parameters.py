@@ -15,6 +15,7 @@ from typing import Any
 from epochfence.agents.values.classes import get_class_fields, get_field_values, is_secret, iter_classes
 from epochfence.agents.values.codec import StoredValue, ValueCodec
 from epochfence.agents.values.context_parameters import declares_context, is_context
+from epochfence.agents.values.whole_values import ValueCopier
 from epochfence.clients.bodies import NoBodyError, as_bytes
 from epochfence.system.annotations import get_signature
 
@@ -71,6 +72,18 @@ class ToolParameters:
     def stored_defaults(self) -> dict[str, StoredValue | None]:
         """The serialized defaults. None marks a secret, an unserializable object or shared state."""
         return {name: self._serialize_default(name) for name in self.logged if name in self.defaults}
+
+    @cached_property
+    def whole_defaults(self) -> dict[str, Any]:
+        """The defaults that the log shows whole, copied for comparison."""
+        copies = {}
+        for name, stored in self.stored_defaults.items():
+            if stored is not None:
+                copier = ValueCopier()
+                copied = copier.copy(self.defaults[name])
+                if not copier.hidden:
+                    copies[name] = copied
+        return copies
 
     def _serialize_default(self, name: str) -> StoredValue | None:
         default = self.defaults[name]

@@ -160,6 +160,8 @@ def _construct_instance(name: str, fields: dict[str, Any], namespace: Mapping[st
     # A field added since then is harmless only if it defaults to None.
     if any(declared[field].default is not None for field in added):
         raise ValueChangedError(f"today's code {Difference.ADDED.value}")
+    if getattr(cls, "__pydantic_root_model__", False):
+        return cls.model_construct(fields.get("root"))
     instance = cls.model_construct() if is_model else object.__new__(cls)
     for field in declared:
         object.__setattr__(instance, field, fields.get(field))

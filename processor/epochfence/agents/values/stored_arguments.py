@@ -14,6 +14,7 @@
 | `@defaults` | the default of each omitted parameter, or null if it is not serializable |
 | `@kinds` | the type tag of each non-JSON value: a digest of its types, and its class names |
 | `@sent` | a digest of the model's verbatim arguments, if they differ from what the tool received |
+| `@request` | the digests that identify the request, unless the logged arguments are all of it |
 
 Version 0.3.0 ignores non-list values in `@types` when it compares calls, which is why the newer keys are nested there.
 """
@@ -24,6 +25,7 @@ from typing import Any
 from epochfence.agents.values.codec import StoredValue
 from epochfence.agents.values.shapes import Shape
 from epochfence.calls.typed_ledger import parse_json_object
+from epochfence.protocol.conventions.requests import NO_REQUEST, REQUEST_KEY, StoredRequest
 
 CURRENT_FORMAT = 4
 TYPES_KEY = "@types"
@@ -37,6 +39,9 @@ _DEFAULTS_KEY = "@defaults"
 _TYPE_TAGS_KEY = "@kinds"
 _VERBATIM_INPUT_KEY = "@sent"
 _LEGACY_FORMAT = 3
+UNKNOWN_TO_0_7 = "~"
+"""Prefixes the signature of a call without the digests that 0.7 compares. That release then takes the tool for changed,
+and refuses a replay instead of running it again."""
 
 
 @dataclass(slots=True)
@@ -51,6 +56,7 @@ class StoredArguments:
     signature: str = ""
     verbatim_input_digest: str = ""
     format: int = CURRENT_FORMAT
+    request: StoredRequest = NO_REQUEST
 
     @classmethod
     def parse(cls, body: bytes | None) -> "StoredArguments":
@@ -63,7 +69,8 @@ class StoredArguments:
             return stored
         stored.shapes = {key: shape for key, shape in metadata.items() if not key.startswith("@")}
         stored.type_tags = metadata.get(_TYPE_TAGS_KEY, {})
-        stored.signature = metadata.get(_SIGNATURE_KEY, "")
+        stored.signature = metadata.get(_SIGNATURE_KEY, "").removeprefix(UNKNOWN_TO_0_7)
+        stored.request = StoredRequest.from_json(metadata.get(REQUEST_KEY))
         stored.verbatim_input_digest = metadata.get(_VERBATIM_INPUT_KEY, "")
         for key, default in metadata.get(_DEFAULTS_KEY, {}).items():
             stored.defaults[key] = None if default is None else StoredValue(*default)
@@ -75,6 +82,7 @@ class StoredArguments:
             _DEFAULTS_KEY: self.defaults,
             _TYPE_TAGS_KEY: self.type_tags,
             _VERBATIM_INPUT_KEY: self.verbatim_input_digest,
+            REQUEST_KEY: self.request.scheme and self.request.to_json(),
         }
         non_empty = {name: value for name, value in metadata.items() if value}
         return {**self.explicit, **self.digests, TYPES_KEY: {**self.shapes, **non_empty, _FORMAT_KEY: self.format}}

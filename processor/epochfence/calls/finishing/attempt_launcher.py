@@ -90,9 +90,13 @@ class AttemptLauncher:
         """Use instead of `start_first_attempt` if another caller has opened the call under the same call_id."""
         self._prerequisites.admission.release_slot()
         # If the call was opened for seat 12 and our caller asks for seat 14, the undo would miss a retry's effect.
-        target_of = self._execution.tool.target
-        logged_arguments = self._opening_event.arguments or b""
-        self._caller.wants_retries &= target_of(self._caller.request.arguments) == target_of(logged_arguments)
+        request, logged_arguments = self._caller.request, self._opening_event.arguments or b""
+        if request.comparable is None:
+            self._caller.wants_retries &= request.tool.target(request.arguments) == request.tool.target(
+                logged_arguments
+            )
+        else:
+            self._caller.wants_retries &= request.has_values_of(logged_arguments)
         # Fail the call if it duplicates an earlier one. The process that opened it would do so, but may have died.
         error = await self._prerequisites.registration.check_for_abandoned_duplicate(self._execution.call_id)
         if error is not None:

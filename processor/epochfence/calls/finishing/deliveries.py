@@ -12,7 +12,7 @@ apart, the replicas share a *ledger*, an append-only list in the log:
 """
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
 from epochfence.calls.call_log import CallLog
@@ -158,8 +158,12 @@ class DeliveryTracker:
             if self._latest_peer_call_by_account.get(evicted.account_digest) is evicted:
                 del self._latest_peer_call_by_account[evicted.account_digest]
 
-    async def reconcile_duplicates(self, call: TrackedOutcome) -> TrackedOutcome | None:
+    async def reconcile_duplicates(
+        self, call: TrackedOutcome, may_repeat: Callable[[TrackedOutcome], bool] = lambda _: False
+    ) -> TrackedOutcome | None:
         """Update peers' earlier identical calls that may share the account. Return one that is still running.
+
+        `may_repeat` finds those whose digest was made with another key.
 
         Only a later entry waits for an earlier one, so two calls never wait for each other. Newest first, by status:
 
@@ -168,7 +172,9 @@ class DeliveryTracker:
         - SUCCEEDED: stop. Unless it is undelivered, its client is presumed to have the result.
         - UNKNOWN: stop. If its replica has not recorded this, presume that replica dead and mark the call undelivered.
         """
-        duplicates = [other for other in self._unmarked_peer_calls.values() if other.digest == call.digest]
+        duplicates = [
+            other for other in self._unmarked_peer_calls.values() if other.digest == call.digest or may_repeat(other)
+        ]
         for other in reversed(duplicates):
             may_share_account = other.identity_digest == call.identity_digest
             if other.entry_number > call.entry_number or not may_share_account:

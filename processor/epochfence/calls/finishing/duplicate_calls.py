@@ -13,13 +13,13 @@ to check the backend: that *offer* is in the ledger. If C comes in a later reply
 """
 
 import asyncio
-from hashlib import sha256
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState, get_failure_kind, has_no_effect, to_call_ref
+from epochfence.calls.equality import DigestKeyMissingError
 from epochfence.calls.finishing.attempt_ledger import read_attempt_outcome
 from epochfence.calls.finishing.attempt_state import LEASE_MARGIN_MS
-from epochfence.calls.finishing.duplicate_index import DuplicateIndex, RequestRecord
+from epochfence.calls.finishing.duplicate_index import DuplicateIndex, RequestRecord, lacks_key_of, target_digest
 from epochfence.calls.finishing.opened_call import to_recovery_options
 from epochfence.calls.finishing.rules import RecoveryInputs, effect_may_remain, is_ready_for_resend
 from epochfence.calls.open_calls import OpenCalls
@@ -31,16 +31,12 @@ from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.attempts import Attempts, attempts_ledger
 from epochfence.protocol.conventions.ledgers import CallRequested
 from epochfence.protocol.conventions.no_effect import NoEffectKind
+from epochfence.protocol.conventions.requests import parse_request
 from epochfence.system.bounded_dict import BoundedDict
 
 _MAX_CACHED_CONVERSATIONS = 10_000
 _MAX_IDLE_MS = 24 * 3600 * 1000
 """An index is evicted after being idle for this long or for `retention_ms`, whichever is shorter."""
-
-
-def target_digest(target: bytes | None) -> str | None:
-    """Hash what a call acts on, such as seat 12, for its `request_digest`. None never matches."""
-    return None if target is None else sha256(target).hexdigest()[:32]
 
 
 class DuplicateDetector:
@@ -65,6 +61,8 @@ class DuplicateDetector:
             or await self._find_latest_abandoned(index, request, tool)
             or await self._find_any_abandoned(index, request, tool)
         )
+        if original is not None and lacks_key_of(request, original):
+            raise DigestKeyMissingError(original.call_id)
         return None if original is None else original.base_id
 
     async def _find_replacement(
@@ -174,6 +172,10 @@ class DuplicateDetector:
             return False  # no call was opened under this id
         call = await self._call_log.fetch_tool_call(state.call_id, state.incarnation)
         is_other_tool = self._get_stable_tool_id(call.tool) != self._get_stable_tool_id(entry.tool)
+        logged = parse_request(call.arguments)
+        if logged.scheme and entry.request.scheme:
+            # With another scheme, the entry is from a replay. The call's own entry then stands for it.
+            return is_other_tool or set(logged.digests).isdisjoint(entry.request.digests)
         return is_other_tool or target_digest(tool.target(call.arguments or b"")) != entry.request_digest
 
     def _get_stable_tool_id(self, name: str) -> str:

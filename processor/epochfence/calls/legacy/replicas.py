@@ -20,7 +20,7 @@ from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import parse_call_kind
 from epochfence.calls.finishing.attempt_ledger import read_attempt_outcome
 from epochfence.calls.legacy.undo_barrier import has_undo_barrier
-from epochfence.calls.open_calls import OpenCalls, compute_target
+from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.run_state import ExecutionPhase, ToolExecution
 from epochfence.calls.unfinished_call import UnfinishedCall
 from epochfence.clients.cluster_retries import retry
@@ -146,7 +146,7 @@ async def _request_another_undo(
     )
     if (undo := _get_undo_dispatch(call)) is not None:
         # Make new calls that target the same data wait, or the second undo could remove their effect.
-        open_calls.targets.add(call.call_id, compute_target(call.tool, undo.arguments))
+        open_calls.targets.add(call.call_id, call.tool, undo.arguments)
     await asyncio.sleep((_final_undo_due_ms(call) - call_log.now_ms()) / 1000)
     now_ms = call_log.connection.now_ms()
     epoch = 1  # a call's tool runs in its first epoch, and its undos in later ones

@@ -10,7 +10,7 @@ replica skipped at startup, and in a list in the log where calls register themse
 from collections.abc import Awaitable, Callable
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.open_calls import OpenCalls, Target, compute_target, was_closed_before_undo
+from epochfence.calls.open_calls import OpenCalls, Target, list_targets, was_closed_before_undo
 from epochfence.calls.skipped_calls import SkippedCalls
 from epochfence.calls.tools import PersonNeeded, Tool
 from epochfence.calls.unfinished_call import UnfinishedCall
@@ -49,21 +49,28 @@ class LaterCallFinder:
 
         `get_call_or_raise_if_obsolete` returns our call, the one that is being undone.
         """
-        target = compute_target(tool, arguments)
-        if target is None:
+        targets = list_targets(tool, arguments)
+        if not targets:
             return
         await self._catch_up_with_log()
         call = get_call_or_raise_if_obsolete()
-        later_ids = await self._find_in_skipped_log_and_memory(call, target, since_ms)
+        later_ids = []
+        for target in targets:
+            later_ids += await self._find_in_skipped_log_and_memory(call, target, since_ms)
+            later_ids += await self._find_registered(call, target, since_ms)
+        get_call_or_raise_if_obsolete()
+        for later_id in dict.fromkeys(later_ids):
+            if await self._call_log.may_have_effect(later_id) is not False:  # None: the call has expired
+                raise PersonNeeded(f"an equal call was made since ({later_id}), and the undo could remove its effect")
+
+    async def _find_registered(self, call: UnfinishedCall, target: Target, since_ms: int) -> list[str]:
+        later_ids = []
         registered = self._call_log.ledger(ledgers.equal_calls(*target))
         async for record in registered.iter_newest_first(await registered.fetch_head()):
             if record.at_ms < since_ms or record.entry.call_id == call.call_id:
                 break
             later_ids.append(record.entry.call_id)
-        get_call_or_raise_if_obsolete()
-        for later_id in later_ids:
-            if await self._call_log.may_have_effect(later_id) is not False:  # None: the call has expired
-                raise PersonNeeded(f"an equal call was made since ({later_id}), and the undo could remove its effect")
+        return later_ids
 
     async def _find_in_skipped_log_and_memory(self, call: UnfinishedCall, target: Target, since_ms: int) -> list[str]:
         # A late result can reopen a call that ended before this replica started. Later calls may then be skipped too.

@@ -153,6 +153,7 @@ class FileConnection(LogConnection):
     def __init__(self, settings: Settings, path: Path) -> None:
         super().__init__(settings.topic_prefix)
         self.error_messages = settings.error_messages
+        self.digest_keys = tuple(settings.digest_keys)
         self._path = path
         self._options = ProcessorOptions.from_settings(settings)
         self._max_body_bytes = settings.max_body_bytes

@@ -191,6 +191,8 @@ class LogConnection(LogReader, ABC):
     home: OwnerLoop
     error_messages = True
     """Whether the log stores the messages of tool and undo errors, or only their exception classes."""
+    digest_keys: tuple[str, ...] = ()
+    """The setting of that name."""
     log_options = ""
     """The CLI options that select this log, for commands suggested to the user."""
     _topic_metadata: TopicLayout

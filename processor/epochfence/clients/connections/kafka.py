@@ -91,6 +91,7 @@ class KafkaConnection(LogConnection):
         """
         super().__init__(settings.topic_prefix)
         self.error_messages = settings.error_messages
+        self.digest_keys = tuple(settings.digest_keys)
         self._max_body_bytes = settings.max_body_bytes
         self._settings = settings
         self._bootstrap = bootstrap

@@ -47,6 +47,7 @@ class AccountKey(Key):
         key: str,
         session: Session,
         arguments: CallValues,
+        find_differing_secrets: Callable[[ToolCall], list[str]],
         read_body: Callable[[bytes | None], CallValues],
         are_credentials_in_use: Callable[[str], Awaitable[bool]],
         schema: Schema,
@@ -55,6 +56,7 @@ class AccountKey(Key):
         self._key = key
         self._session = session
         self._arguments = arguments
+        self._find_differing_secrets = find_differing_secrets
         self._read_body = read_body
         self._are_credentials_in_use = are_credentials_in_use
         self._credentials_digest = session.account.credentials_digest
@@ -70,7 +72,7 @@ class AccountKey(Key):
 
     def _find_differing_parameters(self, call: ToolCall) -> list[str]:
         previous = self._read_body(call.arguments).get("arguments", {})
-        return find_differing_arguments(self._arguments, previous, self._schema)
+        return find_differing_arguments(self._arguments, previous, self._schema) or self._find_differing_secrets(call)
 
     def _build_call_id(self, credentials_digest: str, run_number: int) -> str:
         scope = [credentials_digest] if credentials_digest else []

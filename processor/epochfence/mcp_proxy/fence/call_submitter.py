@@ -19,6 +19,7 @@ from dataclasses import replace
 from functools import partial
 
 from epochfence.calls import BusyError, Identity, Request, Tool
+from epochfence.calls.equality import read_digest_keys
 from epochfence.calls.finishing.remote_attempt import report_late_outcome
 from epochfence.calls.request import CallResult
 from epochfence.calls.run_state import ExecutionContext
@@ -30,6 +31,7 @@ from epochfence.mcp_proxy.fence.bodies import BodyStore
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall, ToolError
 from epochfence.mcp_proxy.fence.finishing_call import has_fallen_back_to_undo
 from epochfence.mcp_proxy.fence.keyed_calls import KeyedCalls, extract_key
+from epochfence.mcp_proxy.fence.request_digests import ProxiedRequest
 from epochfence.mcp_proxy.fence.resources import compute_resource_names
 from epochfence.mcp_proxy.fence.undo_plan import CallValues, build_request_values
 from epochfence.mcp_proxy.fence.undo_tool_calls import McpUndoer, build_sender_fields
@@ -73,11 +75,14 @@ class CallSubmitter:
             server.name, call.session.account.credentials_digest, call.tool_config, values
         )
 
-        submit = partial(self._submit, call, runtime_tool, body)
         deduplication_key = extract_key(call)
         if deduplication_key is None:
-            return await submit(call.random_id_source)
-        return await self._keyed_calls.submit_deduplicated(call, deduplication_key, runtime_tool.name, server, submit)
+            return await self._submit(call, runtime_tool, body, call.random_id_source)
+        request = ProxiedRequest(call, read_digest_keys(self._runtime.log.connection))
+        submit = partial(self._submit, call, runtime_tool, body | request.build_body_fields())
+        return await self._keyed_calls.submit_deduplicated(
+            call, request, deduplication_key, runtime_tool.name, server, submit
+        )
 
     async def _submit(self, call: ProxiedCall, runtime_tool: Tool, body: CallValues, id_source: Identity) -> CallResult:
         request = await self._prepare_request(call, runtime_tool, body, id_source)

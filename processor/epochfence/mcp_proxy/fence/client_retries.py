@@ -16,6 +16,7 @@ so often only its `TrackedOutcome` is at hand, and not the call object.
 
 from collections.abc import Iterable, Mapping
 
+from epochfence.calls.equality import DigestKeyMissingError
 from epochfence.calls.finishing.client_retries import DuplicateAction, DuplicateComparison, EffectStatus
 from epochfence.calls.finishing.deliveries import DeliveryTracker
 from epochfence.calls.finishing.outcome_watcher import TrackedOutcome
@@ -68,7 +69,7 @@ class DuplicateHandler:
     async def reply_if_remote_duplicate(self, call: RunToCompletionCall) -> None:
         """Just before sending, check the log for an identical call on another daemon, and reply if there is one."""
         while call.needs_reply:
-            running_original = await self._deliveries.reconcile_duplicates(call.outcome)
+            running_original = await self._deliveries.reconcile_duplicates(call.outcome, call.may_repeat)
             if running_original is None:  # all have ended
                 break
             await self._wait_for_original(running_original, call, timeout_s=None)
@@ -78,12 +79,16 @@ class DuplicateHandler:
 
     async def _reply_from_candidates(self, call: RunToCompletionCall, candidates: Iterable[TrackedOutcome]) -> None:
         """Try each possible original. The sort spreads several duplicates over identical originals."""
-        identical = (other for other in candidates if other.digest in call.digests)
+        identical = filter(call.may_repeat, candidates)
         originals = [other for other in identical if may_be_same_client(call.session, other)]
         originals.sort(key=lambda other: len(self._running[other].waiting_duplicates) if other in self._running else 0)
         for original in originals:
-            if call.needs_reply:
+            if not call.needs_reply:
+                return
+            if not call.comparable.lacks_key_of(original.digest):
                 await self._handle_duplicate(call, original)
+            elif original.status is not EffectStatus.FAILED:
+                call.send_reply(f"{call.name} was not started: {DigestKeyMissingError(original.call_id)}")
 
     async def _handle_duplicate(self, duplicate: RunToCompletionCall, original: TrackedOutcome) -> None:
         """Bring the original's status up to date, then act as the table at the top says."""

@@ -13,20 +13,21 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import cached_property
 
+from epochfence.calls.equality import DigestKey
 from epochfence.calls.finishing.client_retries import EffectStatus
 from epochfence.calls.finishing.outcome_watcher import TrackedOutcome
 from epochfence.calls.run_state import ExecutionContext, ToolExecution
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
 from epochfence.mcp_proxy.fence import server_errors
-from epochfence.mcp_proxy.fence.accounts import scrypt_digest
 from epochfence.mcp_proxy.fence.bodies import BodyStore
 from epochfence.mcp_proxy.fence.call_order import SendTicket
 from epochfence.mcp_proxy.fence.call_replies import describe_not_started
 from epochfence.mcp_proxy.fence.cancellations import HeldCancellation, is_cancellation_ack
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall
 from epochfence.mcp_proxy.fence.recipients import create_tracked_outcome
-from epochfence.mcp_proxy.fence.runtime_mapping import FINISH_TIMEOUT_S, get_max_effect_delay_s, hash_call
+from epochfence.mcp_proxy.fence.request_digests import ProxiedRequest
+from epochfence.mcp_proxy.fence.runtime_mapping import FINISH_TIMEOUT_S, get_max_effect_delay_s
 from epochfence.mcp_proxy.transport.messages import RpcMessage, ServerResponse, is_valid_id, to_line
 from epochfence.mcp_proxy.transport.session import Session
 from epochfence.mcp_proxy.transport.tasks import ServerTask, is_task_handle
@@ -64,20 +65,20 @@ class RunToCompletionCall(ProxiedCall):
 
         self.reply_if_duplicate_of_remote_call: Callable[[str], Awaitable[None]] | None = None
         """Set by `CallSupervisor`. Given this call's id, looks for its original in other proxies, and may reply."""
+        self.digest_keys: tuple[DigestKey, ...] = ()  # set once the log is connected, before any comparison
         self.was_reported_running = False  # the model knows that the call started, so must be told if it fails
 
     @cached_property
-    def digests(self) -> list[str]:
-        """Hashes of the tool and arguments. This call duplicates an earlier one that was stored under any of them."""
-        digest = hash_call(self.name, self.arguments)
-        has_secrets = self.masker.masked_arguments != self.arguments
-        # The first is logged, so secrets need a slow hash. The fast one still matches calls from older releases.
-        return [scrypt_digest(self.server_config.name, digest), digest] if has_secrets else [digest]
+    def comparable(self) -> ProxiedRequest:
+        return ProxiedRequest(self, self.digest_keys)
 
     @cached_property
     def outcome(self) -> TrackedOutcome:
         """The call's status and result, kept until a client has received them."""
-        return create_tracked_outcome(self, self.received_at_s, digest=self.digests[0])
+        return create_tracked_outcome(self, self.received_at_s, digest=self.comparable.digest)
+
+    def may_repeat(self, other: TrackedOutcome) -> bool:
+        return other.tool == self.outcome.tool and self.comparable.may_equal(other.digest)
 
     async def execute(self, body_store: BodyStore, context: ExecutionContext) -> bytes:
         """Wait for this call's turn and send it. Raises NoEffect instead if it is answered or cancelled by then."""

@@ -25,6 +25,7 @@ from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.fence.account_keys import AccountKey, PerhapsRepeatedError, fetch_body
 from epochfence.mcp_proxy.fence.bodies import BodyStore, try_encode_canonical
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall
+from epochfence.mcp_proxy.fence.request_digests import ProxiedRequest
 from epochfence.mcp_proxy.fence.secret_masking import SecretMasker
 from epochfence.mcp_proxy.fence.undo_plan import CallValues
 from epochfence.mcp_proxy.json_paths import MISSING, fill_template
@@ -57,6 +58,7 @@ class KeyedCalls:
     async def submit_deduplicated(
         self,
         call: ProxiedCall,
+        request: ProxiedRequest,
         key: object,
         tool_name: str,
         server: ServerConfig,
@@ -70,6 +72,7 @@ class KeyedCalls:
             key=canonical_json(key),
             session=call.session,
             arguments=call.masker.masked_arguments,
+            find_differing_secrets=request.find_differing_secrets,
             read_body=partial(self._decode_and_mask, call),
             are_credentials_in_use=partial(self._are_credentials_in_use, server),
             schema=call.session.tools.get(call.name, ListedTool(call.name)).input_schema,

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet
 
+from epochfence.calls.equality import DigestKeyMissingError, read_digest_keys
 from epochfence.calls.finishing.deliveries import DeliveryTracker
 from epochfence.calls.key_conflicts import KeyConflictError
 from epochfence.calls.request import CallResult
@@ -312,7 +313,7 @@ class ProxyFence(SessionFence):
             else:
                 self._record_write(call)
                 call.send_reply(build_reply(call, await self._run_in_runtime(call), self._read_body))
-        except KeyConflictError as error:  # the deduplication key was already used with other arguments
+        except (KeyConflictError, DigestKeyMissingError) as error:  # its key's call has, or may have, other arguments
             call.send_reply(f"{call.name} was not started: {error}")
         except PerhapsRepeatedError as error:  # an earlier call with this key may or may not be this user's
             call.send_reply(model_messages.format_ambiguous_account(call.name, str(error)))
@@ -357,6 +358,7 @@ class ProxyFence(SessionFence):
 
     async def _run_unless_duplicate(self, call: RunToCompletionCall) -> None:
         await self._ready.wait()
+        call.digest_keys = read_digest_keys(self._runtime.log.connection)
         await self._supervisor.duplicate_handler.reply_if_duplicate(call)
         if not call.needs_reply:  # it was answered as a duplicate, or cancelled
             return

@@ -42,9 +42,11 @@ from epochfence.protocol.conventions.ledgers.conversations import (
 )
 from epochfence.protocol.conventions.ledgers.deduplication import (
     KEY_PREFIX,
+    ChangedCall,
     EqualCall,
     KeyUse,
     NewestRun,
+    changed_calls,
     equal_calls,
     key_runs,
     key_use,
@@ -79,6 +81,7 @@ __all__ = [
     "CallRequested",
     "CallRolledBack",
     "CallWaiting",
+    "ChangedCall",
     "Claim",
     "ClaimPosition",
     "ConversationEntry",
@@ -100,6 +103,7 @@ __all__ = [
     "TurnFingerprint",
     "TurnMark",
     "UndoLeaseEntry",
+    "changed_calls",
     "conversation",
     "equal_calls",
     "fit_into_label",

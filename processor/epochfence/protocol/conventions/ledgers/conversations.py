@@ -19,6 +19,7 @@ from epochfence.protocol.conventions.json_mapping import Fields, JsonKey, Mapped
 from epochfence.protocol.conventions.ledgers.base import Ledger, drop_none, fit_into_label
 from epochfence.protocol.conventions.ledgers.turns import TurnMark
 from epochfence.protocol.conventions.request_metadata import IS_AWAITED, RequestMetadata
+from epochfence.protocol.conventions.requests import NO_REQUEST, REQUEST_KEY, StoredRequest
 
 CONVERSATION_KEEP_MS: Final = 30 * 24 * 3600 * 1000
 """Extra retention for an idle conversation, so that a rollback can still list its calls."""
@@ -56,6 +57,8 @@ class CallRequested(RequestMetadata):
     """A hash of the arguments, to recognise a later duplicate. None if the call needs no such check."""
     reply_id: str | None = None
     """Names the model reply that made the request, if the tool allows a resend."""
+    request: StoredRequest = field(default=NO_REQUEST, kw_only=True)
+    """Identifies the duplicates in place of `request_digest`, which covers only the logged arguments."""
 
     @property
     def base_id(self) -> str:
@@ -65,7 +68,8 @@ class CallRequested(RequestMetadata):
         call_fields = {_REQUESTED_ID: self.call_id, "tool": self.tool, _PARENT_ID: self.parent_id, "agent": self.agent}
         identity_fields = {"step": self.step, _RERUN_OF: self.rerun_of, _REQUEST_DIGEST: self.request_digest}
         identity_fields[_REPLY_ID] = self.reply_id
-        return {**drop_none(**call_fields), **self.metadata, **drop_none(**identity_fields)}
+        digests = {REQUEST_KEY: self.request.to_json()} if self.request.scheme else {}
+        return {**drop_none(**call_fields), **self.metadata, **drop_none(**identity_fields), **digests}
 
     def to_request_dict(self, *, has_interim_result: bool) -> dict[str, Any]:
         """Return the stored fields, and whether the call also has an `InterimReported` entry."""
@@ -145,7 +149,7 @@ ConversationEntry = (
 )
 
 _RESERVED_FIELDS = {_REQUESTED_ID, _INTERIM_ID, "tool", "agent", _PARENT_ID, "step", _RERUN_OF, _REQUEST_DIGEST}
-_RESERVED_FIELDS |= {_EXPECTS_ESCALATION, _SAYS_NOT_DONE, _REPLY_ID, _RESEND_OFFER}
+_RESERVED_FIELDS |= {REQUEST_KEY, _EXPECTS_ESCALATION, _SAYS_NOT_DONE, _REPLY_ID, _RESEND_OFFER}
 
 
 def _parse_conversation_entry(fields: Fields) -> ConversationEntry:
@@ -155,7 +159,10 @@ def _parse_conversation_entry(fields: Fields) -> ConversationEntry:
     if _REQUESTED_ID in fields:
         step, rerun_of, digest = fields.get("step"), fields.get(_RERUN_OF), fields.get(_REQUEST_DIGEST)
         call_id, tool, reply_id = fields[_REQUESTED_ID], fields["tool"], fields.get(_REPLY_ID)
-        return CallRequested(call_id, tool, agent, parent_id, step, rerun_of, metadata, digest, reply_id)
+        request = StoredRequest.from_json(fields[REQUEST_KEY]) if REQUEST_KEY in fields else NO_REQUEST
+        return CallRequested(
+            call_id, tool, agent, parent_id, step, rerun_of, metadata, digest, reply_id, request=request
+        )
     if _INTERIM_ID in fields:
         expects_escalation, says_not_done = fields.get(_EXPECTS_ESCALATION, False), fields.get(_SAYS_NOT_DONE, False)
         call_id, tool, offer = fields[_INTERIM_ID], fields["tool"], fields.get(_RESEND_OFFER)

@@ -5,10 +5,13 @@ request starts a new one. These successive calls are the key's *runs*, numbered 
 """
 
 from dataclasses import dataclass
-from typing import Annotated, Final
+from hashlib import sha256
+from typing import Annotated, Any, Final
 
 from epochfence.protocol.conventions.json_mapping import JsonKey, MappedEntry
 from epochfence.protocol.conventions.ledgers.base import CallRef, Ledger
+from epochfence.protocol.conventions.ledgers.conversations import CONVERSATION_KEEP_MS
+from epochfence.protocol.conventions.requests import StoredRequest
 
 KEY_PREFIX: Final = "key/"
 
@@ -60,3 +63,19 @@ class EqualCall(MappedEntry):
 def equal_calls(scope: str, digest: bytes) -> Ledger[EqualCall]:
     """Return the ledger shared by calls with the same tool or MCP server (`scope`) and argument digest."""
     return Ledger(f"equal/{digest.hex()}/{scope}", EqualCall.from_fields)
+
+
+@dataclass(frozen=True, slots=True)
+class ChangedCall(MappedEntry):
+    """A request whose tool call id belonged to a different request, and the call_id that it got instead."""
+
+    call_id: Annotated[str, JsonKey("call")]
+    request: Annotated[StoredRequest, JsonKey(parse=StoredRequest.from_json)]
+
+    def to_fields(self) -> dict[str, Any]:
+        return {"call": self.call_id, "request": self.request.to_json()}
+
+
+def changed_calls(taken_id: str, tool: str) -> Ledger[ChangedCall]:
+    digest = sha256(f"{tool} {taken_id}".encode()).hexdigest()[:32]
+    return Ledger(f"changed/{digest}", ChangedCall.from_fields, min_keep_ms=CONVERSATION_KEEP_MS)

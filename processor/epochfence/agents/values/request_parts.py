@@ -1,0 +1,103 @@
+"""Split a call's request into the parts that `calls.equality` hashes. `StoredRequest` describes each.
+
+The model sends `{"order": {"item": "tea", "pin": "7391"}}` to `pay(order, tip=0)`, and `Order` excludes `pin`:
+
+    sent     {"order": {"item": "tea", "pin": "7391"}}
+    filled   the same, with "tip": 0
+    values   {"order": {"@Order": {"item": "tea", "pin": "7391"}}, "tip": 0}
+    hidden   {"order": ["7391"]}
+"""
+
+from collections.abc import Collection, Mapping
+from contextlib import suppress
+from datetime import datetime
+from typing import Any
+
+from epochfence.agents.tool_options import FencedTool
+from epochfence.agents.values.whole_values import OPAQUE, ValueCopier, list_texts
+from epochfence.calls.equality import RequestPart
+
+
+class RequestParts:
+    """`received` has the flattened arguments without framework contexts. `sent` is None unless a model called."""
+
+    def __init__(
+        self, tool: FencedTool, received: Mapping[str, Any], unlogged: Collection[str], sent: Mapping[str, Any] | None
+    ) -> None:
+        self._tool = tool
+        self._defaults = tool.parameters.whole_defaults
+        self._sent = None if sent is None else ValueCopier().copy(sent)
+        self._values = dict(self._defaults)
+        self.hidden: dict[str, Any] = {}
+        self.added_hidden: dict[str, Any] = {}
+        self.has_added_logged = False
+        self.names_with_hidden_fields: set[str] = set()
+        self.has_generated_hidden_values = False
+        # With an alias, the names do not tell which parameters the model has set.
+        self._has_aliases = sent is not None and not sent.keys() <= received.keys()
+        for name, value in received.items():
+            self._add(name, value, is_unlogged=name in unlogged)
+
+    def _add(self, name: str, value: Any, *, is_unlogged: bool) -> None:
+        if is_unlogged and self._is_default(name, value):
+            self.names_with_hidden_fields.add(name)
+            return
+        is_added = self._sent is not None and name not in self._sent
+        copier = ValueCopier(is_from_model=self._sent is not None)
+        copied = copier.copy_hidden(value) if is_unlogged else copier.copy(value)
+        if added_hidden := copier.generated_secrets + (copier.hidden if is_added else []):
+            self.added_hidden[name] = added_hidden
+        if is_added and is_unlogged and not self._has_aliases:
+            return  # an access token may change with each attempt
+        self._values[name] = copied
+        if copier.hidden:
+            self.hidden[name] = copier.hidden
+        if copier.has_hidden_fields and not (is_unlogged and copied is OPAQUE and self._sent is None):
+            self.names_with_hidden_fields.add(name)
+        self.has_added_logged |= is_added and not self._is_default(name, value)
+        self.has_generated_hidden_values |= copier.has_generated_hidden_values
+
+    def _is_default(self, name: str, value: Any) -> bool:
+        defaults = self._tool.defaults
+        return name in defaults and (value is defaults[name] or (value == defaults[name]) is True)
+
+    def build(self, instance_tag: str | None, conversation: str | None) -> dict[str, RequestPart]:
+        hidden_texts = _list_hidden_texts(self.hidden)
+        parts = {"values": RequestPart([self._values, instance_tag], hidden_texts)}
+        if self.hidden:
+            parts["hidden"] = RequestPart(self.hidden, hidden_texts)
+        if self._sent is None:
+            return parts
+        parts["sent"] = sent = RequestPart(self._sent, self.find_hidden_texts(self._sent))
+        used_defaults = {name: default for name, default in self._defaults.items() if self._values[name] == default}
+        if used_defaults.keys() - self._sent.keys():
+            parts["filled"] = sent._replace(json=used_defaults | self._sent)
+        if self.added_hidden and self._tool.key is not None:
+            parts["added"] = RequestPart(self.added_hidden, _list_hidden_texts(self.added_hidden))
+        if self.has_added_logged:
+            parts["within"] = RequestPart(conversation)
+        return parts
+
+    def find_hidden_texts(self, sent: Any) -> frozenset[str]:
+        """Return what the log does not show of a model's JSON. A validator may have dropped or hashed a password."""
+        hidden_texts = _list_hidden_texts(self.hidden)
+        received_texts = list_texts(self._values)
+        changed = list_texts(sent) - received_texts
+        if changed:
+            shown = set(map(_normalize, received_texts - hidden_texts))
+            changed = {text for text in changed if _normalize(text) not in shown}
+        unchanged = hidden_texts & list_texts(sent, with_keys=True) if hidden_texts else hidden_texts
+        return unchanged | changed
+
+
+def _list_hidden_texts(hidden: Mapping[str, Any]) -> frozenset[str]:
+    return frozenset(list_texts(list(hidden.values()), with_keys=True) if hidden else ())
+
+
+def _normalize(text: str) -> object:
+    """Undo the usual conversions, so that a "1.50" or " Tea" that the log shows as 1.5 or "tea" is no hidden value."""
+    with suppress(ValueError):
+        return float(text)
+    with suppress(ValueError):
+        return datetime.fromisoformat(text)
+    return "".join(filter(str.isalnum, text.casefold()))

@@ -1,0 +1,1 @@
+"""Generated argument models, and programs that send their requests through each adapter."""
