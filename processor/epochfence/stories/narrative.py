@@ -6,7 +6,7 @@ The text follows the tool's name and has five parts, each "" if it does not appl
     _describe_undo            The undo has failed 3 times.
     _describe_effect          An effect may stand.
     _describe_related_calls   Earlier calls that are taken back with it wait for this undo.
-    _describe_successor       A later equal call succeeded, so the effect may exist twice.
+    _describe_successor       A later equal call succeeded, so the effect may be duplicated.
 
 Some tools use *forward recovery* instead of an undo: the agent keeps trying to get their answer. Transactions and
 rollbacks are logged as calls too. They run no tool, and only group other calls.
@@ -182,7 +182,7 @@ def _describe_successor(view: CallView) -> str:
         return ""
     if view.tool_outcome is Outcome.FAILURE:
         return "A later equal call succeeded."
-    return "A later equal call succeeded, so the effect may exist twice."
+    return "A later equal call succeeded, so the effect may be duplicated."
 
 
 def is_rolled_back_success(view: CallView) -> bool:

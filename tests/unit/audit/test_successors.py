@@ -26,7 +26,7 @@ from tests.support.processes.audit_verb import run_audit
 from tests.support.waiting import until
 
 FIRST, SECOND = "step/chat/0/a/0", "step/chat/1/a/0"
-SENTENCE = "An effect may stand. A later equal call succeeded, so the effect may exist twice."
+SENTENCE = "An effect may stand. A later equal call succeeded, so the effect may be duplicated."
 
 
 def find_escalated(log):
@@ -84,6 +84,11 @@ def test_only_a_later_equal_success_is_a_successor(calls, successors):
 def test_a_repeat_that_did_not_run_is_no_successor():
     log = send_mails(lost("a"), sent("a"), sent("a"), in_doubt="finish")
     assert [call.successor for call in find_escalated(log)] == [None]
+
+
+def test_a_resend_is_the_successor_and_the_repeat_before_it_is_not():
+    log = send_mails(lost("a"), sent("a"), sent("a"), in_doubt="finish", allow_resend=True)
+    assert [call.successor for call in find_escalated(log)] == ["step/chat/2/a/0"]
 
 
 def test_two_calls_of_a_planner_are_two_requests():
