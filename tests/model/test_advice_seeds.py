@@ -6,13 +6,14 @@ from unittest import mock
 import pytest
 
 from epochfence.calls.advice.rules import Advice
-from tests.support.black_box.obedient import CHECK, OTHER_WAY, SAME_CALL, play_obedient
+from tests.support.black_box.obedient import CHECK, OTHER_WAY, RESEND, SAME_CALL, play_obedient
 
 
 def test_following_the_advice_neither_doubles_nor_loses_an_effect():
-    scenarios = {seed: play_obedient(seed) for seed in (*range(30), 133, 375)}
+    scenarios = {seed: play_obedient(seed) for seed in (*range(30), 32, 133, 292, 375)}
     assert {seed: scenario.faults for seed, scenario in scenarios.items() if scenario.faults} == {}
-    assert set(sum((scenario.retries for scenario in scenarios.values()), Counter())) == {SAME_CALL, OTHER_WAY, CHECK}
+    retries = sum((scenario.retries for scenario in scenarios.values()), Counter())
+    assert set(retries) == {SAME_CALL, OTHER_WAY, CHECK, RESEND}
 
 
 @pytest.mark.parametrize(
@@ -27,3 +28,15 @@ def test_following_the_advice_neither_doubles_nor_loses_an_effect():
 def test_the_judge_notices_unsafe_advice(function, result, first_seed):
     with mock.patch(f"epochfence.calls.advice.{function}", return_value=result):
         assert any("doubled on advice" in dict(play_obedient(seed).faults) for seed in range(first_seed, 1_000))
+
+
+@pytest.mark.parametrize(
+    ("rule", "result", "kind", "first_seed"),
+    [
+        ("rules.resend_at_ms", 0, "doubled on advice", 292),
+        ("duplicate_index.DuplicateIndex.find_resend", None, "a promised resend was not sent", 32),
+    ],
+)
+def test_each_rule_for_resending_is_needed(rule, result, kind, first_seed):
+    with mock.patch(f"epochfence.calls.finishing.{rule}", return_value=result):
+        assert any(kind in dict(play_obedient(seed).faults) for seed in range(first_seed, 3_000, 5))

@@ -4,6 +4,7 @@ from unittest import mock
 
 import pytest
 
+from epochfence.clients.tool_errors.returned_errors import ResultDeclaration
 from tests.support.black_box.backend import Backend
 from tests.support.black_box.history import History
 from tests.support.black_box.plan import COMBINATIONS, Plan
@@ -53,6 +54,16 @@ async def undoes_everything(backend, *_):
 def test_the_judge_notices(fault, kind):
     with fault:
         assert any(kind in dict(play(seed).faults) for seed in range(100))
+
+
+@pytest.mark.parametrize(
+    ("function", "fault", "first_seed"),
+    [("tool", "passed as a success", 3), ("undo", "ghost write", 9), ("lookup", "passed as a success", 65)],
+)
+def test_each_rule_for_returned_errors_is_needed(function, fault, first_seed):
+    assert play(first_seed).faults == []
+    with mock.patch.object(ResultDeclaration, f"check_{function}_result"):
+        assert any(fault in str(play(seed).faults) for seed in range(first_seed, 1_000, 7))
 
 
 def test_an_operator_may_resolve_a_call_at_any_moment():

@@ -15,7 +15,7 @@ _FAULTS = ["slow", "slow", "request lost", "answer lost", "answer lost", "lands 
 def _status_error(status, method="POST"):
     request = httpx.Request(method, "http://127.0.0.1/records")
     response = httpx.Response(status, request=request, headers={"Retry-After": "2"} if status == 429 else {})
-    return httpx.HTTPStatusError(str(status), request=request, response=response)
+    return httpx.HTTPStatusError(f"{status} {response.reason_phrase}", request=request, response=response)
 
 
 class Backend:
@@ -70,6 +70,11 @@ class Backend:
     async def find(self, key):
         return next((record for record in self.records if record["key"] == key), None)
 
+    async def search(self, key):
+        if self._plan.returns_errors and self._chance.random() < self._plan.fault_rate / 2:
+            raise _status_error(self._chance.choice([429, 503]), "GET")
+        return await self.find(key)
+
     def has(self, call_id):
         return any(record["call"] == call_id for record in self.records)
 
@@ -82,7 +87,7 @@ class Backend:
     async def undo(self, row, key, before):
         """Write the old row back, or without one delete the records that have the key."""
         if self._chance.random() < self._plan.fault_rate / 5:
-            raise httpx.ConnectError("refused")
+            raise httpx.ConnectError("Connection refused")
         if before is None:
             before = [record for record in self.rows[row] if record["key"] != key]
         self.rows[row] = list(before)

@@ -13,14 +13,16 @@ from tests.support.black_box.history import ABSENT
 from tests.support.black_box.plan import Turn
 from tests.support.black_box.play import Scenario, play
 
-SAME_CALL, OTHER_WAY, CHECK = "the same call", "another way", "a check"
+SAME_CALL, OTHER_WAY, CHECK, RESEND = "the same call", "another way", "a check", "a resend"
 _PERMISSIONS = {
     "You may retry it": [SAME_CALL],
     "You may call it again": [SAME_CALL],
     "with the same arguments is safe": [SAME_CALL],
+    "The first repeat is safe": [SAME_CALL],
     "try something else": [OTHER_WAY],
     "A new call is safe": [SAME_CALL, OTHER_WAY],
 }
+_RESEND_OFFER = "The next call with the same arguments will be sent"
 _MAX_RETRIES = 4
 
 
@@ -33,6 +35,9 @@ class ObedientScenario(Scenario):
         super().__init__(plan)
         if plan.seed % 5 == 0 and not plan.tools[0].key:  # a tool that the model may check itself is rarely drawn
             plan.tools[0] = plan.tools[0]._replace(in_doubt="undo", idempotent=False, undo=False)
+            plan.fault_rate = plan.fault_rate and 0.7
+        if plan.allows_resend and not plan.tools[0].key:
+            plan.tools[0] = plan.tools[0]._replace(in_doubt="finish", undo=False)
             plan.fault_rate = plan.fault_rate and 0.7
         self.retries = Counter()
         self._chance = random.Random(f"model {plan.seed}")
@@ -73,6 +78,9 @@ class ObedientScenario(Scenario):
                 await asyncio.sleep(failed_s + int(wait[1]) - asyncio.get_running_loop().time())
                 permitted = [] if self._backend.has(error.outcome.call_id) else [SAME_CALL]
                 self.retries[CHECK] += 1
+            if _RESEND_OFFER in text:
+                permitted = [] if self._backend.has(error.outcome.call_id) else [SAME_CALL]
+                self.retries[RESEND] += len(permitted)
             if self._options(job).key:  # another conversation may do the same job under its key
                 permitted = [way for way in permitted if way == SAME_CALL]
             if not permitted:
@@ -83,6 +91,12 @@ class ObedientScenario(Scenario):
             await asyncio.sleep(self._chance.choice([0, 0, 2, 30]))  # the text grows stale while the model thinks
             turn = Turn("step", 0, self._chance.randrange(2), [job])
             await self._take_turn(history, f"{step}r{retry}", turn, earlier=turn)
+            if _RESEND_OFFER in text:
+                self._check_resend(error, self._outcomes.get((history.name, job)))
+
+    def _check_resend(self, offer, result):
+        if isinstance(result, NotDone) and result.outcome and result.outcome.call_id == offer.outcome.call_id:
+            self._fault("a promised resend was not sent", offer.outcome.call_id)
 
     def _reword(self, job):
         reworded = len(self.plan.jobs)

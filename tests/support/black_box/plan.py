@@ -111,6 +111,10 @@ class Plan:
         self.max_attempts = chance.choice([None, None, None, 1, 2])
         self.reads_back = not self.is_calm and chance.random() < 0.2
         """Whether a tool without a declared refusal may get a 404 after its write."""
+        self.returns_errors = seed % 7 in (2, 3)
+        """Whether tools, undos and lookups catch the backend's errors and return them. Lookups can then fail too."""
+        self.allows_resend = seed % 5 == 2
+        """For each finishing tool without a key."""
         self.has_operator = has_operator and not self.is_calm
         if self.has_operator:
             self._crowd()

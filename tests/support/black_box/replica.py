@@ -6,7 +6,7 @@ from functools import partial
 
 import httpx
 
-from epochfence.agents import NotDone, fenced, this_call
+from epochfence.agents import NotDone, fenced, is_error_result, this_call
 from tests.support.black_box.plan import MAX_TIMEOUT_S, SETTLE_S, TIMEOUT_S
 from tests.support.replicas.machines import outside
 
@@ -38,6 +38,7 @@ class Replica:
             answer = await self.tools[self._plan.jobs[job].tool](job)
         except DeclinedError:
             return None
+        assert "declined" in answer or "job" in answer, f"an error passed as a success: {answer}"
         return None if "declined" in answer else answer
 
     def _row(self, job):
@@ -47,9 +48,17 @@ class Replica:
     async def _send(self, method, *args, **named):
         return await self.machine.request(method.__name__, partial(method, *args, **named))
 
+    async def _catch(self, request):
+        try:
+            return await request
+        except httpx.HTTPError as error:
+            if not self._plan.returns_errors:
+                raise
+            return {"error": str(error)} if self._plan.seed % 2 else f"Error: {error}"
+
     def _tool(self, number, options):
-        async def tool(job: int) -> dict:
-            return await self._work(job, options)
+        async def tool(job: int) -> dict | str:
+            return await self._catch(self._work(job, options))
 
         async def undo(call):
             self._on_call.note_start("undo", call.run.call_id)
@@ -58,12 +67,14 @@ class Replica:
                 if call.run.call_id in self._on_call.open_calls():
                     outside(self._on_call.resolve(call.run.call_id))
                 await self._backend.stall()  # the operator says "done" now, and the next call must still wait
-            await self._send(self._backend.undo, self._row(call.args["job"]), call.key, call.before)
+            row = self._row(call.args["job"])
+            result = await self._catch(self._send(self._backend.undo, row, call.key, call.before))
             if self._plan.has_operator and not stalls_first:
                 await self._backend.stall()  # after the write: an operator's "keep" cannot stop a request on its way
+            return result
 
         async def lookup(call):
-            return await self._send(self._backend.find, call.key)
+            return await self._catch(self._send(self._backend.search, call.key))
 
         async def before(args):
             return await self._send(self._backend.read, self._row(args["job"]))
@@ -83,6 +94,8 @@ class Replica:
             before=before if options.resource == "before" else None,
             no_effect=DeclinedError if options.refusal == "no_effect" else (),
             refused=(lambda answer: "declined" in answer) if options.refusal == "refused" else None,
+            failed=is_error_result if self._plan.returns_errors else None,
+            allow_resend=self._plan.allows_resend and options.in_doubt == "finish" and not options.key,
         )(tool)
 
     async def _work(self, job, options):
