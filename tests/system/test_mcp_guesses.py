@@ -211,7 +211,7 @@ def test_serve_warns_once_of_an_older_guess_and_always_of_a_mistake(tmp_path: Pa
             with fence.client() as client:
                 client.result(client.ask("tools/list"))
             errors.append(client.errors.decode())
-    assert ["[tools.put]: put is called with arguments that may be a guess" in one for one in errors] == [True, False]
+    assert ["[tools.put]: no probe on this machine has tried the undo" in one for one in errors] == [True, False]
     assert (
         "[tools.create_ntoe]: the server has no such tool, so this table fences nothing. Did you mean 'create_note'?"
         in errors[1]

@@ -104,6 +104,13 @@ class _TomlTable(BaseModel):
     model_config = ConfigDict(extra="forbid", frozen=True)
 
 
+@dataclass
+class _HelperTables:
+    """The settings that a tool's undo, lookup and `before` have as tools of their own, by name."""
+
+    by_name: "dict[str, ToolConfig]" = field(default_factory=dict, compare=False)
+
+
 class ToolConfig(_TomlTable):
     """A `[tools.NAME]` table: the rules for one fenced tool."""
 
@@ -136,13 +143,15 @@ class ToolConfig(_TomlTable):
     # Regular expressions that classify a response:
     #
     #     key           matches                 and means
+    #     failed        any result              despite the success, it is an error. A call is then in doubt
     #     needs_answer  the call's result       it may be undone. If set, any other call is escalated instead
     #     refused       the call's result       despite the success, it had no effect
     #     doubtful      the call's error        it may have had an effect. Overrides `harmless`
     #     harmless      the call's error        it had no effect, and any other error is in doubt
-    #                                           Default: all but timeouts and transport errors
+    #                                           Default: all but timeouts, broken connections, 5xx and `failed`
     #     undo_failed   the undo's result       despite the success, the effect remains. Default: "Error …"
     #     absent        the undo's error        there was nothing to undo
+    failed: Pattern | None = None
     needs_answer: Pattern | None = None
     absent: Pattern | None = None
     undo_failed: Pattern | None = None
@@ -164,6 +173,17 @@ class ToolConfig(_TomlTable):
     """Matches an error or result from `lookup` that means "not found". See `fence.lookups` for the default."""
     unlogged: list[str] | None = None
     """Arguments to mask in all stored data. Only `[]` turns off the automatic masking (see `fence.secret_masking`)."""
+    _helper_tables: _HelperTables = PrivateAttr(default_factory=_HelperTables)
+
+    def get_helper_table(self, name: str | None) -> "ToolConfig":
+        """Return the settings of a tool in `helper_calls`, or empty ones for any other name."""
+        return self._helper_tables.by_name.get(name or "") or ToolConfig()
+
+    def with_helper_tables(self, tables: "dict[str, ToolConfig]", default: "ToolConfig") -> "ToolConfig":
+        linked = self.model_copy()
+        names = [name for name, _ in self.helper_calls.values()]
+        linked._helper_tables = _HelperTables({name: tables.get(name, default) for name in names})
+        return linked
 
     @model_validator(mode="after")
     def _reject_paths_to_unlogged_arguments(self) -> "ToolConfig":
@@ -281,8 +301,9 @@ class ServerConfig(_TomlTable):
     oauth: OAuth = OAuth()
     other_tools: Literal["pass", "finish"] = "pass"
     """How to handle tools without a `[tools.NAME]` table. With "finish", only read-only tools bypass the fence."""
+    failed: Pattern | None = None
+    harmless: Pattern | None = None
     doubtful: Pattern | None = None
-    """The default of `ToolConfig.doubtful`."""
     linger_s: float = Field(default=60, ge=0, le=86_400)
     """How long to wait for a late result after a timeout or disconnect, before undoing the call without one."""
     settle_s: float = Field(default=10, ge=0, le=86_400)
@@ -292,6 +313,11 @@ class ServerConfig(_TomlTable):
     all_clear: bool = False
     """Whether `on_attention` also runs when a call no longer needs an operator."""
     _origin: _Origin = PrivateAttr(default_factory=_Origin)
+
+    @property
+    def tool_defaults(self) -> dict[str, Any]:
+        """The patterns that apply to each tool without its own."""
+        return {key: pattern for key in ("failed", "harmless", "doubtful") if (pattern := getattr(self, key))}
 
     def describe_key(self, key: str) -> str:
         return f"{self._origin.name}: [server] `{key}`"
@@ -326,16 +352,17 @@ class Config(_TomlTable):
     @cached_property
     def default_tool_config(self) -> ToolConfig:
         """The settings of a tool that is fenced only by `other_tools = "finish"`."""
-        return ToolConfig(in_doubt="finish", doubtful=self.server.doubtful)
+        return ToolConfig(in_doubt="finish", **self.server.tool_defaults)
 
     @field_validator("tools")
     @classmethod
     def _apply_server_defaults(cls, tools: dict[str, ToolConfig], info: ValidationInfo) -> dict[str, ToolConfig]:
-        doubtful = info.data["server"].doubtful if "server" in info.data else None
-        return {
-            name: tool.model_copy(update={"doubtful": doubtful}) if doubtful and tool.doubtful is None else tool
-            for name, tool in tools.items()
-        }
+        defaults = info.data["server"].tool_defaults if "server" in info.data else {}
+        tables = {}
+        for name, tool in tools.items():
+            inherited = {key: pattern for key, pattern in defaults.items() if getattr(tool, key) is None}
+            tables[name] = tool.model_copy(update=inherited)
+        return {name: tool.with_helper_tables(tables, ToolConfig(**defaults)) for name, tool in tables.items()}
 
 
 def read_config(path: Path) -> Config:

@@ -15,7 +15,9 @@ class KeyHelp(NamedTuple):
 _SECONDS = "a number of seconds without a unit"
 _PATTERN = "one regular expression for"
 _ARGUMENTS = KeyHelp("a table of that tool's arguments", '{ id = "$.arguments.id" }', "args params parameters input")
-_DOUBTFUL = KeyHelp(f"{_PATTERN} errors that leave the effect in doubt", '"fetch failed|502"')
+_DOUBTFUL = KeyHelp(f"{_PATTERN} errors that leave the effect in doubt", '"partly saved|aborted"')
+_FAILED = KeyHelp(f"{_PATTERN} ordinary answers that report an error", '"^Error"')
+_HARMLESS = KeyHelp(f"{_PATTERN} errors that mean the call did nothing", '"invalid|403"')
 
 KEYS_BY_TABLE = {
     "server": {
@@ -29,6 +31,8 @@ KEYS_BY_TABLE = {
         ),
         "oauth": KeyHelp("a table, which most servers do not need for `epochfence mcp login`", '{ scopes = ["read"] }'),
         "other_tools": KeyHelp('"pass" or "finish". An undo needs a [tools.NAME] table', '"finish"'),
+        "failed": _FAILED,
+        "harmless": _HARMLESS,
         "doubtful": _DOUBTFUL,
         "linger_s": KeyHelp(_SECONDS, "60"),
         "settle_s": KeyHelp(_SECONDS, "10"),
@@ -54,8 +58,9 @@ KEYS_BY_TABLE = {
         "needs_answer": KeyHelp(f'{_PATTERN} a success, or ".*" for any successful answer', '"Created|Added"'),
         "absent": KeyHelp(f"{_PATTERN} errors that mean there is nothing to undo", '"not found|already deleted"'),
         "undo_failed": KeyHelp(f"{_PATTERN} answers that mean the undo has failed", '"denied|locked"'),
-        "harmless": KeyHelp(f"{_PATTERN} errors that mean the call did nothing", '"invalid|403"'),
         "refused": KeyHelp(f"{_PATTERN} answers that mean the call did nothing", '"already exists|sold out"'),
+        "failed": _FAILED,
+        "harmless": _HARMLESS,
         "doubtful": _DOUBTFUL,
         "key": KeyHelp('one path, or "$.arguments" for all arguments', '"$.arguments.order"', "idempotency dedupe"),
         "before": KeyHelp("the name of one read tool. Its arguments go in `before_arguments`", '"get_order"'),

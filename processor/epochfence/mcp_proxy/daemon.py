@@ -28,9 +28,9 @@ from epochfence.mcp_proxy.fence.undo_sessions import UndoSessionPool
 from epochfence.mcp_proxy.lingering_servers import LingeringServers
 from epochfence.mcp_proxy.pipe import END_MARKER
 from epochfence.mcp_proxy.state_directory import DaemonFiles, get_daemon_files
-from epochfence.mcp_proxy.transport.messages import MESSAGE_MAX_BYTES, OversizedLine, read_lines
+from epochfence.mcp_proxy.transport.messages import MESSAGE_MAX_BYTES, OversizedLine, UpstreamServer, read_lines
 from epochfence.mcp_proxy.transport.servers import Handshake, ServerProcess, attach_signed_in_user, create_server
-from epochfence.mcp_proxy.transport.session import PassThrough, Session
+from epochfence.mcp_proxy.transport.session import PassThrough, Session, log_internal_error
 from epochfence.mcp_proxy.transport.task_registry import TrackedTask
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.inherited_state import MAX_INHERITED_FDS
@@ -112,7 +112,12 @@ class Daemon:
     async def _accept_clients(self, listener: socket.socket) -> None:
         loop = asyncio.get_running_loop()
         while True:
-            client_socket, _ = await loop.sock_accept(listener)
+            try:
+                client_socket, _ = await loop.sock_accept(listener)
+            except OSError as error:  # such as too many open files
+                log.warning("a client cannot be accepted for now", why=error.strerror)
+                await asyncio.sleep(1)
+                continue
             self._client_tasks.spawn(self._serve_client(client_socket))
 
     async def _serve_client(self, client_socket: socket.socket) -> None:
@@ -138,11 +143,12 @@ class Daemon:
             warn = partial(_warn, stderr_fd)
             await self._run_session(handshake, reader, writer, warn, observe=bool(payload.get("observe")))
             exit_status = b"0"
-        except (EpochfenceError, ConnectionError, ValueError) as error:
-            log.warning("a client was not served", why=str(error))
-            exit_status += str(error).encode() if wants_exit_reason else b""
+        except Exception as error:  # noqa: BLE001 - the client must learn why its session ends
+            reason = self._explain(error)
+            log.warning("a client was not served", why=reason)
+            exit_status += reason.encode(errors="replace") if wants_exit_reason else b""
             with suppress(OSError):
-                os.write(stderr_fd, f"epochfence: {error}\n".encode())
+                os.write(stderr_fd, f"epochfence: {reason}\n".encode(errors="replace"))
         finally:
             with suppress(ConnectionError, TimeoutError):
                 writer.write(END_MARKER + exit_status)
@@ -154,6 +160,11 @@ class Daemon:
             writer.close()
             for descriptor in (stderr_fd, *inherited_fds):
                 os.close(descriptor)
+
+    def _explain(self, error: BaseException) -> str:
+        if isinstance(error, EpochfenceError | OSError):
+            return str(error)
+        return f"{log_internal_error(error)}. Restart the client, and see {self._files.log}"
 
     async def _run_session(
         self,
@@ -193,35 +204,53 @@ class Daemon:
         session.is_over_http = handshake.over_http
         session.on_tools = warnings.report_server_mismatches
         session.warn = warnings.report_possible_duplicate
+        session.on_undeclared_error = warnings.report_undeclared_error
         session.mcp_tasks.fenced_by_id = self._fenced_tasks_by_account.setdefault(account.account_digest, {})
         self._undo_sessions.register_client(config.server, account.account_digest, handshake, session)
         for notice in self._lingering_servers.build_notices(session):
             warn(f"{notice}\n")
         if isinstance(server, ServerProcess):
             self._lingering_servers.pids[session] = server.pid
-        await self._relay_until_closed(session, reader, fence, config.server.linger_s)
-        warnings.detach_client()
+        try:
+            await self._relay_until_closed(session, server, reader, fence, config.server.linger_s)
+        finally:
+            warnings.detach_client()
 
     async def _relay_until_closed(
-        self, session: Session, reader: asyncio.StreamReader, fence: "ProxyFence", linger_s: float
+        self,
+        session: Session,
+        server: UpstreamServer,
+        reader: asyncio.StreamReader,
+        fence: "ProxyFence",
+        linger_s: float,
     ) -> None:
+        """Raises EpochfenceError unless the client has ended the session, or an idle server has exited with 0."""
+        input_ended = asyncio.Event()
         server_relay = asyncio.create_task(session.relay())
-        client_relay = asyncio.create_task(_relay_client_input(reader, session, linger_s))
-        await asyncio.wait([server_relay, client_relay], return_when=asyncio.FIRST_COMPLETED)
-        if not client_relay.done():
-            # The server exited first. Deliver the outstanding responses before disconnecting the client.
+        client_relay = asyncio.create_task(_relay_client_input(reader, session, linger_s, input_ended))
+        ended, _ = await asyncio.wait([server_relay, client_relay], return_when=asyncio.FIRST_COMPLETED)
+        error = next(filter(None, (task.exception() for task in ended)), None)
+        reason = "the server has ended" if error is None else log_internal_error(error)
+        has_client_left = client_relay.done() and error is None
+        is_requested = has_client_left or input_ended.is_set()
+        unanswered = 0
+        if not has_client_left:  # deliver the outstanding responses before disconnecting it
             while session.running_handlers:
                 await asyncio.wait(session.running_handlers)
-            await self._lingering_servers.report_failed_start(session)
-            client_relay.cancel()
-        else:
-            # The client disconnected first. Let its calls return, because their undos may need the results.
+            unanswered = await session.fail_unanswered(reason)
+        if client_relay.done():  # let its calls return, because their undos may need the results
             session.detach_client()
             session.cancel_all()
             await fence.drain_session(session, linger_s)
+        client_relay.cancel()
         await self._lingering_servers.close(session)
         await asyncio.wait([server_relay], timeout=_DRAIN_TIMEOUT_S)
         server_relay.cancel()
+        if error is not None:
+            raise EpochfenceError(f"{reason}. Restart the client, and see {self._files.log}")
+        exit_code = server.exit_code if isinstance(server, ServerProcess) else None
+        if not is_requested and (unanswered or exit_code != 0):
+            raise EpochfenceError(f"{reason} with exit code {exit_code}" if exit_code else reason)
 
 
 def _warn(stderr_fd: int, line: str) -> None:
@@ -233,13 +262,16 @@ def _warn(stderr_fd: int, line: str) -> None:
             os.write(stderr_fd, line.encode(errors="replace")[: select.PIPE_BUF])
 
 
-async def _relay_client_input(reader: asyncio.StreamReader, session: Session, linger_s: float) -> None:
+async def _relay_client_input(
+    reader: asyncio.StreamReader, session: Session, linger_s: float, input_ended: asyncio.Event
+) -> None:
     drain_task: asyncio.Task[None] | None = None
     with suppress(ConnectionError):
         async for line in read_lines(reader):
             if isinstance(line, OversizedLine):
                 await session.handle_oversized_line(line)
             elif line == END_MARKER + b"\n":
+                input_ended.set()
                 drain_task = asyncio.create_task(session.handle_client_eof(linger_s))
             else:
                 await session.handle_client_line(line)

@@ -9,7 +9,7 @@ import asyncio
 
 from epochfence.mcp_proxy.fence import result_notices
 from epochfence.mcp_proxy.transport.account import Account
-from epochfence.mcp_proxy.transport.messages import TRANSPORT_ERROR, build_rpc_error, get_object, parse_message, to_line
+from epochfence.mcp_proxy.transport.messages import get_object, parse_message, to_line
 from epochfence.mcp_proxy.transport.session import Session
 
 
@@ -59,9 +59,3 @@ class LingeringServers:
             return line
         sent_notices.update(notices)
         return to_line(result_notices.append_notices(response, notices))
-
-    async def report_failed_start(self, session: Session) -> None:
-        """If the server exited before its first response, send the client an error for `annotate` to add notices to."""
-        if session.handshake_request_id is not None and self.build_notices(session):
-            error = build_rpc_error(session.handshake_request_id, TRANSPORT_ERROR, "The server has ended.")
-            await session.send_to_client(to_line(error))

@@ -12,7 +12,7 @@ from epochfence.mcp_proxy.fence.lookups import LookupExchange, classify_by_confi
 from epochfence.mcp_proxy.fence.not_found_patterns import build_control_arguments
 from epochfence.mcp_proxy.fence.secret_masking import SecretMasker
 from epochfence.mcp_proxy.fence.server_errors import get_error_text, had_no_effect
-from epochfence.mcp_proxy.fence.undo_plan import get_undo_error
+from epochfence.mcp_proxy.fence.undo_plan import ToolRequest, get_undo_error
 from epochfence.mcp_proxy.transport.messages import ServerResponse
 from tests.support.mcp_peers.fenced_store import DELETE, LOOKUP, LOST
 from tests.support.mcp_peers.in_virtual_time import text
@@ -105,7 +105,7 @@ def test_a_pattern_that_times_out_leaves_the_doubt(monkeypatch):
     tool = ToolConfig(undo="delete", doubtful="slow", undo_failed="slow", absent="slow")
     assert {classify_by_config("slow", lookup(words)).name for words in ("words", "!words")} == {"UNKNOWN"}
     assert not had_no_effect(lookup("!words").response, tool)
-    assert get_undo_error(tool, lookup("words").response) == "words"
+    assert get_undo_error(tool, ToolRequest("delete", {}), lookup("words").response) == "words"
 
 
 def test_a_question_of_the_server_is_no_effect():
@@ -164,11 +164,11 @@ def test_a_record_without_text_is_not_an_empty_answer(result):
     assert classify_by_control(found, control, matches_absent_pattern=False).name == "PRESENT"
 
 
-def test_a_lost_connection_of_a_bridge_is_in_doubt_only_as_a_protocol_error():
+def test_a_lost_connection_of_a_bridge_is_in_doubt():
     assert not had_no_effect(
         ServerResponse({"error": {"code": -32000, "message": "Connection closed"}}, b""), ToolConfig()
     )
-    assert had_no_effect(lookup("!Connection closed").response, ToolConfig())
+    assert not had_no_effect(lookup("!Connection closed").response, ToolConfig())
 
 
 def test_a_secret_that_contains_another_is_masked_whole_and_other_values_stay():

@@ -8,7 +8,7 @@ from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
 from epochfence.mcp_proxy.fence.accounts import identify_account
 from epochfence.mcp_proxy.fence.cancellations import is_timeout
 from epochfence.mcp_proxy.fence.server_errors import had_no_effect
-from epochfence.mcp_proxy.fence.undo_plan import get_undo_error
+from epochfence.mcp_proxy.fence.undo_plan import ToolRequest, get_undo_error
 from epochfence.mcp_proxy.transport.messages import ServerResponse
 from epochfence.mcp_proxy.transport.servers import Handshake
 from epochfence.mcp_proxy.transport.tool_hints import parse_tool
@@ -144,7 +144,7 @@ def test_the_words_of_an_sdk_about_another_tool_prove_nothing():
 
 def test_an_undo_whose_tool_is_not_found_has_failed():
     answer = ServerResponse(text("MCP error -32602: Tool delete not found", isError=True), b"")
-    assert get_undo_error(ToolConfig(undo="delete", absent="not found"), answer)
+    assert get_undo_error(ToolConfig(undo="delete", absent="not found"), ToolRequest("delete", {}), answer)
 
 
 def test_a_servers_hint_counts_for_more_than_a_name():

@@ -365,9 +365,13 @@ async def test_an_error_that_leaves_a_doubt_reaches_the_client_and_its_retry_is_
 
     async with world.held() as fence:
         client = ImpatientClient(fence, StoreServer({}, put=put))
-        assert (await client.ask("tools/call", name="put", arguments={}))["error"] == error
+        told = (await client.ask("tools/call", name="put", arguments={}))["error"]
+        assert told["code"] == error["code"]
+        assert told["message"].startswith("fetch failed\n[epochfence] This call is in doubt")
         assert "was not run again" in await client.call("put")
-        assert (await client.ask("tools/call", name="put", arguments={}))["error"] == error
+        told = (await client.ask("tools/call", name="put", arguments={}))["error"]
+        assert told["code"] == error["code"]
+        assert told["message"].startswith("fetch failed\n[epochfence] This call is in doubt")
 
 
 @scene

@@ -9,6 +9,7 @@ from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.fence import runtime_mapping
 from epochfence.mcp_proxy.fence.undo_plan import (
     NeedsPersonError,
+    ToolRequest,
     build_request_values,
     build_undo_request,
     get_undo_error,
@@ -85,7 +86,7 @@ def test_only_the_metadata_that_an_undo_needs_is_stored(path, stored):
 )
 def test_the_config_says_which_answers_of_an_undo_are_failures(answer, failure):
     tool = ToolConfig(**REMOVE, absent="gone", undo_failed="kept")
-    assert get_undo_error(tool, ServerResponse(answer, b"")) == failure
+    assert get_undo_error(tool, ToolRequest("delete", {}), ServerResponse(answer, b"")) == failure
 
 
 @pytest.mark.parametrize(

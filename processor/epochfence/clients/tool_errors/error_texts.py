@@ -64,6 +64,19 @@ _NOT_FOUND = re.compile(
     r"(?<![a-z])not[ _]?found|(?-i:NotFound)|n[o']t (be found|find|exist)\b|\bno such (?!host)|\bENOENT\b",
     re.IGNORECASE,
 )
+PERHAPS_NOT_FOUND = re.compile(
+    r"not? (\w+ )?found|n[o']t (be found|find|exist|set)|no such|no (value|data|entry|result)|unknown (key|id|name)"
+    r'|"(found|exists)": *false|"value": *null'
+    r"|not_?found|enoent|missing|^\W*(null|nil|none|undefined|empty)?\W*$",
+    re.IGNORECASE,
+)
+"""Loose enough to match data too, so it can only cast doubt on a record."""
+BARE_NOT_FOUND = r"(?i)(not[ _]?found|null|nil|none|undefined)?"
+NOT_FOUND_SENTENCE = (
+    r"(?i)(\w+ ){0,7}(not[ _]?found|(does not|doesn t) exist|no such|no (\w+ ){1,2}found|no results?)( \w+){0,4}"
+)
+"""These two must match all the words of an answer, without its punctuation."""
+_FAILURE_PREFIX = re.compile(r"\s*(error|failed|cannot|could not)\b", re.IGNORECASE)
 _CONFLICT = re.compile(r"already[ _]?exist", re.IGNORECASE)
 _CAUSES = (
     _TIMEOUT_PHRASE,
@@ -134,6 +147,10 @@ def reports_not_found(error: str, arguments: Any = None) -> bool:
 
 def reports_conflict(error: str, arguments: Any = None) -> bool:
     return _CONFLICT.search(_extract_own_words(error, arguments)) is not None
+
+
+def begins_like_failure(text: str) -> bool:
+    return _FAILURE_PREFIX.match(text) is not None
 
 
 def _is_definite(own_words: str) -> bool:

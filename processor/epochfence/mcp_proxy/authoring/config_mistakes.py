@@ -29,6 +29,7 @@ PATTERN_KEYS = (
     "absent",
     "before_absent",
     "doubtful",
+    "failed",
     "harmless",
     "lookup_absent",
     "needs_answer",

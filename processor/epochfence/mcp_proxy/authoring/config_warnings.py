@@ -35,18 +35,24 @@ class ConfigWarnings:
 
     def report_server_mismatches(self, tools: Mapping[str, ListedTool]) -> None:
         for tool_name, tool_config in self._config.tools.items():
-            self._report(tool_name, config_mistakes.find_server_mismatches(tool_name, tool_config, tools))
+            try:
+                self._report(tool_name, config_mistakes.find_server_mismatches(tool_name, tool_config, tools))
+            except Exception as error:  # noqa: BLE001 - an odd schema must not end the session for a warning's sake
+                self._report(tool_name, [f"it cannot be checked against the server's schema ({type(error).__name__})"])
 
     def report_possible_duplicate(self, warning: str) -> None:
         log.warning("a call may take effect twice", doubt=printable(warning))
         self._write_stderr(f"epochfence: {printable(warning)}\n")
+
+    def report_undeclared_error(self, warning: str) -> None:
+        self._report_lines([f"may need `failed`: {warning}"])
 
     def detach_client(self) -> None:
         """Stop writing to the client's stderr, which is about to be closed."""
         self._write_stderr = lambda _: None
 
     def _report_legacy_guess_once(self, tool_name: str, tool_config: ToolConfig) -> None:
-        """Warn that an older release may have guessed this undo. A marker file limits this to the first client."""
+        """Warn the first client only. A user may have written the same table, so do not call it a guess."""
         digest = hashlib.sha256(repr((tool_name, tool_config.helper_calls)).encode()).hexdigest()
         marker_file = self._files.warning_markers / digest[:16]
         if marker_file.exists():
@@ -54,8 +60,8 @@ class ConfigWarnings:
         with suppress(OSError):
             marker_file.parent.mkdir(exist_ok=True)
             marker_file.touch()
-        message = f"{tool_config.undo} is called with arguments that may be a guess of an older `check`"
-        self._report(tool_name, [f"{message}. An unproven undo can destroy data. Try it with `epochfence mcp probe`"])
+        message = f"no probe on this machine has tried the undo by {tool_config.undo}"
+        self._report(tool_name, [f"{message}. A wrong undo can destroy data. Try it with `epochfence mcp probe`"])
 
     def _report(self, tool_name: str, warnings: Iterable[str]) -> None:
         self._report_lines(f"[tools.{tool_name}]: {warning}" for warning in warnings)

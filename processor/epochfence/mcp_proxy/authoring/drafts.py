@@ -38,9 +38,9 @@ _LEGACY_COMMENTS = (
     "# No undo is known: if a call is given up, a person is asked.",
     "# A guess, and not active: if a call is given up, a person is asked. Try it with a thing that you can spare:",
 )
-_DOUBTFUL_COMMENT = (
-    "# An error other than a timeout counts as a call without an effect. If the server passes on lost requests, add:\n"
-    '# doubtful = "(?i)fetch failed|bad gateway"'
+_FAILED_COMMENT = (
+    "# An answer without isError counts as a success. If the server returns errors in such answers, match them:\n"
+    '# failed = "^Error"'
 )
 _OBSERVE_COMMENT = "# Use the tool once under `epochfence mcp serve --observe FILE`, and check again."
 _GENERATED_COMMENT = re.compile(
@@ -51,7 +51,7 @@ _GENERATED_COMMENT = re.compile(
 
 def format_new_config(path: Path, command: list[str]) -> str:
     name = re.sub(r"[^\w.-]+", "-", path.stem)[:64] or "server"
-    return "\n".join([*format_server_table(name, command), _OTHER_TOOLS_LINE, _DOUBTFUL_COMMENT, ""])
+    return "\n".join([*format_server_table(name, command), _OTHER_TOOLS_LINE, _FAILED_COMMENT, ""])
 
 
 def format_header(name: str) -> str:

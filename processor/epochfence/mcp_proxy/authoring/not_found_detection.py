@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from epochfence.mcp_proxy.authoring import server_state
 from epochfence.mcp_proxy.authoring.server_state import call_tool
+from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.fence import not_found_patterns, undo_plan
 from epochfence.mcp_proxy.fence.not_found_patterns import build_message_pattern, looks_like_not_found
 from epochfence.mcp_proxy.fence.server_errors import get_error_text
@@ -56,4 +57,4 @@ async def _read_nonexistent(session: Session, read_request: ToolRequest, paramet
     if not text.strip() or (looks_like_error and not looks_like_not_found(text)):
         return None
     pattern = build_message_pattern(text, fake_arguments, any_number=False)
-    return _Sample(pattern, undo_plan.parse_before_response(response))
+    return _Sample(pattern, undo_plan.parse_before_response(ToolConfig(), response))

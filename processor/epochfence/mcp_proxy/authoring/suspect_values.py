@@ -38,7 +38,7 @@ _FIX_BY_SUSPECT_PATTERN = {
     # As in: 404, 410
     r"^\d{3}(, ?\d{3})+$": "matches its commas literally. Separate alternatives with |",
 }
-_CLASSIFYING_PATTERN_KEYS = ("absent", "doubtful", "harmless", "refused")
+_CLASSIFYING_PATTERN_KEYS = ("absent", "doubtful", "failed", "harmless", "refused")
 """An empty one looks turned off, but matches everything. Other empty patterns, such as `needs_answer`, have a use."""
 
 
@@ -55,7 +55,7 @@ def find_suspect_values(config: Config, config_directory: Path = Path()) -> Iter
         yield from (f"[tools.{name}]: {warning}" for warning in _find_overbroad_settings(tool))
         yield from (f"[tools.{name}]: {warning}" for warning in _find_ignored_keys(tool))
     yield from (f"[server]: {warning}" for warning in _find_suspect_times_and_patterns(config.server, inherited={}))
-    inherited = {"doubtful": config.server.doubtful}
+    inherited = config.server.tool_defaults
     for name, tool in config.tools.items():
         yield from (f"[tools.{name}]: {warning}" for warning in _find_suspect_times_and_patterns(tool, inherited))
 

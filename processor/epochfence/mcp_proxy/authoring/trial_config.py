@@ -32,6 +32,7 @@ class TrialConfig:
     ) -> None:
         self._tool_name = tool_name
         self._tools = tools
+        self._configured = configured
         self._configured_keys: ToolTable = configured.model_dump(exclude_unset=True)
         self.guess = guess
         self.learned_keys: ToolTable = {} if guess is None else guess.as_table()
@@ -39,7 +40,9 @@ class TrialConfig:
     @property
     def config(self) -> ToolConfig:
         """The config under test. The user's keys override learned ones."""
-        return ToolConfig(**(self.learned_keys | self._configured_keys))
+        config = ToolConfig(**(self.learned_keys | self._configured_keys))
+        tables = {name: self._configured.get_helper_table(name) for name, _ in config.helper_calls.values()}
+        return config.with_helper_tables(tables, default=ToolConfig())
 
     def build_before_request(self, arguments: dict[str, Any]) -> ToolRequest | None:
         table = self.learned_keys | self._configured_keys

@@ -31,7 +31,7 @@ from epochfence.mcp_proxy.authoring.trial_config import UNDO_NEW_KEYS, WRITE_BAC
 from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess
 from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.fence import not_found_patterns, undo_plan
-from epochfence.mcp_proxy.fence.server_errors import get_error_text, had_no_effect
+from epochfence.mcp_proxy.fence.server_errors import apply_failed, get_error_text, had_no_effect
 from epochfence.mcp_proxy.fence.undo_plan import CallValues, NeedsPersonError, ToolRequest, get_undo_error, was_absent
 from epochfence.mcp_proxy.json_paths import MISSING, fill_template, is_optional, iter_paths, parse_path, uses_root
 from epochfence.mcp_proxy.transport.messages import ServerResponse
@@ -176,7 +176,7 @@ class UndoTrial:
     async def _track_call(self, make_call: MakeCall, arguments: Arguments) -> ServerResponse:
         """List the call as open before it is sent, since it may take effect without an answer."""
         self._recorder.calls_not_undone.append(server_state.format_request(ToolRequest(self._tool_name, arguments)))
-        response = await make_call(arguments)
+        response = apply_failed(await make_call(arguments), self.candidate.config)
         self._recorder.calls_not_undone[-1] += f" (answer: {server_state.get_response_text(response):.200})"
         return response
 
@@ -313,6 +313,8 @@ class UndoTrial:
             await self._verify_or_correct_write_back(values["arguments"], values)
         if had_no_effect(response, self.candidate.config, arguments=arguments):
             self._report_no_undo("the server refuses, so no undo runs")
+        elif undo_plan.may_be_refusal(self.candidate.config, response, arguments):
+            self._report_no_undo("the error reads like a refusal, so a person would be asked")
         else:
             try:
                 await self._undo(values, ProbeCheck.UNDO_SPARES_EQUAL_CALL)
@@ -343,7 +345,7 @@ class UndoTrial:
         if self._is_guessed and self.candidate.config.undo_new and was_absent(self.candidate.config, values):
             # In production an undo is repeated in case the call lands late, so see what a second delete returns.
             second_undo = _build_undo_or_placeholder(self.candidate.config, values)
-            failure = get_undo_error(self.candidate.config, await call_tool(self._session, second_undo))
+            failure = get_undo_error(self.candidate.config, second_undo, await call_tool(self._session, second_undo))
             self.candidate.learn_already_deleted_error(failure, second_undo.arguments)
         if (state_diff := describe_difference(expected_state, await read_state(self._session, reads))) is not None:
             raise WrongUndoError(format_not_restored(state_diff))
@@ -353,7 +355,8 @@ class UndoTrial:
         request = undo_plan.build_undo_request(self.candidate.config, values)
         if request is None:
             return
-        if (failure := get_undo_error(self.candidate.config, await call_tool(self._session, request))) is not None:
+        response = await call_tool(self._session, request)
+        if (failure := get_undo_error(self.candidate.config, request, response)) is not None:
             raise WrongUndoError(f"{request.tool} failed: {failure}. {self._manual_undo_advice}")
         if self.changed_reads:
             self._recorder.exercised.add(check)
@@ -369,7 +372,8 @@ class UndoTrial:
         template = dict(self.candidate.config.undo_arguments)
         if read_request is None or self.candidate.config.undo != self._tool_name:
             return
-        current_values = undo_plan.parse_before_response(await call_tool(self._session, read_request))
+        response = await call_tool(self._session, read_request)
+        current_values = undo_plan.parse_before_response(self.candidate.config, response)
         read_result = current_values.get("before", {})
         for name in template:
             is_written_back = name in CONTENT_PARAMETERS and name in arguments and uses_root(template[name], "before")

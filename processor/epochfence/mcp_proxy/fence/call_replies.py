@@ -12,7 +12,6 @@ from epochfence.calls.request import CallResult
 from epochfence.clients import Cancelled, Committed, Failed
 from epochfence.mcp_proxy.fence import model_messages, server_errors
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall, ReadBody
-from epochfence.mcp_proxy.transport.messages import ServerResponse
 from epochfence.protocol.conventions.reason_codes import sanitize_detail
 from epochfence.text.secret_masking import mask_credentials
 
@@ -58,6 +57,6 @@ def _describe_abort_cause(call: ProxiedCall) -> str:
     if call.has_succeeded:
         return "it came too late"
     if call.response is not None:
-        error = server_errors.get_error_text(ServerResponse(call.masker.mask(call.response.message), line=b""))
+        error = server_errors.get_error_text(call.response._replace(message=call.masker.mask(call.response.message)))
         return f"it failed ({sanitize_detail(mask_credentials(error or ''))})"
     return "its server has ended" if call.has_tool_finished else "it did not answer in time"

@@ -30,6 +30,7 @@ from epochfence.mcp_proxy.fence.client_retries import DuplicateHandler
 from epochfence.mcp_proxy.fence.fenced_call import DECISION_TIMEOUT_S, ReadBody
 from epochfence.mcp_proxy.fence.finishing_call import RunToCompletionCall
 from epochfence.mcp_proxy.fence.recipients import ReplyTracker, WriteHistory
+from epochfence.mcp_proxy.transport.messages import get_object
 from epochfence.mcp_proxy.transport.session import Session
 from epochfence.system.tasks import wait_for_first
 
@@ -137,9 +138,8 @@ class CallSupervisor:
     def _send_final_reply(self, call: RunToCompletionCall, reply: bytes | str) -> None:
         outcome = call.outcome
         if outcome.status is EffectStatus.UNKNOWN and _has_ambiguous_error(call):
-            # Forward the server's error. An "in doubt" notice is appended to it, or to a later result.
             self._deliveries.mark_undelivered(outcome)
-            call.send_reply(call.encode_server_response())
+            call.send_reply(_encode_ambiguous_error(call))
         elif outcome.status is EffectStatus.FAILED:
             call.send_reply(reply)  # not tracked: if this reply is lost, a retry can safely run
         else:
@@ -170,6 +170,18 @@ async def _wait_for_decision(call: RunToCompletionCall, runtime_task: asyncio.Fu
         log.warning("a call was not decided", kind=type(error).__name__)
         return None
     return runtime_task.result()
+
+
+def _encode_ambiguous_error(call: RunToCompletionCall) -> bytes:
+    """Forward the server's error. The session appends an "in doubt" notice to a result, but not to a JSON-RPC error."""
+    assert call.response is not None
+    if call.response.is_declared_error:
+        return call.encode_response({"result": call.response.result | {"isError": True}})
+    if error := get_object(call.response.message, "error"):
+        doubt = model_messages.format_in_doubt_outcome(is_idempotent=call.is_idempotent)
+        message = f"{error.get('message')}\n[epochfence] This call {doubt}"
+        return call.encode_response({"error": error | {"message": message}})
+    return call.encode_server_response()
 
 
 def _has_ambiguous_error(call: RunToCompletionCall) -> bool:

@@ -27,8 +27,14 @@ from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
 from epochfence.mcp_proxy.fence import model_messages, server_errors
 from epochfence.mcp_proxy.fence.bodies import BodyStore
 from epochfence.mcp_proxy.fence.secret_masking import SecretMasker
-from epochfence.mcp_proxy.fence.undo_plan import CallValues, NeedsPersonError, fetch_old_state, select_undo
-from epochfence.mcp_proxy.fence.undo_tool_calls import LocalRequestState
+from epochfence.mcp_proxy.fence.undo_plan import (
+    CallValues,
+    NeedsPersonError,
+    fetch_old_state,
+    may_be_refusal,
+    select_undo,
+)
+from epochfence.mcp_proxy.fence.undo_tool_calls import LocalRequestState, PossibleRefusalError
 from epochfence.mcp_proxy.patterns import matches
 from epochfence.mcp_proxy.transport.messages import RpcMessage, ServerResponse, build_response, get_object, to_line
 from epochfence.mcp_proxy.transport.session import Session
@@ -130,11 +136,11 @@ class ProxiedCall(ABC):
         self.execution = context.run
         self.request_state.is_sent = self.request_state.awaits_response = True
         try:
-            self.response = await self._call_server(context.run)
+            self.response = server_errors.apply_failed(await self._call_server(context.run), self.tool_config)
         finally:
             self.has_tool_finished = True
             self.stop_waiting_for_server()
-        masked_response = ServerResponse(self.masker.mask(self.response.message), line=b"")
+        masked_response = self.response._replace(message=self.masker.mask(self.response.message), line=b"")
         error = server_errors.get_error_text(masked_response)
         if self.had_no_effect:
             # The message may contain a lone surrogate.
@@ -142,17 +148,26 @@ class ProxiedCall(ABC):
             raise NoEffect(self.encoded_result)
         if error is not None:
             self.request_state.has_final_error = not self._may_still_be_running(self.response, error)
-            raise ToolError
+            self.request_state.may_be_refused = may_be_refusal(self.tool_config, self.response, self.arguments)
+            raise PossibleRefusalError if self.request_state.may_be_refused else ToolError
+        self._warn_of_undeclared_error(self.response)
         self.encoded_result = await body_store.encode(masked_response.result)
         return self.encoded_result
+
+    def _warn_of_undeclared_error(self, response: ServerResponse) -> None:
+        if self.tool_config.failed is None and server_errors.find_undeclared_error(response) is not None:
+            self.session.on_undeclared_error(
+                f"an answer of {self.name} looks like an error, but counts as a success because it has no isError. "
+                f"If it is one, add {server_errors.suggest_failed(response)} to the config's [server] table"
+            )
 
     def _may_still_be_running(self, response: ServerResponse, error: str) -> bool:
         """Whether the backend may act even after this error, so that an immediate undo is not enough."""
         is_rpc_error = "error" in response.message
         # `doubtful` is the user's regex for such errors. If it is too slow to evaluate, assume that it matches.
-        if is_rpc_error or matches(self.tool_config.doubtful, error, if_slow=True):
+        if is_rpc_error or response.is_declared_error or matches(self.tool_config.doubtful, error, if_slow=True):
             return True
-        return server_errors.is_timeout(response, self.arguments)
+        return server_errors.is_backend_fault(response, self.arguments)
 
     def stop_waiting_for_server(self) -> None:
         self.request_state.awaits_response = False
@@ -176,6 +191,8 @@ class ProxiedCall(ABC):
         """False if it is already certain that aborting the call would escalate it to an operator."""
         if self.execution is None:
             return self.tool_config.has_undo
+        if self.request_state.may_be_refused:
+            return False
         if self.execution.key_has_earlier_effect:
             return False  # the undo could also remove the effect of an expired call with the same key
         try:

@@ -16,17 +16,12 @@ import re
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
+from epochfence.clients.tool_errors.error_texts import BARE_NOT_FOUND, NOT_FOUND_SENTENCE, begins_like_failure
 from epochfence.mcp_proxy.fence.not_found_patterns import build_message_pattern, looks_like_not_found
-from epochfence.mcp_proxy.fence.server_errors import get_error_text, never_ran
+from epochfence.mcp_proxy.fence.server_errors import find_undeclared_error, get_error_text, never_ran
 from epochfence.mcp_proxy.json_paths import get_result_text
 from epochfence.mcp_proxy.patterns import matches
 from epochfence.mcp_proxy.transport.messages import ServerResponse
-
-_FAILURE_PREFIX = r"(?i)\A\W*(error|failed|cannot|could not)\b"
-_BARE_NOT_FOUND = r"(?i)(not[ _]?found|null|nil|none|undefined)?"
-_NOT_FOUND_SENTENCE = (
-    r"(?i)(\w+ ){0,7}(not[ _]?found|(does not|doesn t) exist|no such|no (\w+ ){1,2}found|no results?)( \w+){0,4}"
-)
 
 
 class Evidence(Enum):
@@ -58,11 +53,21 @@ class LookupExchange(NamedTuple):
         return parsed if isinstance(parsed, dict | list) else None
 
     @property
+    def is_unavailable(self) -> bool:
+        """Whether an ordinary answer reports a fault such as a rate limit, which says nothing of the object."""
+        error = find_undeclared_error(self.response._replace(is_declared_error=False))
+        return error is not None and error.is_transient(self.arguments)
+
+    @property
+    def starts_with_failure_word(self) -> bool:
+        return begins_like_failure(re.sub(r"^\W+", "", self.text))
+
+    @property
     def has_failed(self) -> bool:
         """Whether the response is an error, or reads like one: some servers answer "Error: busy" as a success."""
         # A record may begin with an empty error field, as in `{"error": null, "id": "A1"}`.
         starts_with_empty_field = isinstance(self.data, dict) and not next(iter(self.data.values()), None)
-        return self.is_error or (matches(_FAILURE_PREFIX, self.text) and not starts_with_empty_field)
+        return self.is_error or (self.starts_with_failure_word and not starts_with_empty_field)
 
     def consists_of(self, pattern: str) -> bool:
         """Whether the entire text matches `pattern`, ignoring punctuation and echoed arguments."""
@@ -79,7 +84,7 @@ class LookupExchange(NamedTuple):
         This is strict enough to support ABSENT. `looks_like_not_found`, a keyword search, only casts doubt on PRESENT.
         """
         is_empty = self.data is not None and not self.is_error and _is_empty(self.data)
-        return is_empty or self.consists_of(_BARE_NOT_FOUND) or self.consists_of(_NOT_FOUND_SENTENCE)
+        return is_empty or self.consists_of(BARE_NOT_FOUND) or self.consists_of(NOT_FOUND_SENTENCE)
 
     def matches_control(self, control: "LookupExchange") -> bool:
         """Whether both responses are equal, ignoring echoed arguments and, outside JSON, numbers."""
@@ -94,6 +99,8 @@ def classify_by_config(absent_pattern: str | None, lookup: LookupExchange) -> Ev
     """Classify a response by the configured `lookup_absent` pattern. Return None if a control is needed."""
     response = lookup.response
     if never_ran(response) or response.is_lost or response.result.get("resultType") == "input_required":
+        return Evidence.UNKNOWN
+    if lookup.is_unavailable:
         return Evidence.UNKNOWN
     if absent_pattern is None:
         return None
@@ -114,15 +121,17 @@ def classify_by_control(
 
     `control` is None if no argument can be randomized. `matches_absent_pattern`: `lookup_absent` matches in part.
     """
+    if control is not None and control.is_unavailable and matches_absent_pattern:
+        return Evidence.UNKNOWN
     # A control that failed for another reason, such as a rate limit, does not show what "missing" looks like.
-    if control is None or (control.is_error and not looks_like_not_found(control.text)):
+    if control is None or control.is_unavailable or (control.is_error and not looks_like_not_found(control.text)):
         return _classify_without_control(lookup, matches_absent_pattern=matches_absent_pattern)
     if lookup.matches_control(control):
         if control.text == lookup.text and _control_mentions_real_name(lookup, control):
             return Evidence.PRESENT
         # Equal responses alone do not prove absence: the server may reply "try again later" to both.
         return Evidence.ABSENT if matches_absent_pattern or lookup.is_empty_or_not_found else Evidence.UNKNOWN
-    if lookup.is_error or matches_absent_pattern or matches(_FAILURE_PREFIX, lookup.text):
+    if lookup.is_error or matches_absent_pattern or lookup.starts_with_failure_word:
         return Evidence.UNKNOWN
     return Evidence.PRESENT if _looks_like_record(lookup, control) else Evidence.UNKNOWN
 
@@ -142,7 +151,7 @@ def _looks_like_record(lookup: LookupExchange, control: LookupExchange) -> bool:
 
 def _classify_without_control(lookup: LookupExchange, *, matches_absent_pattern: bool) -> Evidence:
     """Without a control, only a bare "not found" or the configured pattern proves absence."""
-    if matches_absent_pattern or lookup.consists_of(_BARE_NOT_FOUND):
+    if matches_absent_pattern or lookup.consists_of(BARE_NOT_FOUND):
         return Evidence.ABSENT
     if lookup.has_failed or lookup.is_empty_or_not_found or looks_like_not_found(lookup.text):
         return Evidence.UNKNOWN

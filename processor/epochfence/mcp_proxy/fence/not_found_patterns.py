@@ -9,21 +9,16 @@ import secrets
 from pathlib import PurePosixPath
 from typing import Any
 
+from epochfence.clients.tool_errors.error_texts import PERHAPS_NOT_FOUND
 from epochfence.mcp_proxy.transport.tool_hints import IDENTIFIER_PARAMETERS
 
-_NOT_FOUND = re.compile(
-    r"not? (\w+ )?found|n[o']t (be found|find|exist|set)|no such|no (value|data|entry|result)|unknown (key|id|name)"
-    r'|"(found|exists)": *false|"value": *null'
-    r"|not_?found|enoent|missing|^\W*(null|nil|none|undefined|empty)?\W*$",
-    re.IGNORECASE,
-)
 MAX_STATUS_MESSAGE_CHARS = 300
 """Longer text is assumed to be content rather than an error or a not-found message."""
 
 
 def looks_like_not_found(text: str) -> bool:
     """Whether the text resembles "Key not found". This is only a hint, since stored data can look the same."""
-    return len(text) <= MAX_STATUS_MESSAGE_CHARS and _NOT_FOUND.search(text) is not None
+    return len(text) <= MAX_STATUS_MESSAGE_CHARS and PERHAPS_NOT_FOUND.search(text) is not None
 
 
 def randomize_identifier(arguments: dict[str, Any], id_parameters: list[str]) -> dict[str, Any] | None:

@@ -2,11 +2,16 @@
 
 "Unknown tool" proves that nothing ran. After "Request timed out" the tool may still take effect, so the call must be
 undone or checked.
+
+An error is *flagged* if it is a JSON-RPC error or has `isError`. Some servers return errors as *ordinary* answers
+instead. `apply_failed` marks those that the config declares, and must see a response before the other functions do.
 """
 
+import json
 import re
 
-from epochfence.clients.tool_errors.error_texts import reports_timeout
+from epochfence.clients.tool_errors.error_results import ErrorResult, read_error_result
+from epochfence.clients.tool_errors.error_texts import reports_doubt
 from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.json_paths import get_result_text
 from epochfence.mcp_proxy.patterns import matches
@@ -28,6 +33,39 @@ _UPSTREAM_TRANSPORT_ERROR = re.compile(
     r"(MCP error -\d+: )?(Connection closed|Request timed out|Maximum total timeout exceeded|Timed out while waiting"
     r"|Server returned an error response|Error POSTing to endpoint|fetch failed)"
 )
+_USUAL_FAILED_PATTERNS = (
+    r'^\{\s*"status": ?("error"|[45]\d\d)',
+    r'^\{\s*"(error": ?("[^"]|\{|true)|(ok|success)": ?false)',
+    r"(?i)^\W*((\w+ ){0,2}error|failed|unable to)\b",
+)
+
+
+def apply_failed(response: ServerResponse, tool: ToolConfig, helper: str | None = None) -> ServerResponse:
+    """Mark an ordinary answer as an error if `failed` matches. `helper` names its undo, lookup or `before`."""
+    patterns = {tool.failed, tool.get_helper_table(helper).failed if helper else None} - {None}
+    if not patterns or get_error_text(response) is not None:
+        return response
+    text = get_answer_text(response)
+    return response._replace(is_declared_error=any(matches(pattern, text, if_slow=True) for pattern in patterns))
+
+
+def get_answer_text(response: ServerResponse) -> str:
+    """Return the result's texts, or else its structured content as JSON."""
+    text = get_result_text(response.result)
+    data = response.result.get("structuredContent")
+    return text if text or data is None else json.dumps(data, ensure_ascii=False)
+
+
+def find_undeclared_error(response: ServerResponse) -> ErrorResult | None:
+    """Return the error that an answer seems to report, although neither the server nor `failed` says so."""
+    return read_error_result(get_answer_text(response)) if get_error_text(response) is None else None
+
+
+def suggest_failed(response: ServerResponse) -> str:
+    """Return a config line that matches errors like this one. It repeats no data of the answer."""
+    text = get_answer_text(response)
+    pattern = next((pattern for pattern in _USUAL_FAILED_PATTERNS if re.search(pattern, text)), "PATTERN")
+    return f"failed = '{pattern}'"
 
 
 def get_error_text(response: ServerResponse) -> str | None:
@@ -40,12 +78,12 @@ def _get_full_error_text(response: ServerResponse) -> str | None:
     error = response.message.get("error")
     if error is not None:
         return str(error.get("message") if isinstance(error, dict) else error)
-    return get_result_text(response.result) if response.result.get("isError") else None
+    return get_answer_text(response) if response.result.get("isError") or response.is_declared_error else None
 
 
-def is_timeout(response: ServerResponse, arguments: object = None) -> bool:
-    """Whether the server reports its own timeout. Text that merely echoes `arguments` is ignored."""
-    return reports_timeout(_get_full_error_text(response) or "", arguments)
+def is_backend_fault(response: ServerResponse, arguments: object = None) -> bool:
+    """Whether the error names a timeout, a broken connection or a 5xx. Text that echoes `arguments` is ignored."""
+    return reports_doubt(_get_full_error_text(response) or "", arguments)
 
 
 def had_no_effect(
@@ -53,20 +91,22 @@ def had_no_effect(
 ) -> bool:
     """Whether the response shows that the call did nothing.
 
-    By default, every error does except transport errors and timeouts. The tool's `doubtful` and `harmless` patterns
-    override this, and `refused` recognizes failures that are reported as successes.
+    By default, every flagged error does except transport errors and backend faults. The tool's `doubtful` and
+    `harmless` patterns override this, and `refused` recognizes refusals among the ordinary answers.
     """
     if response.result.get("resultType") == "input_required":  # the tool acts only when called again with the input
         return True
     error = get_error_text(response)
     if error is None:
         return matches(tool.refused, get_result_text(response.result))
+    if response.is_declared_error and matches(tool.refused, get_answer_text(response)):
+        return True
     if never_ran(response, tool_name):
         return True
     if response.is_lost or matches(tool.doubtful, error, if_slow=True):  # a regex that times out counts as a match
         return False
     if tool.harmless is None:
-        return not is_transport_error(response) and not is_timeout(response, arguments)
+        return not (response.is_declared_error or is_transport_error(response) or is_backend_fault(response, arguments))
     return matches(tool.harmless, error)
 
 

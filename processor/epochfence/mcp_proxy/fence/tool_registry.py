@@ -5,8 +5,8 @@ restarted daemon knows the tool before any client calls it again.
 """
 
 from collections.abc import Callable
-from functools import partial
 
+from epochfence.calls import Effect
 from epochfence.calls.runtime import CallRuntime
 from epochfence.mcp_proxy.config import Config, ToolConfig
 from epochfence.mcp_proxy.fence import runtime_mapping, unconfigured_tools
@@ -41,10 +41,17 @@ class ToolRegistry:
     def _build_tool(self, config: Config, name: str, tool_config: ToolConfig) -> ExtendableTimeoutTool:
         undoer = self._get_undoer()
         assert undoer is not None, "the log is connected"
+
+        async def undo(effect: Effect) -> None:
+            await undoer.undo(self._get_runtime(), tool_config, effect)
+
+        async def look_up(effect: Effect) -> bytes | None:
+            return await undoer.look_up_effect(self._get_runtime(), config.server, tool_config, effect)
+
         return ExtendableTimeoutTool(
             f"{config.server.name}/{name}",
-            partial(undoer.undo, tool_config) if tool_config.has_undo else None,
-            lookup=partial(undoer.look_up_effect, config.server, tool_config) if tool_config.lookup else None,
+            undo if tool_config.has_undo else None,
+            lookup=look_up if tool_config.lookup else None,
             target=lambda arguments: runtime_mapping.compute_conflict_key(
                 name, tool_config, self._read_body(arguments)
             ),

@@ -20,10 +20,26 @@ import json
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from epochfence.clients.tool_errors import error_texts
+from epochfence.clients.tool_errors.error_results import is_transient_error_result
 from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.fence.not_found_patterns import MAX_STATUS_MESSAGE_CHARS, looks_like_not_found
-from epochfence.mcp_proxy.fence.server_errors import MAX_EXCERPT_CHARS, get_error_text, never_ran
-from epochfence.mcp_proxy.json_paths import MISSING, fill_template, get_result_text, iter_paths, parse_path, uses_root
+from epochfence.mcp_proxy.fence.server_errors import (
+    MAX_EXCERPT_CHARS,
+    apply_failed,
+    get_answer_text,
+    get_error_text,
+    never_ran,
+)
+from epochfence.mcp_proxy.json_paths import (
+    MISSING,
+    fill_template,
+    get_result_text,
+    is_optional,
+    iter_paths,
+    parse_path,
+    uses_root,
+)
 from epochfence.mcp_proxy.patterns import matches
 from epochfence.mcp_proxy.transport.messages import ServerResponse
 from epochfence.mcp_proxy.transport.session import ServerGoneError, Session, SignInNeededError
@@ -31,10 +47,6 @@ from epochfence.mcp_proxy.transport.tasks import call_tool_and_wait
 
 CallValues = dict[str, Any]
 """The data that JSON paths can refer to: `arguments`, `meta`, `result`, and `before` (or `before_error`)."""
-
-_FAILURE_PREFIX = r"(?i)\A\s*(error|failed|cannot|could not)\b"
-"""Many servers report errors as successful results."""
-_REFUSAL = f"{_FAILURE_PREFIX}|already exists"
 
 
 class ToolRequest(NamedTuple):
@@ -67,7 +79,7 @@ async def fetch_old_state(
     if tool.before is not None and before_arguments is not MISSING:
         # The call itself will hit the same error, and report it to the client.
         with suppress(ServerGoneError, SignInNeededError):
-            return parse_before_response(await call_tool_and_wait(session, tool.before, before_arguments))
+            return parse_before_response(tool, await call_tool_and_wait(session, tool.before, before_arguments))
     return {}
 
 
@@ -76,11 +88,16 @@ async def fetch_pre_call_values(session: Session, tool: ToolConfig, arguments: d
     return build_request_values(tool, arguments, meta={}) | await fetch_old_state(session, tool, arguments, meta={})
 
 
-def parse_before_response(response: ServerResponse) -> CallValues:
+def parse_before_response(tool: ToolConfig, response: ServerResponse) -> CallValues:
     error = get_error_text(response)
     if never_ran(response) or response.is_lost or response.result.get("resultType") == "input_required":
         return {}
-    return {"before": response.result} if error is None else {"before_error": error}
+    if error is not None:
+        return {"before_error": error}
+    values = {"before": response.result}
+    if apply_failed(response, tool, tool.before).is_declared_error and not was_absent(tool, values):
+        return {}  # not `before_error`, of which a part may match: a stored text can contain "Error: not found"
+    return values
 
 
 def was_absent(tool: ToolConfig, values: CallValues) -> bool:
@@ -96,9 +113,8 @@ def build_undo_request(tool: ToolConfig, values: CallValues) -> ToolRequest | No
         has_succeeded = "result" in values and matches(tool.needs_answer, get_result_text(values["result"]))
         if not has_succeeded:
             raise NeedsPersonError(f"{undo_tool} may run only after a successful answer, and there is none")
-    is_from_arguments_alone = tool.before is None and not tool.needs_result
-    if is_from_arguments_alone and matches(_REFUSAL, get_result_text(values.get("result", {}))):
-        raise NeedsPersonError(f"the answer reads like a refusal, so {undo_tool} could remove what was there before")
+    if _is_undone_by_arguments(tool) and _reads_like_refusal(get_result_text(values.get("result", {}))):
+        raise NeedsPersonError(describe_refusal(undo_tool))
     arguments = fill_template(template, values)
     if arguments is MISSING:
         raise NeedsPersonError(f"{undo_tool} needs a value that the call did not return")
@@ -106,6 +122,32 @@ def build_undo_request(tool: ToolConfig, values: CallValues) -> ToolRequest | No
     if result_values and all(value == [] for value in result_values):
         return None  # some tools treat an empty list as "all"
     return ToolRequest(undo_tool, arguments)
+
+
+def _is_undone_by_arguments(tool: ToolConfig) -> bool:
+    return tool.before is None and not tool.needs_result
+
+
+def _reads_like_refusal(text: str) -> bool:
+    return error_texts.begins_like_failure(text) or error_texts.reports_conflict(text)
+
+
+def describe_refusal(helper: str | None) -> str:
+    return f"the answer reads like a refusal, so {helper} could act on what was there before"
+
+
+def may_be_refusal(tool: ToolConfig, response: ServerResponse, arguments: dict[str, Any]) -> bool:
+    """Whether an error that is in doubt may mean that the object existed, so that a lookup or undo would hit that."""
+    error = get_error_text(response) or ""
+    is_doubtful = matches(tool.doubtful, error)
+    if tool.before is not None or (is_doubtful and not response.is_declared_error):
+        return False
+    if error_texts.reports_conflict(error, arguments):
+        return True
+    if is_doubtful or error_texts.reports_transient_cause(error, arguments):
+        return False
+    is_undone_blindly = tool.lookup is None and _is_undone_by_arguments(tool)
+    return response.is_declared_error and is_undone_blindly and error_texts.begins_like_failure(error)
 
 
 def select_undo(tool: ToolConfig, values: CallValues) -> tuple[str, dict[str, Any]]:
@@ -127,6 +169,9 @@ def select_undo(tool: ToolConfig, values: CallValues) -> tuple[str, dict[str, An
         if is_new:
             raise NeedsPersonError("there was nothing to write back, and the config has no `undo_new`")
         _require_real_old_content(tool, values)
+        for path in iter_paths(tool.undo_arguments):
+            if "before" not in values and uses_root(path, "before") and not is_optional(path):
+                raise NeedsPersonError(f"{tool.before} has failed, and {path} has no value")
     return tool.undo, tool.undo_arguments
 
 
@@ -135,7 +180,9 @@ def _require_real_old_content(tool: ToolConfig, values: CallValues) -> None:
     old_text = get_result_text(values.get("before", {}))
     if tool.before_absent is None and "before" in values and looks_like_not_found(old_text):
         raise NeedsPersonError(f"{tool.before} seems to have found nothing, and the config has no `before_absent`")
-    if "\ufffd" in old_text or (len(old_text) <= MAX_STATUS_MESSAGE_CHARS and matches(_FAILURE_PREFIX, old_text)):
+    is_short = len(old_text) <= MAX_STATUS_MESSAGE_CHARS
+    is_failure = is_short and (error_texts.begins_like_failure(old_text) or is_transient_error_result(old_text))
+    if "\ufffd" in old_text or is_failure:
         raise NeedsPersonError(f"{tool.before} could not read the old content")
 
 
@@ -149,18 +196,29 @@ def _validate_undo_only_if(tool: ToolConfig, arguments: dict[str, Any]) -> None:
             raise NeedsPersonError(f"its undo is only known for calls with {name} = {json.dumps(expected)}")
 
 
-def get_undo_error(tool: ToolConfig, response: ServerResponse) -> str | None:
+def get_undo_error(tool: ToolConfig, request: ToolRequest, response: ServerResponse) -> str | None:
     """Return the undo's error message, or None if the effect was removed or was already absent."""
-    error = get_error_text(response)
+    error = get_error_text(apply_failed(response, tool, request.tool))
     # "404 Not Found" and "Tool x not found" must not be mistaken for the tool's own "not found".
     if never_ran(response) or response.is_lost:
         return error
     if response.result.get("resultType") == "input_required":
         return "it asks for input, and no client is there to give it"
-    if error is None and matches(tool.undo_failed or _FAILURE_PREFIX, get_result_text(response.result), if_slow=True):
-        error = get_result_text(response.result)[:MAX_EXCERPT_CHARS]
+    if error is None and _reports_failed_undo(tool, request, response):
+        error = get_answer_text(response)[:MAX_EXCERPT_CHARS]
     is_effect_gone = error is None or matches(tool.absent, error)  # `absent` matches "nothing to undo"
     return None if is_effect_gone else error
+
+
+def _reports_failed_undo(tool: ToolConfig, request: ToolRequest, response: ServerResponse) -> bool:
+    """Judge an ordinary answer of the undo."""
+    text = get_result_text(response.result)
+    if is_transient_error_result(get_answer_text(response), request.arguments):
+        return True
+    is_refused = matches(tool.get_helper_table(request.tool).refused, text, if_slow=True)
+    if is_refused and not error_texts.reports_not_found(text, request.arguments):
+        return True
+    return matches(tool.undo_failed, text, if_slow=True) if tool.undo_failed else error_texts.begins_like_failure(text)
 
 
 def build_verification_request(tool: ToolConfig, values: CallValues) -> ToolRequest | None:
@@ -179,7 +237,7 @@ def may_restore_not_found_text(tool: ToolConfig, values: CallValues) -> bool:
 
 def is_restored(tool: ToolConfig, values: CallValues, response: ServerResponse) -> bool | None:
     """Whether the `before` response read after an undo shows the old state. None if it is inconclusive."""
-    current_values = parse_before_response(response)
+    current_values = parse_before_response(tool, response)
     if "before" not in current_values and not was_absent(tool, current_values):
         return None
     if was_absent(tool, values):

@@ -22,12 +22,20 @@ from epochfence.calls.runtime import CallRuntime
 from epochfence.calls.tools import CannotUndoNow
 from epochfence.clients import NotCompensated
 from epochfence.errors import EpochfenceError
+from epochfence.logger import Logger
 from epochfence.mcp_proxy.client_environment import MASK
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
 from epochfence.mcp_proxy.fence import not_found_patterns, undo_plan
 from epochfence.mcp_proxy.fence.bodies import BodyStore
 from epochfence.mcp_proxy.fence.lookups import Evidence, LookupExchange, classify_by_config, classify_by_control
-from epochfence.mcp_proxy.fence.server_errors import get_error_text
+from epochfence.mcp_proxy.fence.server_errors import (
+    MAX_EXCERPT_CHARS,
+    apply_failed,
+    find_undeclared_error,
+    get_answer_text,
+    get_error_text,
+    suggest_failed,
+)
 from epochfence.mcp_proxy.fence.undo_plan import CallValues, NeedsPersonError, ToolRequest, get_undo_error
 from epochfence.mcp_proxy.fence.undo_sessions import NoClientError
 from epochfence.mcp_proxy.json_paths import MISSING, fill_template, get_result_text, iter_paths
@@ -37,10 +45,13 @@ from epochfence.mcp_proxy.transport.account import Account
 from epochfence.mcp_proxy.transport.messages import ServerResponse
 from epochfence.mcp_proxy.transport.session import ServerGoneError, Session, SignInNeededError
 from epochfence.mcp_proxy.transport.tasks import call_tool_and_wait
+from epochfence.protocol.conventions.reason_codes import ERROR_PREFIX
 from epochfence.protocol.conventions.relations import is_undo
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.backoff import backoff_delay
 from epochfence.system.bounded_dict import BoundedDict
+
+log = Logger()
 
 UndoSessionProvider = Callable[[str | None], Awaitable[Session]]
 """Returns a server session for the account with the given digest."""
@@ -56,6 +67,10 @@ _MAX_TRACKED_REQUESTS = 10_000
 
 class NoReplyError(Exception):
     """An undo or lookup got no response. Unlike with NotCompensated, the request may still take effect."""
+
+
+class PossibleRefusalError(Exception):
+    """The tool's error is in doubt, but reads like "already exists". Other daemons find this name in the log."""
 
 
 class WaitingUndo(NamedTuple):
@@ -75,6 +90,7 @@ class LocalRequestState:
     is_sent: bool = False
     awaits_response: bool = False
     has_final_error: bool = False  # the tool returned an error that rules out later effects, so one undo is enough
+    may_be_refused: bool = False  # see PossibleRefusalError
     is_undone: bool = False
     mask: Callable[[Any], Any] = lambda value: value  # hides the call's secrets in undo and lookup responses
 
@@ -113,11 +129,12 @@ class McpUndoer:
         self.request_states: BoundedDict[str, LocalRequestState] = BoundedDict(_MAX_TRACKED_REQUESTS)
         self.awaiting_credentials: dict[str, WaitingUndo] = {}  # by the id of the call to undo
 
-    async def undo(self, tool: ToolConfig, effect: Effect) -> None:
+    async def undo(self, runtime: CallRuntime, tool: ToolConfig, effect: Effect) -> None:
         """Remove the call's effect. Raises PersonNeeded, NotCompensated and the errors of `_call_tool`."""
         call = self._decode_call(effect)
         if self._needs_no_undo(call):
             return
+        await self._require_no_refusal(runtime, tool, call, tool.undo)
         try:
             request = undo_plan.build_undo_request(tool, call.values)
         except NeedsPersonError as error:
@@ -126,7 +143,8 @@ class McpUndoer:
             return
         if undo_plan.may_restore_not_found_text(tool, call.values):
             await self._refuse_to_restore_not_found_text(tool, call)
-        failure = get_undo_error(tool, await self._call_tool(call, request, is_write=True))
+        response = await self._call_tool(call, request, is_write=True)
+        failure = get_undo_error(tool, request, response)
         verification = undo_plan.build_verification_request(tool, call.values)
         if verification is not None:
             was_restored = undo_plan.is_restored(tool, call.values, await self._call_tool(call, verification))
@@ -138,6 +156,33 @@ class McpUndoer:
             raise NotCompensated(f"{request.tool} said: {failure}")
         if (state := self.request_states.get(call.tracking_id)) is not None:
             state.is_undone = True
+        self._warn_of_undeclared_error(tool, call, request, response)
+
+    async def _require_no_refusal(
+        self, runtime: CallRuntime, tool: ToolConfig, call: _LoggedCall, helper: str | None
+    ) -> None:
+        state = self.request_states.get(call.tracking_id)
+        may_be_refused = state is not None and state.may_be_refused
+        if state is None and "result" not in call.values and (tool.failed or tool.harmless):
+            logged = await runtime.log.fetch_state(call.effect.call_id, with_reason=True)
+            may_be_refused = getattr(logged, "reason", "") == ERROR_PREFIX + PossibleRefusalError.__name__
+        if may_be_refused:
+            raise PersonNeeded(undo_plan.describe_refusal(helper))
+
+    def _warn_of_undeclared_error(
+        self, tool: ToolConfig, call: _LoggedCall, request: ToolRequest, response: ServerResponse
+    ) -> None:
+        error = None if tool.failed or tool.undo_failed else find_undeclared_error(response)
+        if error is None or error.is_not_found(request.arguments) or matches(tool.absent, get_answer_text(response)):
+            return
+        warning = (
+            f"an answer of {request.tool} looks like an error, but its undo counts as done. "
+            f"If it is one, add {suggest_failed(response)} to the config's [server] table"
+        )
+        if (state := self.request_states.get(call.tracking_id)) is not None:
+            state.session.on_undeclared_error(warning)
+        else:
+            log.warning("the config may have a mistake", mistake=warning)
 
     async def _refuse_to_restore_not_found_text(self, tool: ToolConfig, call: _LoggedCall) -> None:
         """Raise PersonNeeded rather than write "No such file" into a file.
@@ -158,7 +203,9 @@ class McpUndoer:
         if pattern and get_error_text(response) is None and matches(pattern, old_text, fullmatch=True):
             raise PersonNeeded(f"{tool.before} has found nothing, and the config has no `before_absent`")
 
-    async def look_up_effect(self, server: ServerConfig, tool: ToolConfig, effect: Effect) -> bytes | None:
+    async def look_up_effect(
+        self, runtime: CallRuntime, server: ServerConfig, tool: ToolConfig, effect: Effect
+    ) -> bytes | None:
         """Return the lookup's encoded result if the effect exists, or None if no effect is known so far.
 
         If `create_issue` timed out, `get_issue` may find the issue. With `in_doubt = "undo"` the runtime then deletes
@@ -172,12 +219,13 @@ class McpUndoer:
         if tool.in_doubt == "finish" and state is not None and state.awaits_response:
             return None  # the server's own response may still come, and a lookup's result must not replace it
         self._require_same_backend(server, call)
+        await self._require_no_refusal(runtime, tool, call, tool.lookup)
         arguments = fill_template(tool.lookup_arguments, call.values)
         if arguments is MISSING:
             raise PersonNeeded(f"{tool.lookup} needs a value that the call did not have")
         try:
-            response = await self._call_tool(call, ToolRequest(tool.lookup, arguments))
-            evidence = await self._classify_lookup(tool, call, LookupExchange(arguments, response))
+            lookup = await self._call_lookup(tool, call, arguments)
+            evidence = await self._classify_lookup(tool, call, lookup)
         except CannotUndoNow:
             if tool.in_doubt == "undo":
                 raise
@@ -185,13 +233,18 @@ class McpUndoer:
             raise NotCompensated(self.awaiting_credentials[effect.call_id].reason) from None
         if evidence is Evidence.ABSENT:
             return None
-        if (error := get_error_text(response)) is not None:
-            raise NotCompensated(f"{tool.lookup} said: {error}")
+        if lookup.is_error or lookup.is_unavailable:
+            raise NotCompensated(f"{tool.lookup} said: {lookup.text[:MAX_EXCERPT_CHARS]}")
         if evidence is Evidence.UNKNOWN:
             raise PersonNeeded(f"it is not clear whether {tool.lookup} has found the effect: see `lookup_absent`")
-        body = await self._body_store.encode(response.result)
+        body = await self._body_store.encode(lookup.response.result)
         await self._body_store.add_references(effect.call_id, body)
         return body
+
+    async def _call_lookup(self, tool: ToolConfig, call: _LoggedCall, arguments: dict[str, Any]) -> LookupExchange:
+        assert tool.lookup is not None
+        response = await self._call_tool(call, ToolRequest(tool.lookup, arguments))
+        return LookupExchange(arguments, apply_failed(response, tool, tool.lookup))
 
     async def _classify_lookup(self, tool: ToolConfig, call: _LoggedCall, lookup: LookupExchange) -> Evidence:
         """Decide whether the lookup found the effect, in the two steps that `lookups` describes."""
@@ -201,10 +254,7 @@ class McpUndoer:
         # Of the parameters that are filled from the call, take the last to name the object, as in (repo, title).
         id_parameters = [name for name, template in tool.lookup_arguments.items() if any(iter_paths(template))]
         control_arguments = not_found_patterns.build_control_arguments(lookup.arguments, id_parameters[-1:])
-        control = None
-        if control_arguments is not None:
-            response = await self._call_tool(call, ToolRequest(tool.lookup, control_arguments))
-            control = LookupExchange(control_arguments, response)
+        control = None if control_arguments is None else await self._call_lookup(tool, call, control_arguments)
         # A configured pattern leaves the question open only if it matches part of the response.
         return classify_by_control(lookup, control, matches_absent_pattern=tool.lookup_absent is not None)
 

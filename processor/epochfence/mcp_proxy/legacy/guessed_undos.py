@@ -6,7 +6,7 @@ from epochfence.mcp_proxy.json_paths import is_optional, is_path, uses_root
 
 def may_be_legacy_guess(tool_config: ToolConfig) -> bool:
     """Whether the tool's config has one of the shapes that those releases generated."""
-    keys = tool_config.model_fields_set - {"timeout_s", "doubtful"}
+    keys = tool_config.model_fields_set - {"timeout_s", "doubtful", "failed", "harmless"}
     # Both releases guessed undo arguments from the field names of the result.
     if uses_root(tool_config.undo_arguments, "result"):
         return keys <= {"undo", "undo_arguments", "undo_covers", "resource"}

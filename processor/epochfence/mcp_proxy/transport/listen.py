@@ -18,10 +18,12 @@ from pathlib import Path
 from typing import Any, Final
 
 from epochfence.errors import EpochfenceError, UsageError, extra
+from epochfence.logger import Logger
 from epochfence.mcp_proxy.config import read_config
 from epochfence.mcp_proxy.transport import messages as rpc
 from epochfence.mcp_proxy.transport.invalid_unicode import mask_surrogates
 from epochfence.mcp_proxy.transport.listen_connection import (
+    WITHHELD_REASON,
     HttpUser,
     Receive,
     Send,
@@ -43,7 +45,10 @@ with extra("mcp-http"):
     from starlette.requests import ClientDisconnect, Request
     from starlette.responses import Response
 
+log = Logger()
+
 MCP_PATH: Final = "/mcp"
+_FENCED_METHODS: Final = ("tools/call", "tasks/get", "tasks/cancel")
 _LOOPBACK_HOSTS: Final = ("127.0.0.1", "localhost", "[::1]")
 _PUBLIC_URL: Final = re.compile(r"(?P<origin>https?://(?P<host>[\w.-]+(:\d+)?))(/[\w./~%-]*)?", re.ASCII)
 _ORIGIN: Final = re.compile(r"[a-z][\w+.-]*://[^/\s]+", re.IGNORECASE)
@@ -71,7 +76,7 @@ class ListenerApp:
         self._public_url = public_url
         self._token = token or None  # an empty environment variable counts as unset
         self._security = _build_security_middleware(host, public_url, origins, has_token=self._token is not None)
-        connect = partial(open_daemon_connection, config_path, observe=observe)
+        connect = partial(open_daemon_connection, config_path, observe=observe, hides_reason=self._token is None)
         self._sessions = HttpSessionManager(connect)
         self._sessionless = SessionlessHandler(connect)
         self._authenticator: UpstreamAuthenticator | None = None
@@ -152,12 +157,13 @@ class ListenerApp:
             authenticator = self.load_authenticator()
         except EpochfenceError as error:
             if "id" in body and (is_sessionless or body.get("method") == "initialize"):
-                return error_response(200, TRANSPORT_ERROR, str(error), body["id"])
+                log.warning("a client was not served", why=str(error))
+                return error_response(200, TRANSPORT_ERROR, WITHHELD_REASON, body["id"])
             # Keep existing sessions working while the config is temporarily invalid.
             authenticator = self._authenticator
         # The config now points to a server that was never verified to require tokens.
         if self._protected_url is not None and (authenticator is None or authenticator.url != self._protected_url):
-            return error_response(503, TRANSPORT_ERROR, "the config names another server now: start the command again")
+            return error_response(503, TRANSPORT_ERROR, "the proxy must be restarted: start the command again")
         proxy_url = self._public_url or f"{request.url.scheme}://{request.url.netloc}{MCP_PATH}"
         if _is_metadata_request(request):
             return Response(status_code=404) if authenticator is None else await authenticator.fetch_metadata(proxy_url)
@@ -167,6 +173,10 @@ class ListenerApp:
             if not isinstance(user_or_error, HttpUser):
                 return user_or_error
             user = user_or_error
+            # The fence can answer a call without the server, and its reasons show the config.
+            is_anonymous_call = user.authorization is None and body.get("method") in _FENCED_METHODS
+            if is_anonymous_call and (rejection := await authenticator.reject_anonymous(proxy_url, body.get("id"))):
+                return rejection
             rewrite_challenge = partial(authenticator.rewrite_challenge, proxy_url)
         if is_sessionless:
             return await self._sessionless.handle(request, body, user, rewrite_challenge)

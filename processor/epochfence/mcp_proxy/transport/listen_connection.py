@@ -12,7 +12,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from epochfence.errors import extra
+from epochfence.errors import EpochfenceError, extra
+from epochfence.logger import Logger
 from epochfence.mcp_proxy.pipe import END_MARKER, connect_to_daemon
 from epochfence.mcp_proxy.state_directory import get_daemon_files
 from epochfence.mcp_proxy.transport import messages as rpc
@@ -22,11 +23,15 @@ from epochfence.mcp_proxy.transport.messages import OversizedLine, RpcMessage, g
 with extra("mcp-http"):
     from starlette.responses import JSONResponse, Response
 
+log = Logger()
+
 Receive = Callable[[], Awaitable[Any]]
 Send = Callable[[Any], Awaitable[None]]
 ChallengeRewriter = Callable[[str], str]
 """Rewrites the upstream server's `WWW-Authenticate` header for the proxy's clients."""
 
+WITHHELD_REASON: Final = "the proxy cannot serve this client now. The reason is in its log"
+"""For a client that has not shown the shared token, since a reason can name files, tools and variables."""
 _HTTP_ERROR_STATUSES: Final = range(400, 600)
 
 
@@ -41,7 +46,10 @@ class HttpUser(NamedTuple):
 class DaemonConnection:
     """A connection to the daemon, and through it to one upstream server. Bound to the current event loop."""
 
-    def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def __init__(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, hides_reason: bool = False
+    ) -> None:
+        self._hides_reason = hides_reason
         self._reader = reader
         self._writer = writer
         self.close_reason = "the server has ended"  # the error for requests still open when the connection closes
@@ -60,7 +68,8 @@ class DaemonConnection:
                     line = error_for_client or b""  # only a response is replaced. Anything else is dropped
                 if line.startswith(END_MARKER):
                     # The reason follows the marker byte and the one-digit exit code.
-                    self.close_reason = line[2:].decode("utf-8", "replace").strip() or self.close_reason
+                    if reason := line[2:].decode("utf-8", "replace").strip():
+                        self.close_reason = WITHHELD_REASON if self._hides_reason else reason
                     return
                 with suppress(ValueError, RecursionError):
                     if isinstance(message := json.loads(mask_surrogates(line)), dict):
@@ -75,14 +84,19 @@ DaemonConnector = Callable[[HttpUser | None], Awaitable[DaemonConnection]]
 
 
 async def open_daemon_connection(
-    config_path: Path, user: HttpUser | None, *, observe: bool = False
+    config_path: Path, user: HttpUser | None, *, observe: bool = False, hides_reason: bool = False
 ) -> DaemonConnection:
     """Have the daemon start a server for this client. `observe` records calls unfenced. Raises EpochfenceError."""
     forwarded_user = None if user is None else user._asdict()
-    files = get_daemon_files(config_path).create()
     connect = partial(connect_to_daemon, observe=observe, wants_exit_reason=True, forwarded_user=forwarded_user)
-    daemon_socket = await asyncio.get_running_loop().run_in_executor(None, connect, config_path, files)
-    return DaemonConnection(*await asyncio.open_unix_connection(sock=daemon_socket, limit=rpc.MESSAGE_MAX_BYTES))
+    try:
+        files = get_daemon_files(config_path).create()
+        daemon_socket = await asyncio.get_running_loop().run_in_executor(None, connect, config_path, files)
+    except (EpochfenceError, OSError) as error:
+        log.warning("the daemon cannot be reached", why=str(error))
+        raise EpochfenceError(WITHHELD_REASON if hides_reason else str(error)) from None
+    reader, writer = await asyncio.open_unix_connection(sock=daemon_socket, limit=rpc.MESSAGE_MAX_BYTES)
+    return DaemonConnection(reader, writer, hides_reason=hides_reason)
 
 
 def _encode_json(message: RpcMessage) -> bytes:

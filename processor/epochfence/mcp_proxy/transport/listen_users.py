@@ -43,6 +43,8 @@ class UpstreamAuthenticator:
         self.headers = headers
         self._token_cache: BoundedDict[str, tuple[HttpUser, float]] = BoundedDict(_TOKEN_CACHE_SIZE)
         self._metadata_url: str | None = None
+        self._challenge: str | None = None  # of the latest anonymous probe, if it got 401
+        self._open_until_s = 0.0
 
     async def authenticate(self, authorization: str | None, proxy_url: str) -> HttpUser | Response:
         """Return the user for an `Authorization` header (anonymous if there is none), or an error response."""
@@ -60,6 +62,15 @@ class UpstreamAuthenticator:
         if isinstance(user_or_error, HttpUser):
             self._token_cache[authorization] = user_or_error, time.monotonic()
         return user_or_error
+
+    async def reject_anonymous(self, proxy_url: str, request_id: object) -> Response | None:
+        """Return a 401 if the server lets nobody in without a token. During an outage, its last answer holds."""
+        if time.monotonic() >= self._open_until_s:
+            await self.probe_requires_token()
+        if self._challenge is None:
+            return None
+        error = rpc.build_rpc_error(request_id, rpc.TRANSPORT_ERROR, "the server requires a token")
+        return json_response(error, 401, {"WWW-Authenticate": self.rewrite_challenge(proxy_url, self._challenge)})
 
     async def _validate_token(
         self, authorization: str, cached_user: HttpUser | None, proxy_url: str
@@ -109,7 +120,13 @@ class UpstreamAuthenticator:
     async def probe_requires_token(self) -> bool:
         """Return whether the server responds with 401 to an anonymous request. False if it is unreachable."""
         with suppress(httpx2.HTTPError):
-            return bool((await self._send_probe(authorization=None)).status_code == 401)
+            response = await self._send_probe(authorization=None)
+            if response.status_code == 401:
+                self._challenge = response.headers.get("www-authenticate", "")
+                return True
+            if response.is_success:
+                self._challenge = None
+                self._open_until_s = time.monotonic() + TOKEN_CACHE_TTL_S
         return False
 
     def _record_metadata_url(self, challenge: str) -> None:

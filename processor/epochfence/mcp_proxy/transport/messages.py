@@ -97,6 +97,7 @@ def get_transport_fault(message: dict[str, Any]) -> TransportFault | None:
 class ServerResponse(NamedTuple):
     message: RpcMessage
     line: bytes
+    is_declared_error: bool = False  # it has no `isError`, but the config's `failed` matches it
 
     @property
     def result(self) -> dict[str, Any]:
@@ -126,6 +127,13 @@ def parse_message(line: bytes) -> RpcMessage | None:
         message = parse_line(line)
         return message if isinstance(message, dict) else None
     return None
+
+
+def parse_batch_response_ids(line: bytes) -> list[object]:
+    with suppress(ValueError, RecursionError):
+        batch = parse_line(line) if line.startswith(b"[") else []
+        return [message.get("id") for message in batch if isinstance(message, dict) and "method" not in message]
+    return []
 
 
 def parse_line(line: bytes) -> Any:

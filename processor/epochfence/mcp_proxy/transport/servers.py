@@ -135,6 +135,10 @@ class ServerProcess:
             raise ServerNotStartedError(f"the server {program!r} cannot be started: {reason}") from None
         self.pid = self._process.pid
 
+    @property
+    def exit_code(self) -> int | None:
+        return self._process.returncode
+
     async def send(self, line: bytes) -> None:
         assert self._process.stdin is not None
         with suppress(ConnectionError, RuntimeError):

@@ -20,12 +20,15 @@ a server respond with a *task*, a handle to a long-running call that is polled w
 """
 
 import asyncio
+import traceback
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
 
 from epochfence.errors import EpochfenceError
+from epochfence.logger import Logger
 from epochfence.mcp_proxy.transport import messages as rpc
 from epochfence.mcp_proxy.transport import task_registry
 from epochfence.mcp_proxy.transport.account import Account
@@ -37,6 +40,8 @@ from epochfence.mcp_proxy.transport.task_registry import FencedTask, TaskRegistr
 from epochfence.mcp_proxy.transport.tool_hints import MAX_TOOL_PAGES, ListedTool, parse_tool
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.tasks import RunningTasks
+
+log = Logger()
 
 USER_INPUT_TIMEOUT_S = 1_800
 """How long a user has to respond when the server requests input. The call's deadline is paused meanwhile."""
@@ -53,6 +58,13 @@ class ServerGoneError(Exception):
 
 class SignInNeededError(EpochfenceError):
     """The server rejected a request from the proxy for lack of a valid token. The message says who must sign in."""
+
+
+def log_internal_error(error: BaseException) -> str:
+    """Log where an unexpected error arose, and return a reason for the client. Its message could hold arguments."""
+    frames = [f"{Path(frame.filename).name}:{frame.lineno}" for frame in traceback.extract_tb(error.__traceback__)]
+    log.error("the proxy has failed", kind=type(error).__name__, where=" ".join(frames))
+    return f"the proxy has failed ({type(error).__name__})"
 
 
 @dataclass(eq=False, kw_only=True)
@@ -118,6 +130,7 @@ class Session:
         self._requests_to_server: OpenRequests[SentRequest] = OpenRequests()
         """Requests awaiting the server's response. Of the pass-through requests, only `_TOOL_METHODS` are tracked."""
         self._fence_handlers: dict[object, asyncio.Task[None]] = {}  # for diverted client requests, by request id
+        self._unanswered: OpenRequests[OpenRequest] = OpenRequests()  # all pass-through requests, for `fail_unanswered`
         self._requests_from_server = ServerInitiatedRequests(USER_INPUT_TIMEOUT_S)
         self._proxy_request_count = 0
         self._background = RunningTasks()
@@ -130,8 +143,6 @@ class Session:
         self.is_server_alive = True
 
         # Learned from the messages that pass through.
-        self.handshake_request_id: object = None
-        """The id of the client's `initialize` or `server/discover`. Cleared by any output from the server."""
         self.initialize_params: RpcMessage | None = None
         self.sender_meta: dict[str, Any] = {}
         """The sender fields in `_meta` of the client's latest request. Empty unless the client is sessionless."""
@@ -149,6 +160,7 @@ class Session:
         self.on_unfenced_response: Callable[[str, float, ServerResponse], None] = lambda *_: None
         """Called with the tool name, duration in seconds and response of each pass-through call."""
         self.warn: Callable[[str], None] = lambda _: None  # tells the user that a call may take effect twice
+        self.on_undeclared_error: Callable[[str], None] = lambda _: None  # tells the user to declare `failed`
 
     @property
     def has_client(self) -> bool:
@@ -291,8 +303,8 @@ class Session:
             self._track_cancellation(params.get("requestId"), message)
         elif rpc.is_valid_id(message.get("id")):
             self._drop_request(message["id"])  # the client may be reusing the id of a cancelled request
-            if method in ("initialize", "server/discover"):
-                self.handshake_request_id = message["id"]
+            if len(self._unanswered) < _MAX_OPEN_REQUESTS:
+                self._unanswered.add(OpenRequest(request_id=message["id"], method=method))
             if method in _TOOL_METHODS:
                 now_s = asyncio.get_running_loop().time()
                 tool = str(params.get("name"))
@@ -304,6 +316,7 @@ class Session:
         If the response was already sent, the two crossed in flight. Notify the fence, because the model never saw any
         notices attached to that response.
         """
+        self._unanswered.pop(request_id)
         sent = self._requests_to_server.get(request_id)
         if sent is None and rpc.is_valid_id(request_id):
             self._fence.cancel(self, request_id, cancellation)
@@ -345,13 +358,23 @@ class Session:
     async def _send_error(self, request_id: object, code: int, message: str) -> None:
         await self.send_to_client(to_line(rpc.build_rpc_error(request_id, code, message)))
 
+    async def _fail_request(self, request_id: object, reason: str) -> None:
+        await self._send_error(request_id, rpc.TRANSPORT_ERROR, f"{reason}. It is not known whether this request ran.")
+
+    async def fail_unanswered(self, reason: str) -> int:
+        """Send an error for each pass-through request that is still open, and return their number."""
+        requests = self._unanswered.pop_all()
+        for request in requests:
+            await self._fail_request(request.request_id, reason)
+        return len(requests)
+
     async def _handle_task_request(self, request: RpcMessage, line: bytes) -> None:
         request_id = request["id"]
         task_id = str(get_object(request, "params").get("taskId"))
         try:
             task = self.mcp_tasks.fenced_by_id.get(task_id) or await self._fence.recover_mcp_task(self, task_id)
             if task is None:
-                await self._server.send(line)
+                await self.forward_to_server(request, line)
                 return
             if request["method"] == "tasks/cancel":
                 task.abort()
@@ -361,6 +384,8 @@ class Session:
             await self.send_to_client(to_line(rpc.build_response(request_id, result=result)))
         except (EpochfenceError, TimeoutError, ServerGoneError):
             await self._send_error(request_id, rpc.TRANSPORT_ERROR, "the fence does not answer: ask again")
+        except Exception as error:  # noqa: BLE001 - the client must not wait for ever
+            await self._fail_request(request_id, log_internal_error(error))
         finally:
             del self._fence_handlers[request_id]
 
@@ -374,6 +399,8 @@ class Session:
                 sent.suppress_progress = True
             if response is not None:
                 await self.send_to_client(self._fence.add_notices(self, request_id, response))
+        except Exception as error:  # noqa: BLE001 - the client must not wait for ever
+            await self._fail_request(request_id, log_internal_error(error))
         finally:
             del self._fence_handlers[request_id]
             self._record_call_end()
@@ -404,7 +431,6 @@ class Session:
     async def relay(self) -> None:
         try:
             async for line in self._server.lines():
-                self.handshake_request_id = None
                 client_line = self._handle_server_line(line)
                 if client_line is not None:
                     await self.send_to_client(client_line)
@@ -418,11 +444,15 @@ class Session:
         """Return the line to send to the client, if any."""
         # Fast path: with nothing to track, forward the line without parsing it.
         is_tracking = self._requests_to_server or self._requests_from_server or self._write_to_client is None
-        message = rpc.parse_message(line) if is_tracking or b'"taskId"' in line else None
+        message = rpc.parse_message(line) if is_tracking or self._unanswered or b'"taskId"' in line else None
         if message is None:
+            for request_id in rpc.parse_batch_response_ids(line):
+                self._unanswered.pop(request_id)
             return line
         if message.get("method") is None:
-            return self._handle_response(ServerResponse(message, line))
+            client_line = self._handle_response(ServerResponse(message, line))
+            self._unanswered.pop(message.get("id"))  # only now, in case the line above raises
+            return client_line
         if message.get("id") is not None:
             self._handle_server_request(message)
             return line

@@ -129,12 +129,20 @@ def parse_tool(definition: Mapping[str, Any], observed: ObservedCalls = NO_OBSER
     output_schema = definition.get("outputSchema")
     return ListedTool(
         name=str(definition.get("name")),
-        input_schema=as_object(definition.get("inputSchema")),
+        input_schema=_parse_input_schema(as_object(definition.get("inputSchema"))),
         output_schema=output_schema if isinstance(output_schema, dict) else None,
         is_read_only=is_read_only if isinstance(is_read_only, bool) else None,
         observed=observed,
         is_idempotent=hints.get("idempotentHint") is True,
     )
+
+
+def _parse_input_schema(schema: Schema) -> Schema:
+    """Drop a `required` that is no list of names. In JSON Schema draft 3 it is a boolean."""
+    required = schema.get("required")
+    if isinstance(required, list) and all(isinstance(name, str) for name in required):
+        return schema
+    return {key: value for key, value in schema.items() if key != "required"}
 
 
 def as_object(value: Any) -> Mapping[str, Any]:

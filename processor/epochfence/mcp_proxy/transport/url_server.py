@@ -86,6 +86,7 @@ class _UrlSession:
         self._credentials = credentials
         self._incoming = incoming
         self.open_requests: OpenRequests[HttpExchange] = OpenRequests()
+        self.end_reason = "the session has ended"
         self._close_requested = asyncio.Event()
         self._started = asyncio.Event()
         self.task = asyncio.create_task(self._run())
@@ -107,11 +108,13 @@ class _UrlSession:
                 read_task = asyncio.create_task(self._enqueue_messages(incoming))
                 close_waiter = asyncio.create_task(self._close_requested.wait())
                 await asyncio.wait([read_task, close_waiter], return_when=asyncio.FIRST_COMPLETED)
-                read_task.cancel()
                 close_waiter.cancel()
+                if not read_task.cancel():
+                    read_task.result()  # raises its error, if any
         except* Exception as errors:  # noqa: BLE001 - an error of the library ends only this session
             error_types = [type(error).__name__ for error in errors.exceptions]
             log.warning("the session with the server has ended", kinds=error_types)
+            self.end_reason += f" ({', '.join(error_types)})"
         finally:
             self._started.set()
             if not self._close_requested.is_set():
@@ -252,13 +255,14 @@ class UrlServer:
             item = await self._incoming.get()
             if isinstance(item, _Received):
                 client_messages = await self._handle_server_message(item.session, item.message, item.exchange)
-            elif isinstance(item, _SessionClosed) and item.session is not self._sessions[-1]:
+            elif isinstance(item, _SessionClosed):
                 client_messages = self._fail_session(item.session)
             else:
                 return
             for message in client_messages:
                 yield unmask_surrogates(_encode_line(message))
-            if self._is_input_closed and not self._has_open_requests:
+            has_ended = isinstance(item, _SessionClosed) and item.session is self._sessions[-1]
+            if has_ended or (self._is_input_closed and not self._has_open_requests):
                 return
 
     @property
@@ -268,9 +272,10 @@ class UrlServer:
 
     def _fail_session(self, session: _UrlSession) -> list[Any]:
         ids = [exchange.request.id for exchange in session.open_requests.pop_all()]
-        if session in self._sessions:
+        ids = [request_id for request_id in ids if request_id not in (_LIST_TOOLS_ID, _REINITIALIZE_ID)]
+        if session in self._sessions[:-1]:
             self._sessions.remove(session)
-        return [build_fault_error(request_id, TransportFault.LOST, "the session has ended") for request_id in ids]
+        return [build_fault_error(request_id, TransportFault.LOST, session.end_reason) for request_id in ids]
 
     async def _handle_server_message(
         self, session: _UrlSession, received: SessionMessage, related_exchange: HttpExchange | None
