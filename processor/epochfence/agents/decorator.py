@@ -177,7 +177,7 @@ def fenced(
     unlogged_names = frozenset([unlogged] if isinstance(unlogged, str) else unlogged)
     former_names = _parse_former_names(was)
     validate_in_doubt(in_doubt)
-    _validate_resend(allow_resend, in_doubt, has_key=key is not None)
+    _validate_resend(allow_resend, in_doubt)
     if max_attempts is not None and (type(max_attempts) is not int or max_attempts < 1):
         raise UsageError(
             f"max_attempts is {max_attempts!r:.40}: it must be an integer of at least 1, or None for no limit. "
@@ -275,13 +275,11 @@ def _validate_finish_options(undo: object, timeout_ms: int, max_timeout_ms: int 
         )
 
 
-def _validate_resend(allow_resend: object, in_doubt: InDoubt, *, has_key: bool) -> None:
+def _validate_resend(allow_resend: object, in_doubt: InDoubt) -> None:
     if not isinstance(allow_resend, bool):
         raise UsageError(f"allow_resend is {allow_resend!r:.40}: write allow_resend=True or allow_resend=False")
     if allow_resend and in_doubt != "finish":
         raise UsageError('allow_resend=True needs in_doubt="finish". Without it, nothing holds an equal call back')
-    if allow_resend and has_key:
-        raise UsageError("key= promises one effect per key, and allow_resend=True risks a second. Remove one of them")
 
 
 def _parse_former_names(was: Any) -> tuple[str, ...]:

@@ -102,6 +102,9 @@ class Call:
                 else:
                     if self._runs.has_deduplication_key:
                         state = await self._handle_key_conflict(state, may_differ=not response.is_identical_request)
+                        if await self._outcome_reuse.advance_if_resent(state, has_conflict=self.conflict is not None):
+                            self._registration.reset_for_next_run()
+                            continue
                     runner = await self._join(state)
                 # 2. Wait for its outcome, unless the log has that already.
                 if runner is not None:

@@ -10,7 +10,7 @@ decides what the second request does:
     Compensating   it is being undone        wait for the undo, and decide again (*)
     Compensated    it was undone             advance (*)
     Cancelled      it never opened           advance (*)
-    Escalated      an operator must check    return that outcome
+    Escalated      an operator must check    return that outcome, unless it is resent (`resend_offers.py`)
 
     (*) only if the call `may_rerun`, as one with a key may. Otherwise return that outcome. Without a key, it takes
         forward recovery, which tries to complete a timed-out run instead of undoing it.
@@ -36,7 +36,7 @@ from epochfence.calls.run_opener import CancellableWait
 from epochfence.calls.run_sequence import RunSequence
 from epochfence.calls.run_state import ExecutionPhase
 from epochfence.calls.step_progress import has_later_effect
-from epochfence.clients.outcomes import Cancelled, Committed, Compensated, Failed, Running
+from epochfence.clients.outcomes import Cancelled, Committed, Compensated, Escalated, Failed, Running
 from epochfence.protocol.conventions.relations import to_undo_id
 
 
@@ -66,6 +66,25 @@ class OutcomeReuse:
         caller_outcome = await self._load_caller_outcome(earlier)
         self._record_permanent_failure(earlier)
         return CallResult(caller_outcome, None)
+
+    async def advance_if_resent(self, state: CallState, *, has_conflict: bool) -> bool:
+        """Leave a key's escalated run if another request has resent it, or if this one may. Return whether it did."""
+        if not self._request.tool.allows_resend or not isinstance(state, Escalated) or has_conflict:
+            return False
+        await self._runs.load_newest_number()
+        has_newer_run = self._runs.newest_stored_number > self._runs.number
+        if not has_newer_run and not await self._may_resend(state):
+            return False
+        await self._runs.advance(RunAction.NEXT_RUN, EarlierRun(state))
+        return True
+
+    async def _may_resend(self, state: Escalated) -> bool:
+        request, detector = self._request, self._services.duplicate_calls
+        if request.conversation is None or self._wait_for_others.is_cancelled:
+            return False
+        offers = await detector.fetch_resend_offers(request.conversation)
+        has_read_offer = offers.follows_offer(request.reply_id, state.call_id)
+        return has_read_offer and await detector.is_ready_for_resend(state, request.tool)
 
     async def _try_accept_own_result(self, result: CallResult, *, has_hold: bool) -> bool:
         """A request that ran the tool itself skips the table, unless a rollback keeps it from holding its success."""

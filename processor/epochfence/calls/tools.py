@@ -117,7 +117,7 @@ class Tool:
     trusts_own_status: bool = False
     """Whether to trust an HTTP status on the tool's own exceptions, so that `ShopError(status=400)` stops retries."""
     allows_resend: bool = False
-    """Whether an escalated call may be made again, once its caller was told to check. See `duplicate_calls.py`."""
+    """Whether an escalated call may be made again, once its caller was told to check. See `resend_offers.py`."""
 
     def __post_init__(self) -> None:
         if not self.name:

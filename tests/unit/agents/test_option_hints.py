@@ -7,6 +7,7 @@ import pytest
 from pydantic import ConfigDict, PydanticSchemaGenerationError, TypeAdapter
 from structlog.testing import capture_logs
 
+from epochfence import is_error_result
 from epochfence.agents import Fence, NotDone, fenced, is_refusal
 from epochfence.agents.option_hints import OPTION_EXAMPLES
 from epochfence.clients.misuse import warn_of_argument
@@ -37,7 +38,9 @@ def collect_advice(tool_options, fence_options):
 
 @pytest.mark.parametrize("option", OPTIONS)
 def test_every_example_is_accepted(option):
-    declare(**{option: eval(OPTION_EXAMPLES[option])})
+    declare(
+        **{"in_doubt": "finish", option: eval(OPTION_EXAMPLES[option], globals(), {"is_error_result": is_error_result})}
+    )
 
 
 @pytest.mark.parametrize("value", [object(), [1], -1])

@@ -13,6 +13,7 @@ from tests.support.logs.shop import scene
 MAIL = {"undo": None, "in_doubt": "finish", "allow_resend": True}
 REPEAT = "The first repeat is safe"
 CHECK = "Check now"
+with_and_without_key = pytest.mark.parametrize("key", [None, "seat"])
 
 
 async def open_chat(shop, backend, **options):
@@ -47,6 +48,21 @@ async def test_the_first_repeat_waits_and_the_second_is_sent_on_any_replica(shop
 
 
 @scene
+async def test_after_a_resend_its_key_has_that_result_for_everybody(shop):
+    backend = Backend([503])
+    ask = await open_chat(shop, backend, key="seat")
+    book = backend.tool(**MAIL, key="seat")
+    fence = await shop.open(book)
+    await ask(1)
+    await ask(2)
+    assert isinstance(await shop.ask(fence, book, 12, conversation="another chat"), NotDone)
+    with pytest.raises(NotDone, match="Do not repeat"):
+        await book(12)
+    assert [await ask(3), await ask(4), await book(12)] == ["booked"] * 3
+    assert (len(backend.sent), len(shop.for_a_person())) == (2, 1)
+
+
+@scene
 async def test_nothing_is_resent_by_default(shop):
     backend = Backend([503])
     ask = await open_chat(shop, backend, allow_resend=False)
@@ -56,10 +72,11 @@ async def test_nothing_is_resent_by_default(shop):
     assert len(backend.sent) == 1
 
 
+@with_and_without_key
 @scene
-async def test_replays_and_the_calls_of_one_reply_count_once(shop):
+async def test_replays_and_the_calls_of_one_reply_count_once(shop, key):
     backend = Backend([503], [1.0, "write"])
-    ask, other = await open_chat(shop, backend), await open_chat(shop, backend)
+    ask, other = await open_chat(shop, backend, key=key), await open_chat(shop, backend, key=key)
     for reply, expected, sent in [(1, REPEAT, 1), (2, CHECK, 1), (1, REPEAT, 1)]:
         for heard in (await ask(reply), await other(reply), await ask(reply, f"b{now()}")):
             assert (expected in heard, len(backend.sent)) == (True, sent)
@@ -70,27 +87,30 @@ async def test_replays_and_the_calls_of_one_reply_count_once(shop):
     assert len(backend.sent) == 2
 
 
+@with_and_without_key
 @scene
-async def test_a_repeat_that_was_made_before_the_offer_is_not_sent(shop):
+async def test_a_repeat_that_was_made_before_the_offer_is_not_sent(shop, key):
     backend = Backend([503])
-    ask = await open_chat(shop, backend)
+    ask = await open_chat(shop, backend, key=key)
     await ask(1)
     assert all(CHECK in heard for heard in await asyncio.gather(ask(2), ask(3)))
     assert (CHECK in await ask(3, "b"), len(backend.sent)) == (True, 1)
 
 
+@with_and_without_key
 @scene
-async def test_a_resend_that_fails_needs_its_own_check(shop):
+async def test_a_resend_that_fails_needs_its_own_check(shop, key):
     backend = Backend([503], [503])
-    ask = await open_chat(shop, backend)
+    ask = await open_chat(shop, backend, key=key)
     for reply, (expected, sent) in enumerate([(REPEAT, 1), (CHECK, 1), (REPEAT, 2), (CHECK, 2), ("booked", 3)]):
         assert (expected in await ask(reply), len(backend.sent)) == (True, sent)
 
 
+@with_and_without_key
 @scene
-async def test_a_repeat_that_is_cancelled_while_it_waits_does_not_count(shop):
+async def test_a_repeat_that_is_cancelled_while_it_waits_does_not_count(shop, key):
     backend = Backend([503])
-    ask = await open_chat(shop, backend)
+    ask = await open_chat(shop, backend, key=key)
     await ask(1)
     with pytest.raises(TimeoutError):
         await asyncio.wait_for(ask(2), 5)
@@ -98,10 +118,11 @@ async def test_a_repeat_that_is_cancelled_while_it_waits_does_not_count(shop):
     assert (CHECK in await ask(3), len(backend.sent)) == (True, 1)
 
 
+@with_and_without_key
 @scene
-async def test_a_tool_that_still_runs_is_not_resent_and_its_result_is_returned(shop):
+async def test_a_tool_that_still_runs_is_not_resent_and_its_result_is_returned(shop, key):
     backend = Backend([3_000.0, "write"])
-    ask, other = await open_chat(shop, backend), await open_chat(shop, backend)
+    ask, other = await open_chat(shop, backend, key=key), await open_chat(shop, backend, key=key)
     await ask(1)
     await asyncio.sleep(2_000)
     assert shop.for_a_person()
@@ -110,25 +131,27 @@ async def test_a_tool_that_still_runs_is_not_resent_and_its_result_is_returned(s
     assert (await other(5), len(backend.sent)) == ("booked", 1)
 
 
+@with_and_without_key
 @scene
-async def test_the_call_of_a_dead_process_can_be_resent(shop):
+async def test_the_call_of_a_dead_process_can_be_resent(shop, key):
     backend = Backend([5.0, 503])
-    tool = backend.tool(**MAIL)
+    tool = backend.tool(**MAIL, key=key)
     fence, crash = await shop.mortal(tool)
     first = asyncio.create_task(shop.ask(fence, tool, 12, conversation="chat", step=1))
     await asyncio.sleep(1)
     crash()
-    ask = await open_chat(shop, backend)
+    ask = await open_chat(shop, backend, key=key)
     assert CHECK in await ask(2)
     assert now() >= backend.sent[0] + 20
     assert await ask(3) == "booked"
     await asyncio.gather(first, return_exceptions=True)
 
 
+@with_and_without_key
 @scene
-async def test_an_effect_that_an_operator_has_confirmed_is_not_resent(shop):
+async def test_an_effect_that_an_operator_has_confirmed_is_not_resent(shop, key):
     backend = Backend(["write", 503])
-    ask = await open_chat(shop, backend)
+    ask = await open_chat(shop, backend, key=key)
     await ask(1)
     await ask(2)
     async with shop.cluster.connect() as connection:
@@ -146,7 +169,7 @@ async def test_an_idempotent_tool_keeps_its_key(shop):
     assert len(backend.rows) == 1
 
 
-@pytest.mark.parametrize("options", [{"key": "to"}, {"in_doubt": "undo"}, {"allow_resend": "no"}])
+@pytest.mark.parametrize("options", [{"in_doubt": "undo"}, {"allow_resend": "no"}])
 def test_options_that_contradict_it_are_refused(options):
     with pytest.raises(UsageError, match="allow_resend"):
         fenced(**MAIL | options)

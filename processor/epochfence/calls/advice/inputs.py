@@ -38,6 +38,8 @@ async def load_request_inputs(
     inputs = await load_call_inputs(services, request.tool, state, execution)
     if execution is None:
         inputs = replace(inputs, error=await _read_error(services.call_log, state))
+    if request.reply_id is None:
+        inputs = replace(inputs, allows_resend=False)
     if request.identity.is_key:
         # A repeat finds this call by its key, and runs the tool again if a lookup has ruled out an effect.
         return replace(inputs, deduplicates_repeats=True, reruns_if_no_effect=request.tool.lookup is not None)

@@ -12,5 +12,6 @@ charge is undone. This package completes it instead: it waits for a late result,
 - `retry_schedule`, `lookup_runner`: the backoff after an error, and between lookups.
 - `reconciler`: takes over once the call is aborted. It keeps a late result or lets the undo start.
 - `duplicate_calls`: gives a model that repeats a call the result of the original, using `duplicate_index`.
+- `resend_offers`: lets it send an escalated call again, with `allow_resend`.
 - `client_retries`, `deliveries`, `delivery_ledger`, `outcome_watcher`, `remote_attempt`: the same for the MCP proxy.
 """

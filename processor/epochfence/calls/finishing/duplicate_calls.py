@@ -8,8 +8,7 @@ Before a tool starts, its request is appended to the conversation's *ledger*, a 
 and reported calls. `find_original` then searches an index of that list, newest first. In the examples below, A, B and
 C are identical calls that the model made in that order.
 
-With `allow_resend`, an escalated A does not block its request for ever. B waits until A can no longer land, and is told
-to check the backend: that *offer* is in the ledger. If C comes in a later reply, it is a *resend*, and runs.
+With `allow_resend`, C can run although A is escalated: see `resend_offers.py`.
 """
 
 import asyncio
@@ -21,6 +20,7 @@ from epochfence.calls.finishing.attempt_ledger import read_attempt_outcome
 from epochfence.calls.finishing.attempt_state import LEASE_MARGIN_MS
 from epochfence.calls.finishing.duplicate_index import DuplicateIndex, RequestRecord, lacks_key_of, target_digest
 from epochfence.calls.finishing.opened_call import to_recovery_options
+from epochfence.calls.finishing.resend_offers import ResendOffers
 from epochfence.calls.finishing.rules import RecoveryInputs, effect_may_remain, is_ready_for_resend
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.tools import Tool
@@ -85,17 +85,17 @@ class DuplicateDetector:
         self, index: DuplicateIndex, request: CallRequested, tool: Tool
     ) -> CallRequested | None:
         """One reply has C twice. A is resent only once, so the second C gets the first one's result."""
-        if not index.resend_offers:
+        if not index.resend_offers.offer_number_by_call:
             return None
         for earlier in index.abandoned_before(request):
-            resend = index.find_resend(request, earlier.entry.call_id)
-            if resend is None or resend is request or resend.reply_id != request.reply_id:
+            resend = index.find_earlier_resend(request, earlier.entry.call_id)
+            if resend is None or resend.reply_id != request.reply_id:
                 continue
-            if await self._is_ready_for_resend(await self._call_log.fetch_state(earlier.entry.call_id), tool):
+            if await self.is_ready_for_resend(await self._call_log.fetch_state(earlier.entry.call_id), tool):
                 return resend
         return None
 
-    async def _is_ready_for_resend(self, state: CallState | None, tool: Tool) -> bool:
+    async def is_ready_for_resend(self, state: CallState | None, tool: Tool) -> bool:
         """Check again, since an operator, a late result or another attempt may have followed the offer."""
         if not isinstance(state, Escalated) or isinstance(state, Kept):
             return False
@@ -104,12 +104,12 @@ class DuplicateDetector:
         inputs = RecoveryInputs(attempts or Attempts(), self._call_log.now_ms(), is_running_locally=is_running)
         return is_ready_for_resend(to_recovery_options(tool), inputs)
 
-    async def fetch_first_request(self, conversation: str, call_id: str) -> CallRequested | None:
+    async def fetch_resend_offers(self, conversation: str) -> ResendOffers:
         head = await self._call_log.ledger(ledgers.conversation(conversation)).fetch_head()
         if head is None:
-            return None
+            return ResendOffers()
         index = await self._refresh_index(conversation, head, request=None)
-        return index.first_requests.get(call_id)
+        return index.resend_offers
 
     async def _find_latest_abandoned(
         self, index: DuplicateIndex, request: CallRequested, tool: Tool
@@ -230,7 +230,8 @@ class DuplicateDetector:
         """Whether the model has not been told the outcome, and the card is charged or may end up charged."""
         if state is None or state.call_id in index.reported or has_no_effect(state):
             return False
-        if index.find_resend(request, state.call_id) and await self._is_ready_for_resend(state, tool):
+        has_read_offer = index.resend_offers.follows_offer(request.reply_id, state.call_id)
+        if has_read_offer and await self.is_ready_for_resend(state, tool):
             return False
         if isinstance(state, Committed):  # charged, unless it has been rolled back since
             is_abandoned = isinstance(state, KeptAnswer) or state.call_id in index.abandoned

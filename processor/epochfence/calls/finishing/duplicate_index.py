@@ -18,6 +18,7 @@ from itertools import groupby, takewhile
 from operator import attrgetter
 
 from epochfence.calls.equality import ComparableRequest
+from epochfence.calls.finishing.resend_offers import ResendOffers
 from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry, InterimReported, OutcomeReported
 from epochfence.protocol.conventions.requests import needs_key
@@ -79,15 +80,13 @@ class DuplicateIndex:
     """Calls that this process has seen succeed on time since their latest request."""
     key_by_call_id: dict[str, tuple[object, ...] | None] = field(default_factory=dict)
     """None if different requests used the id. That can happen because the entry is written before the id is checked."""
-    first_requests: dict[str, CallRequested] = field(default_factory=dict)
-    """By call_id, for the calls that can have duplicates."""
-    resend_offers: dict[str, tuple[int, str]] = field(default_factory=dict)
-    """call_id -> entry number and reply of the first repeat that was told to check the backend."""
+    resend_offers: ResendOffers = field(default_factory=ResendOffers)
 
     def apply(self, record: LedgerRecord[ConversationEntry]) -> None:
         if record.number <= self.entry_count:
             return
         self.entry_count = record.number
+        self.resend_offers.apply(record)
         entry = record.entry
         if isinstance(entry, CallRequested):
             if isinstance(entry, CurrentRequest):
@@ -95,8 +94,6 @@ class DuplicateIndex:
             self._add_request(LedgerRecord(record.number, record.at_ms, entry))
         elif isinstance(entry, InterimReported):
             self.abandoned.setdefault(entry.call_id, record.number)
-            if entry.resend_offered_in is not None:
-                self.resend_offers.setdefault(entry.call_id, (record.number, entry.resend_offered_in))
         elif isinstance(entry, OutcomeReported):
             self.reported.add(entry.call_id)
 
@@ -107,7 +104,6 @@ class DuplicateIndex:
             self.key_by_call_id[request.call_id] = None
         if request.request_digest is not None:
             self._index_by_digests(record)
-            self.first_requests.setdefault(request.call_id, request)
             self.succeeded.discard(request.call_id)  # if the call has expired from the log, this request reopens it
 
     def _index_by_digests(self, record: RequestRecord) -> None:
@@ -168,22 +164,11 @@ class DuplicateIndex:
             return False
         return self._was_abandoned_before(earlier.entry.call_id, first)
 
-    def find_resend(self, request: CallRequested, call_id: str) -> CallRequested | None:
-        """Return the first duplicate that has taken up the offer to resend `call_id`, which may be `request` itself.
-
-        Return None if the model made `request` before it could read that offer.
-        """
-        if call_id not in self.resend_offers:
-            return None
-        offer_number, offer_reply = self.resend_offers[call_id]
-        original = self.first_requests[call_id]
-        earlier = list(self.duplicates_before(request))
-        unaware_replies = {None, offer_reply, *(one.entry.reply_id for one in earlier if one.number < offer_number)}
-        first = self._find_first_request(request)
-        if request.reply_id in unaware_replies or (first is not None and first.number < offer_number):
-            return None
-        aware = (one.entry for one in reversed(earlier) if one.entry.reply_id not in unaware_replies)
-        return next((entry for entry in aware if entry.base_id != original.base_id), request)
+    def find_earlier_resend(self, request: CallRequested, call_id: str) -> CallRequested | None:
+        """Return the first duplicate before `request` that has taken up the offer to resend `call_id`."""
+        earlier = (record.entry for record in self.duplicates_before(request) if record.entry.call_id != call_id)
+        resends = [entry for entry in earlier if self.resend_offers.follows_offer(entry.reply_id, call_id)]
+        return resends[-1] if resends else None
 
     def _find_first_request(self, request: CallRequested) -> RequestRecord | None:
         records = (self.first_records.get((key, request.base_id)) for key in self._list_match_keys(request))

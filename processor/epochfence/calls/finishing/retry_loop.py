@@ -96,8 +96,8 @@ class RetryLoop:
         request = self.caller.request
         if request.reply_id is None or request.conversation is None:
             return False
-        first = await self._services.duplicate_calls.fetch_first_request(request.conversation, self.execution.call_id)
-        return first is not None and first.base_id != request.identity.first_id and first.reply_id != request.reply_id
+        offers = await self._services.duplicate_calls.fetch_resend_offers(request.conversation)
+        return not offers.has_made_call(request.reply_id, self.execution.call_id)
 
     async def wait(self, state: CallState) -> RunOutcome:
         """Return the call's final state, or its current one once this caller can do nothing more."""
