@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import dataclass
+from subprocess import CompletedProcess
 
 import httpx
 import pytest
@@ -63,6 +64,7 @@ TRANSIENT = [
     "[Errno 104] Connection reset by peer",
     "Server disconnected without sending a response.",
     "timed out",
+    *(f"Error: (Caused by ResponseError('too many {status} error responses'))" for status in (429, 503)),
     # A response as text
     {"status": "success", "content": [{"text": "Status Code: 403"}, {"text": "Body: no"}]},
     "<html>\r\n<head><title>502 Bad Gateway</title></head>",
@@ -75,6 +77,8 @@ TRANSIENT = [
     {"data": None, "errors": [{"message": "Internal server error"}]},
     "Function `send` execution timed out, exceeded 5 seconds.",
     "The request timed out.",
+    {"status": "exception", "message": "Read timed out."},
+    CompletedProcess("curl", 56, stderr=b"curl: (56) Recv failure: Connection reset by peer"),
     "Network error while posting: Connection refused",
     "Exception occured in method : send. Details - Read timed out.",
     "Something went wrong while trying to execute the request. Details: Read timed out.",
@@ -86,6 +90,7 @@ DEFINITE = [
     {"status": 404, "message": "no rate limit rule has this id"},
     "Error: not found",
     "Status Code: 404",
+    CompletedProcess("timeout 5 rm a", 1, stderr=""),
     "[Errno 2] No such file or directory: 'a'",
     "Error: booking 503 not found",
     "Error: seat 503 is free",
@@ -109,6 +114,7 @@ SUCCESSES = [
     [{"error": "timeout"}, {"sent": True}],
     [{"id": 7, "error": "timeout"}],
     (False, "it existed"),
+    CompletedProcess("curl", 0, stderr="Error: timed out, retrying"),
     {"id": 7, "status": "failed"},
     {"imported": 5, "errors": ["row 6: timeout"]},
 ]

@@ -11,6 +11,7 @@ import json
 import re
 from collections.abc import Mapping
 from contextlib import suppress
+from subprocess import CompletedProcess
 from typing import Any, NamedTuple
 
 from epochfence.clients.tool_errors.error_texts import iter_texts, reports_not_found, reports_transient_cause
@@ -74,7 +75,7 @@ def is_error_result(result: object) -> bool:
 
     It recognizes:
 
-    - an exception, or a response with a status of 400 or above;
+    - an exception, a process with a nonzero exit code, or a response with a status of 400 or above;
     - a mapping, its JSON text or an object with a non-empty `error`, a false `success` or `ok`, `status: "error"`, an
       HTTP error status and no `id`, or an error as the first text of `content` or as `result`;
     - a text that begins with a phrase such as "Error", "Failed to" or "Upload failed:", or that is the message of
@@ -101,6 +102,8 @@ def read_error_result(value: object, depth: int = 0) -> ErrorResult | None:
         return _read_fields(value, depth)
     if isinstance(value, BaseException):
         return ErrorResult(f"{type(value).__name__}: {value}", find_status(value))
+    if isinstance(value, CompletedProcess):
+        return ErrorResult("".join(iter_texts(value.stderr)).strip() or None) if value.returncode else None
     if (status := _find_response_status(value)) is not None:
         return ErrorResult(find_text(value, "_content _body"), status) if status >= 400 else None
     if type(value) is tuple and len(value) == 2:  # a flag and a message, or LangChain's content and artifact
@@ -158,7 +161,7 @@ def _has_error_flag(fields: Mapping[Any, Any]) -> bool:
     if fields.get("isError") is True or fields.get("is_error") is True:
         return True
     status = fields.get("status")
-    error_states = ("error",) if "id" in fields else ("error", "failed", "failure")
+    error_states = ("error",) if "id" in fields else ("error", "exception", "failed", "failure")
     if isinstance(status, str) and status.lower() in error_states:
         return True
     error = fields.get("error")
@@ -194,5 +197,6 @@ def _get_fields(value: Any) -> Mapping[Any, Any]:
     if dataclasses.is_dataclass(type(value)):
         return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
     with suppress(AttributeError):
-        return object.__getattribute__(value, "__dict__")
+        attributes: Mapping[Any, Any] = object.__getattribute__(value, "__dict__")
+        return attributes
     return {}

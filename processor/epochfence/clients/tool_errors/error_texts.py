@@ -54,11 +54,13 @@ _NO_CONNECTION = re.compile(
     re.IGNORECASE,
 )
 _SERVER_ERROR = re.compile(
-    r"\b(internal[ _]?server[ _]?error|bad[ _]?gateway|(service|temporarily)[ _]?unavailable|5\d\d server error)",
+    r"\b(internal[ _]?server[ _]?error|bad[ _]?gateway|(service|temporarily)[ _]?unavailable|5\d\d server error)"
+    r"|\btoo many 5\d\d error responses",
     re.IGNORECASE,
 )
 _RATE_LIMIT = re.compile(
-    r"\brate[ _-]?limit|\btoo[ _]?many[ _]?requests|\bthrottl(ed|ing)|\bdatabase is (locked|busy)\b", re.IGNORECASE
+    r"\brate[ _-]?limit|\btoo[ _]?many[ _]?(requests|429 error)|\bthrottl(ed|ing)|\bdatabase is (locked|busy)\b",
+    re.IGNORECASE,
 )
 _NOT_FOUND = re.compile(
     r"(?<![a-z])not[ _]?found|(?-i:NotFound)|n[o']t (be found|find|exist)\b|\bno such (?!host)|\bENOENT\b",
