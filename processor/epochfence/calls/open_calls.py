@@ -283,6 +283,10 @@ class _TargetIndex:
         duplicates = [] if target is None else self._at_risk_targets.get(target, [])
         return [later_id for opened_ms, later_id in duplicates if opened_ms > since_ms and later_id != call_id]
 
+    @property
+    def expects_late_results(self) -> bool:
+        return bool(self._at_risk_targets)
+
     def may_get_late_result(self, target: Target | None) -> bool:
         """Return whether a call with this target was undone before its tool returned."""
         return target in self._at_risk_targets

@@ -10,6 +10,8 @@ Suppose a tool changes a seat from 12 to 14, and its process dies. Another repli
 Each write goes to a ledger, an append-only list in the shared log. If one is rejected, the tool does not start.
 """
 
+import asyncio
+
 from epochfence.calls.admission import Admission
 from epochfence.calls.legacy.undo_barrier import try_block_undo_by_old_replicas
 from epochfence.calls.open_calls import list_targets
@@ -109,15 +111,16 @@ class Prerequisites:
         triggers another undo, possibly in a process that has not seen this call yet. So list this call under the
         undo's target, seat 12. The undo finds the entry and escalates to an operator instead.
         """
+        index = self._services.open_calls.targets
+        follows_undo = self.admission.has_waited_for_undo or self._runs.undone_previous_run_id is not None
+        if not follows_undo and not index.expects_late_results:
+            return  # this process knows of no call whose undo could run again
         own_targets = list_targets(self._tool, self._request.arguments, self._request.target)
-        at_risk = {
-            *self.admission.shared_targets,
-            *filter(self._services.open_calls.targets.may_get_late_result, own_targets),
-        }
-        # The undo reads the ledger of each of its targets, so one that both calls share is enough.
-        targets = [target for target in own_targets if target in at_risk][:1] or sorted(at_risk)[:1]
-        if self.admission.has_waited_for_undo or self._runs.undone_previous_run_id is not None:
-            targets = targets or own_targets
-        for target in targets:
-            target_ledger = self._call_log.ledger(ledgers.equal_calls(*target))  # never closed, so it rejects no append
-            await target_ledger.append(EqualCall(execution.call_id), keep_ms=self._tool.quiet_ms)
+        at_risk = self.admission.shared_targets.union(filter(index.may_get_late_result, own_targets))
+        if not follows_undo and not at_risk:
+            return
+        # After a key rotation, the two calls share only a target in the earlier call's digest scheme.
+        rehashed_targets = sorted(at_risk) if at_risk.isdisjoint(own_targets) else []
+        target_ledgers = [self._call_log.ledger(ledgers.equal_calls(*one)) for one in own_targets + rehashed_targets]
+        entry, keep_ms = EqualCall(execution.call_id), self._tool.quiet_ms
+        await asyncio.gather(*(ledger.append(entry, keep_ms=keep_ms) for ledger in target_ledgers))  # none is closed

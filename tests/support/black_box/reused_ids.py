@@ -11,7 +11,9 @@ from contextlib import AsyncExitStack, suppress
 from logging.handlers import BufferingHandler
 from typing import NamedTuple
 
-from epochfence.agents import Fence, KeyConflictWarning, NotDone, fenced, this_call
+from pydantic import BaseModel, Field
+
+from epochfence.agents import Fence, KeyConflictWarning, NotDone, ToolChangedError, fenced, this_call
 from epochfence.agents.loop import ToolLoop
 from epochfence.calls import UnknownConversationError
 from epochfence.protocol.admission import Parameters
@@ -35,6 +37,10 @@ class Request(NamedTuple):
     is_rolled_back: bool
 
 
+class HiddenText(BaseModel):
+    value: str = Field(exclude=True)
+
+
 class Record(NamedTuple):
     uuid: str
     call: tuple[int, str, int]
@@ -54,7 +60,9 @@ class ReusedIds:
         }
         self._has_lookup = chance.random() < 0.3
         self._requests = [self._draw(chance) for _ in range(chance.randrange(2, 5))]
-        self.plan = "\n".join(map(str, [self._options, f"lookup: {self._has_lookup}", *self._requests]))
+        self._hides_text = chance.random() < 0.2
+        traits = f"lookup: {self._has_lookup}, hidden text: {self._hides_text}"
+        self.plan = "\n".join(map(str, [self._options, traits, *self._requests]))
         self.faults = []
         self.trace = []
         self.alerts = []
@@ -124,8 +132,8 @@ class ReusedIds:
             Fence.open([paint], connection=connection, on_attention=self.alerts.append) as fence,
         ):
             try:
-                heard = await _call(fence, paint, request)
-            except (NotDone, PermissionError, KeyConflictWarning) as error:
+                heard = await _call(fence, paint, request, self._hides_text)
+            except (NotDone, PermissionError, KeyConflictWarning, ToolChangedError) as error:
                 heard = repr(error)
             self.trace.append(f"{request} hears {heard}")
             # For an expired key the backend decides, and the fence can only log that it may drop the request.
@@ -152,7 +160,8 @@ class ReusedIds:
         lookup = find if self._has_lookup else None
 
         @fenced(undo=undo, lookup=lookup, timeout=3, settle=2, no_effect=PermissionError, **self._options)
-        async def paint(order: int, text: str) -> str:
+        async def paint(order: int, text: str | HiddenText) -> str:
+            text = text.value if self._hides_text else text
             call = this_call()
             record = Record(call.uuid, (log, call.call_id, call.token.incarnation), text)
             fate = self._fates.pop() if self._fates else "healthy"
@@ -176,10 +185,10 @@ class ReusedIds:
         return paint
 
 
-async def _call(fence, paint, request):
-    arguments = {"order": request.order, "text": request.text}
+async def _call(fence, paint, request, hides_text):
+    arguments = {"order": request.order, "text": {"value": request.text} if hides_text else request.text}
     if request.is_by_model:
         loop = ToolLoop(fence, request.conversation, [{"role": "user", "content": "Paint it"}], [paint])
         return await loop.call("paint", arguments, response_id="r", tool_call_id="a")
     with fence.step(request.conversation, step=1, tool_call_id="a"):
-        return await paint(**arguments)
+        return await paint(request.order, HiddenText(value=request.text) if hides_text else request.text)

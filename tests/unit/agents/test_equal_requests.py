@@ -2,6 +2,7 @@
 
 import asyncio
 import hashlib
+import io
 from datetime import datetime
 from decimal import Decimal
 from functools import partial
@@ -174,6 +175,30 @@ async def test_equal_json_for_two_bindings_of_one_function_is_no_retry(shop):
     assert (answers[-1], len(till.paid)) == ("payment 2", 2)
 
 
+@pytest.mark.parametrize("in_doubt", ["undo", "finish"])
+@scene
+async def test_a_replay_in_another_spelling_takes_over_from_a_dead_process(shop, in_doubt):
+    started = asyncio.Event()
+
+    def create_tool(seconds):
+        @fenced(undo=None, idempotent=True, in_doubt=in_doubt, timeout=60)
+        async def pay(table: int, pin: SecretStr) -> str:
+            started.set()
+            await asyncio.sleep(seconds)
+            return "paid"
+
+        return pay
+
+    dying, crash = await shop.mortal(slow := create_tool(1_000))
+    lost = asyncio.create_task(on_loop(dying, slow, {"table": "7", "pin": "7391"}, "a", "1"))
+    await started.wait()
+    crash()
+    fence = await open_with_keys(shop, pay := create_tool(0), "new")
+    assert await on_loop(fence, pay, {"table": 7, "pin": "7391"}, "a", "1") == "paid"
+    lost.cancel()
+    await asyncio.gather(lost, return_exceptions=True)
+
+
 @scene
 async def test_another_users_equal_json_does_not_wait_for_an_undo(shop):
     till = Till(ConnectionError())
@@ -184,7 +209,10 @@ async def test_another_users_equal_json_does_not_wait_for_an_undo(shop):
         assert "payment" in await on_loop(fence, partial(pay, user="bob"), TEA, "b", "1")
 
 
-@pytest.mark.parametrize("content", [b"\x89PNG", frozenset([SecretStr("front")]), {"page": b"\xff"}, None])
+@pytest.mark.parametrize(
+    "content",
+    [b"\x89PNG", frozenset([SecretStr("front")]), {"page": b"\xff"}, memoryview(b"\x89GIF").cast("B", (2, 2)), None],
+)
 @scene
 async def test_a_step_tells_unlogged_values_apart(shop, content):
     attached = []
@@ -198,6 +226,23 @@ async def test_a_step_tells_unlogged_values_apart(shop, content):
     for order in (1, -1):
         with fence.step("a", step=1, tool_call_id="1"):
             assert [await attach(one) for one in [content, b"\x89GIF"][::order]] == [1, 2][::order]
+
+
+@pytest.mark.parametrize("header", [b"\x89PNG", b"text\n"])
+@scene
+async def test_an_unlogged_file_is_compared_and_reaches_the_tool_unread(shop, header):
+    uploaded = []
+
+    @fenced(undo=None, unlogged="file")
+    async def upload(file) -> None:
+        uploaded.append(file.read())
+
+    fence = await shop.open(upload)
+    for _ in range(2):
+        with fence.step("a", step=1, tool_call_id="1"):
+            await upload(io.BytesIO(header + b"front"))
+            await upload(io.BytesIO(header + b"back"))
+    assert uploaded == [header + b"front", header + b"back"]
 
 
 @scene

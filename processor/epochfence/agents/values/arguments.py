@@ -12,8 +12,10 @@ For `book(ctx, day=date(2030, 1, 2), card=SecretStr(...))`, `CallArguments` has 
 Arguments like `card` are *unlogged*: Pydantic secrets, and the parameters named in `@fenced(unlogged=...)`.
 """
 
+import inspect
+import io
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import replace
@@ -40,6 +42,7 @@ from epochfence.agents.values.stored_arguments import (
     StoredArguments,
 )
 from epochfence.agents.values.undo_arguments import FlattenedArguments
+from epochfence.agents.values.whole_values import is_rewindable
 from epochfence.calls.equality import DigestKey, RequestHasher
 from epochfence.clients.bodies import NoBodyError, as_bytes
 from epochfence.protocol.conventions.requests import NO_REQUEST, PLAIN, StoredRequest, needs_key, parse_request
@@ -144,8 +147,11 @@ class CallArguments:
 
     @property
     def listed_request(self) -> StoredRequest:
-        is_covered_by_target = self.serialized.request is NO_REQUEST and self.hasher.scheme != PLAIN
-        return NO_REQUEST if is_covered_by_target else self.hasher.stored  # this saves a second scrypt digest
+        stored = self.serialized
+        # The target covers a call without digests, unless a deploy adds a field to the class of an argument.
+        if stored.request is NO_REQUEST and stored.type_tags and not stored.digests:
+            return self.hasher.stored
+        return stored.request
 
     def compute_target_in(self, scheme: str) -> bytes:
         return self.as_logged_by(self.name_in_log, scheme).fingerprint.encode()
@@ -326,9 +332,27 @@ class _ArgumentSerializer:
         return name in self.tool.unlogged or (type(value) not in JSON_SCALARS and is_secret(value))
 
     def _add_unlogged(self, name: str, value: Any) -> None:
-        as_json = to_json_value(value.get_secret_value() if is_secret(value) else value)
+        if isinstance(value, Iterator):
+            as_json = self._describe_iterator(value)
+        else:
+            as_json = to_json_value(value.get_secret_value() if is_secret(value) else value)
         if as_json is not UNSET:  # an unserializable object, such as a connection, cannot be hashed
             self.unlogged[name] = [as_json, *map(to_json_value, iter_secrets(value))]
+
+    def _describe_iterator(self, iterator: Any) -> Any:
+        """Return what 0.7 hashed of a file, cursor or generator, but leave its items for the tool.
+
+        That release read them. For an async tool it did so twice, and hashed the empty rest.
+        """
+        if isinstance(iterator, io.IOBase) and (iterator.closed or not iterator.readable()):
+            return UNSET
+        if is_rewindable(iterator) and not inspect.iscoroutinefunction(self.tool.function):
+            with suppress(OSError):  # a text file cannot tell its position while it is iterated
+                position = iterator.tell()
+                lines = to_json_value(iterator)
+                iterator.seek(position)
+                return lines
+        return []
 
     def _store(self, name: str, value: Any) -> None:
         parameters = self.tool.parameters

@@ -4,12 +4,14 @@ Fields are read directly, so no serializer can hide one. Equal values give the s
 sorted, and 5.0 becomes 5. The copy holds secrets in plain text, so it must only be hashed.
 """
 
+import io
 import json
 from collections import deque
 from collections.abc import Iterator, Mapping, Set
+from contextlib import suppress
 from decimal import Decimal
 from enum import Enum
-from hashlib import sha256
+from hashlib import file_digest, sha256
 from typing import Any
 
 from epochfence.agents.values.classes import DYNAMIC_DEFAULT, get_field_values, get_model_default, is_secret
@@ -69,7 +71,7 @@ class ValueCopier:
         if id(value) in path:
             raise _OpaqueError
         path = (*path, id(value))
-        if isinstance(value, Mapping):
+        if isinstance(value, dict | Mapping):
             return {self._copy_key(key, path): self._copy(item, path) for key, item in value.items()}
         if isinstance(value, list | tuple | deque):
             return [self._copy(item, path) for item in value]
@@ -131,12 +133,31 @@ def _copy_scalar(value: Any) -> Any:
     if isinstance(value, Decimal) and abs(value.adjusted()) < _MAX_DECIMAL_EXPONENT:
         text = f"{value:f}"
         return {"@Decimal": text.rstrip("0").rstrip(".") if "." in text else text}
-    if isinstance(value, bytes | bytearray | memoryview):
+    if isinstance(value, bytes | bytearray):
         try:
             return {"@bytes": bytes(value).decode()}
         except UnicodeDecodeError:
             return {"@binary": sha256(bytes(value)).hexdigest()}
+    if isinstance(value, io.BufferedIOBase) and is_rewindable(value):
+        return {"@binary": _hash_file(value)}
+    with suppress(TypeError, ValueError), memoryview(value) as view:  # such as a NumPy array
+        if "O" not in view.format:  # those items are addresses
+            return {f"@array {view.format} {view.shape}": sha256(view.tobytes()).hexdigest()}
     return _dump_or_raise(value)
+
+
+def is_rewindable(value: Any) -> bool:
+    return isinstance(value, io.IOBase) and not value.closed and value.readable() and value.seekable()
+
+
+def _hash_file(file: io.BufferedIOBase) -> str:
+    """Hash it from its start, since an earlier attempt may have read it. Its position stays."""
+    position = file.tell()
+    try:
+        file.seek(0)
+        return file_digest(file, "sha256").hexdigest()
+    finally:
+        file.seek(position)
 
 
 def _dump_or_raise(value: Any) -> Any:
@@ -181,13 +202,12 @@ def list_texts(copied: Any, *, with_keys: bool = False) -> set[str]:
     """Return each string, number and boolean in a JSON value, as text."""
     texts: set[str] = set()
     pending = [copied]
-    while pending:
-        item = pending.pop()
-        if isinstance(item, dict):
+    for item in pending:  # it grows
+        if type(item) is dict:
             pending += item.values()
             if with_keys:
                 texts.update(key for key in item if not key.startswith("@"))
-        elif isinstance(item, list):
+        elif type(item) is list:
             pending += item
         elif item is not None:
             texts.add(str(item))

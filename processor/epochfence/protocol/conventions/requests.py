@@ -4,7 +4,6 @@ A call has none if its logged arguments are its whole request, or if a release b
 """
 
 import json
-from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 REQUEST_KEY = "@request"
@@ -35,9 +34,9 @@ class StoredRequest(NamedTuple):
 
     @classmethod
     def from_json(cls, stored: object) -> "StoredRequest":
-        if not isinstance(stored, Mapping):
+        if not isinstance(stored, dict):
             return NO_REQUEST
-        return cls(*(str(stored.get(name, "")) for name in cls._fields))
+        return cls(**{name: str(digest) for name, digest in stored.items() if name in cls._fields})
 
     def to_json(self) -> dict[str, Any]:
         return {name: digest for name, digest in self._asdict().items() if digest}
@@ -50,6 +49,8 @@ class StoredRequest(NamedTuple):
     @property
     def global_digests(self) -> tuple[str, ...]:
         """Like `digests`, for requests from any conversations."""
+        if not self.within:
+            return self.digests
         return tuple(digest if digest == self.values else digest + self.within for digest in self.digests)
 
 
