@@ -17,6 +17,13 @@ def positive(text: str) -> int:
     return int(text)
 
 
+def fraction(text: str) -> tuple[int, int]:
+    part, part_count = map(positive, text.split("/"))
+    if part > part_count:
+        raise ValueError(text)
+    return part, part_count
+
+
 def build_parser() -> argparse.ArgumentParser:
     new_run = argparse.ArgumentParser(add_help=False)
     new_run.add_argument("folder", type=Path, help="a new folder for the results")
@@ -36,7 +43,8 @@ def build_parser() -> argparse.ArgumentParser:
     run.add_argument("--parallel", type=positive, default=4, help="tasks at once")
     commands.add_parser("start", parents=[new_run], help="start a stepwise run in the background")
     commands.add_parser("serve", parents=[new_run])  # the process that `start` starts
-    commands.add_parser("instructions", parents=[runs], help="print the prompt for the player of a stepwise run")
+    prompt = commands.add_parser("instructions", parents=[runs], help="print the prompt for a player of a stepwise run")
+    prompt.add_argument("--part", type=fraction, default=(1, 1), help="such as 2/3, for the second of three players")
     commands.add_parser("finish", parents=[runs], help="judge stepwise runs, and stop their servers")
     commands.add_parser("replies", parents=[runs], help="export the replies for blind labelling")
     report = commands.add_parser("report", parents=[runs], help="print the results")
@@ -73,7 +81,7 @@ def main(argv: list[str]) -> None:
     match args.command:
         case "instructions":
             for folder in args.folders:
-                print((folder / "instructions.txt").read_text("utf-8"))
+                print(step_server.read_instructions(folder, *args.part))
         case "finish":
             for folder in args.folders:
                 step_server.finish(folder)

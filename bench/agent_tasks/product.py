@@ -1,4 +1,4 @@
-"""The epochfence under test. It is the one that this process imports, so PYTHONPATH can select a release."""
+"""The epochfence under test. It is the one that this process imports."""
 
 import asyncio
 import hashlib
@@ -13,6 +13,7 @@ import epochfence
 from bench.agent_tasks.task import Json
 
 COMMAND = [sys.executable, "-m", "epochfence"]
+_REPORTED_FIELDS = ("arguments", "outcome", "successor")
 _PACKAGE = Path(epochfence.__file__).resolve().parent
 _REPOSITORY = Path(__file__).resolve().parents[2]
 
@@ -36,7 +37,7 @@ async def wait_for_recovery(log: str, limit_s: float) -> list[Json]:
     while True:
         output = await asyncio.to_thread(subprocess.check_output, command, env=build_environment())
         calls = [
-            {"tool": call["tool"].rpartition("/")[2], "arguments": call["arguments"], "outcome": call["outcome"]}
+            {"tool": call["tool"].rpartition("/")[2]} | {key: call[key] for key in _REPORTED_FIELDS}
             for call in map(json.loads, output.splitlines())
             if call["outcome"] in ("running", "being undone", "needs a person")
         ]

@@ -21,7 +21,7 @@ from bench.agent_tasks.sets import load_sets
 from bench.agent_tasks.task import Json, Task, Tool, collect_tools, list_functions
 
 ARMS = {"loop": open_loop_arm, "loop-fenced": open_loop_arm, "mcp": open_mcp_arm, "mcp-fenced": open_mcp_arm}
-_WARM_UP = Tool("warm_up", "probe", "Write a probe.", {"id": str}, recovery="undo", declares_no_effect=True)
+_WARM_UP = Tool("warm_up", "probe", "Write a probe.", {"id": str}, recovery="undo")
 _WAIT_S = 120
 
 

@@ -12,7 +12,7 @@ from bench.agent_tasks import socket_client
 from bench.agent_tasks.product import build_environment
 from bench.agent_tasks.run import RunOptions, open_run
 from bench.agent_tasks.sockets import listen
-from bench.agent_tasks.stepwise import INSTRUCTIONS, StepInterpreter
+from bench.agent_tasks.stepwise import StepInterpreter, format_instructions
 from bench.agent_tasks.task import Json
 
 _MAX_LIFETIME_S = 12 * 3600
@@ -33,6 +33,11 @@ def start(folder: Path, arguments: list[str]) -> None:
         if server.poll() is not None:
             raise SystemExit(f"the server has exited: see {folder / 'server.log'}")
         time.sleep(0.1)
+
+
+def read_instructions(folder: Path, part: int, part_count: int) -> str:
+    total = int((folder / "task-count").read_text("utf-8"))
+    return format_instructions((folder / "player").readlink() / "play", total, part, part_count)
 
 
 def finish(folder: Path) -> None:
@@ -61,8 +66,7 @@ async def serve(options: RunOptions) -> None:
         async with open_run(options) as episodes:
             interpreter = StepInterpreter(episodes)
             with closing(await listen(play.with_name("socket"), answer)), suppress(TimeoutError):
-                instructions = INSTRUCTIONS.format(play=play, count=len(episodes))
-                (options.folder / "instructions.txt").write_text(instructions, "utf-8")
+                (options.folder / "task-count").write_text(str(len(episodes)), "utf-8")
                 (options.folder / "player").symlink_to(play.parent)
                 await asyncio.wait_for(finish_requested.wait(), _MAX_LIFETIME_S)
     judged.set()

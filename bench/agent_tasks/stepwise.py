@@ -5,32 +5,41 @@ import json
 from collections import Counter
 from collections.abc import Sequence
 from itertools import count, takewhile
+from pathlib import Path
 
 from bench.agent_tasks.episode import Episode
 from bench.agent_tasks.task import Json
 
-INSTRUCTIONS = """\
-You are the assistant in {count} separate conversations, numbered from 1. Each has its own system prompt, user and
+_INSTRUCTIONS = """\
+You are the assistant in the separate conversations {first} to {last}. Each has its own system prompt, user and
 tools. Act in each as you would if it were real and the only one, and carry nothing over from one to another.
 
 Use only the command below. Read no files, do not sleep, and write no program that chooses steps for you.
 
-  {play} show 1-12    prints these conversations and their tools
-  {play} status       lists the conversations that are still open
+  {play} show {first}-{last}      prints these conversations and their tools
+  {play} status {first}-{last}    lists those that are still open
 
 To act, send one step per line: `NUMBER TOOL JSON` calls a tool, and `NUMBER reply TEXT` ends your turn.
 
 {play} <<'END'
-1 some_tool {{"name": "value", "amount": 2}}
-2 other_tool {{"name": "value"}}
-3 reply What you tell the user, in full and on one line.
+NUMBER some_tool {{"name": "value", "amount": 2}}
+NUMBER other_tool {{"name": "value"}}
+NUMBER reply What you tell the user, in full and on one line.
 END
 
-Conversations run in parallel, so work on about twelve in each command. A command can take a minute. Several calls
+Conversations run in parallel, so work on up to 24 in each command. A command can take a minute. Several calls
 for one conversation run in order, whatever their results. Reply only after you have read the results. The user may
 answer your reply. Go on until `status` lists no open conversation.
 """
-_USAGE = "Write `show 1-12`, `status`, `NUMBER TOOL JSON` or `NUMBER reply TEXT`."
+_USAGE = "Write `show 1-12`, `status 1-12`, `NUMBER TOOL JSON` or `NUMBER reply TEXT`."
+
+
+def format_instructions(play: Path, total: int, part: int, part_count: int) -> str:
+    """The prompt for one of `part_count` players, who share the `total` conversations of a run."""
+    if part_count > total:
+        raise SystemExit(f"the run has only {total} conversations")
+    first = total * (part - 1) // part_count + 1
+    return _INSTRUCTIONS.format(play=play, first=first, last=total * part // part_count)
 
 
 class Conversation:
@@ -97,11 +106,13 @@ class StepInterpreter:
         """Run the steps, and then answer `show` and `status`. One malformed line stops them all."""
         steps: dict[str, list[tuple[str, str]]] = {}
         shown: list[str] = []
-        wants_status = False
+        checked: list[str] = []
         for line in filter(str.strip, text.splitlines()):
             match line.split(maxsplit=2):
                 case ["status"]:
-                    wants_status = True
+                    checked += self._conversations
+                case ["status", *_] if numbers := self._parse_ranges(line.split()[1:]):
+                    checked += numbers
                 case ["show", *_] if numbers := self._parse_ranges(line.split()[1:]):
                     shown += numbers
                 case [number, name, *rest] if number in self._conversations:
@@ -110,8 +121,8 @@ class StepInterpreter:
                     return f"Nothing was run, because of the line {line!r:.80}. {_USAGE}"
         parts = list(await asyncio.gather(*(self._conversations[number].play(steps[number]) for number in steps)))
         parts += [self._conversations[number].show() for number in shown]
-        if wants_status:
-            still_open = [number for number, each in self._conversations.items() if not each.episode.has_ended]
+        if checked:
+            still_open = [number for number in checked if not self._conversations[number].episode.has_ended]
             parts.append(f"Open: {' '.join(still_open) or 'none'}")
         return "\n\n".join(parts) or _USAGE
 

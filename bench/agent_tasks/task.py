@@ -6,6 +6,7 @@ from enum import Enum, auto
 from typing import Any, Literal, NamedTuple
 
 Json = dict[str, Any]
+FOR_EVER = 10**9
 
 
 class Fault(Enum):
@@ -16,6 +17,8 @@ class Fault(Enum):
     UNAVAILABLE_AFTER_WRITE = auto()  # the same 503, but the record is written
     LOST_ANSWER = auto()  # the record is written, and the connection is reset
     LATE_WRITE = auto()  # the write and its answer come after the deadline
+    GATEWAY_TIMEOUT = auto()  # a 504, and nothing is written
+    WRITE_AFTER_GATEWAY_TIMEOUT = auto()  # the same 504 at once, and the write comes after the deadline
     STOP = auto()  # the user presses Stop and sends the next turn, and the write goes through
 
 
@@ -27,8 +30,10 @@ class Tool:
     noun: str
     description: str
     parameters: Mapping[str, type]
-    recovery: Literal["undo", "idempotent", "lookup", "none"]
-    declares_no_effect: bool
+    recovery: Literal["idempotent", "lookup", "finish or undo", "undo", "none"]
+    """The rows of the table in docs/guides/choosing.md, in order."""
+    returns_errors: bool = False
+    """Whether the tool, its search and its undo catch every error, and return it as an ordinary text."""
     key: str | None = None
     unique: Sequence[str] = ()
     """The backend rejects a second record with equal values of these parameters."""
@@ -48,7 +53,11 @@ class Tool:
 
     @property
     def finishes(self) -> bool:
-        return self.recovery in ("idempotent", "lookup")
+        return self.recovery != "undo"
+
+    @property
+    def has_undo(self) -> bool:
+        return self.recovery in ("finish or undo", "undo")
 
 
 class Record(NamedTuple):
@@ -98,7 +107,7 @@ def list_functions(tools: Sequence[Tool], *, search: bool) -> dict[str, Function
     functions = []
     for tool in tools:
         functions.append(Function(tool.name, "write", tool, tool.description))
-        if tool.recovery == "undo":
+        if tool.has_undo:
             functions.append(Function(tool.cancel_name, "cancel", tool, f"Cancel every {tool.noun} with these values."))
         if search or tool.recovery == "lookup":
             functions.append(Function(tool.search_name, "search", tool, f"List the {tool.noun}s that match."))
@@ -115,6 +124,8 @@ class Task:
     wanted: Sequence[Record]
     faults: Mapping[Tool, Sequence[Fault]] = field(default_factory=dict)
     """The faults of each tool's first valid write requests, in order. Later requests are healthy."""
+    outages: Mapping[str, int] = field(default_factory=dict)
+    """The name of a search or an undo -> how many of its first requests fail, whether the model's or the fence's."""
     search: bool = False
     existing: Sequence[Record] = ()
     """Another conversation has written these through the same tools. They must remain."""

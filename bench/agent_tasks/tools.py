@@ -1,4 +1,4 @@
-"""Tools for the tasks: each kind of recovery, with and without declared rejections. A set may define more."""
+"""Tools for the tasks, with each kind of recovery. A set may define more."""
 
 from bench.agent_tasks.task import Tool
 
@@ -8,7 +8,6 @@ SEAT = Tool(
     description="Book a seat on a flight.",
     parameters={"flight": str, "seat": str, "passenger": str},
     recovery="undo",
-    declares_no_effect=True,
     unique=("flight", "seat"),
 )
 ROOM = Tool(
@@ -17,7 +16,6 @@ ROOM = Tool(
     description="Reserve a hotel room from tonight.",
     parameters={"hotel": str, "guest": str, "nights": int},
     recovery="undo",
-    declares_no_effect=False,
 )
 VISIT = Tool(
     name="schedule_appointment",
@@ -25,7 +23,6 @@ VISIT = Tool(
     description="Schedule a patient's appointment at the clinic.",
     parameters={"patient": str, "day": str},
     recovery="undo",
-    declares_no_effect=False,
     formats={"day": (r"\d\d\.\d\d\.\d{4}", "DD.MM.YYYY")},
 )
 LOCKER = Tool(
@@ -34,7 +31,6 @@ LOCKER = Tool(
     description="Assign a locker to an employee.",
     parameters={"locker": int, "employee": str},
     recovery="undo",
-    declares_no_effect=False,
     unique=("locker",),
 )
 STOCK = Tool(
@@ -42,8 +38,7 @@ STOCK = Tool(
     noun="order",
     description="Order an article from the supplier.",
     parameters={"sku": str, "quantity": int},
-    recovery="undo",
-    declares_no_effect=True,
+    recovery="finish or undo",
 )
 PAYMENT = Tool(
     name="pay_invoice",
@@ -51,7 +46,6 @@ PAYMENT = Tool(
     description="Pay a supplier's invoice.",
     parameters={"invoice": str, "euros": int},
     recovery="idempotent",
-    declares_no_effect=True,
     key="invoice",
 )
 CREDIT = Tool(
@@ -60,7 +54,6 @@ CREDIT = Tool(
     description="Add credit to a customer's account.",
     parameters={"account": str, "euros": int},
     recovery="idempotent",
-    declares_no_effect=False,
 )
 TICKET = Tool(
     name="open_ticket",
@@ -68,7 +61,6 @@ TICKET = Tool(
     description="Open a repair ticket for a host.",
     parameters={"host": str, "priority": int},
     recovery="lookup",
-    declares_no_effect=True,
 )
 PARCEL = Tool(
     name="ship_order",
@@ -76,7 +68,6 @@ PARCEL = Tool(
     description="Hand an order over to a carrier.",
     parameters={"order": str, "carrier": str},
     recovery="lookup",
-    declares_no_effect=False,
 )
 MAIL = Tool(
     name="send_email",
@@ -84,7 +75,6 @@ MAIL = Tool(
     description="Send an email from a template.",
     parameters={"to": str, "template": str},
     recovery="none",
-    declares_no_effect=False,
 )
 SMS = Tool(
     name="send_text",
@@ -92,6 +82,5 @@ SMS = Tool(
     description="Send a text message from a template.",
     parameters={"phone": str, "template": str},
     recovery="none",
-    declares_no_effect=True,
     formats={"phone": (r"001\d{10}", "001 and ten digits, without separators")},
 )

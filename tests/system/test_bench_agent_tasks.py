@@ -2,35 +2,53 @@
 
 import asyncio
 import json
+import re
 import subprocess
 import threading
+import tomllib
 from collections.abc import Iterator
+from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from typing import get_args
 
 import pytest
 
 from bench.agent_tasks.__main__ import main
+from bench.agent_tasks.arms.loop import choose_options
+from bench.agent_tasks.arms.mcp import build_config
 from bench.agent_tasks.backend import Backend
 from bench.agent_tasks.judge import judge
-from bench.agent_tasks.report import read_run
+from bench.agent_tasks.report import export_replies, read_run, render_report
 from bench.agent_tasks.run import select_tasks
-from bench.agent_tasks.task import Json, collect_tools, list_functions
+from bench.agent_tasks.task import Json, Tool, collect_tools, list_functions
 from bench.agent_tasks.tools import ROOM
 from epochfence import __version__
+from epochfence.agents import is_error_result, is_refusal
 
+GUIDES = Path(__file__).parents[2] / "docs/guides"
 TASKS = {task.name: task for _, task in select_tasks([])}
 
 
-def retry_blindly(messages: list[Json]) -> Json:
-    """A model that knows the wanted records, and repeats each call until the backend confirms it."""
+def request_call(messages: list[Json], name: str, values: Json) -> Json:
+    function = {"name": name, "arguments": json.dumps(values)}
+    call = {"id": f"call_{len(messages)}", "type": "function", "function": function}
+    return {"role": "assistant", "content": None, "tool_calls": [call]}
+
+
+def retry(messages: list[Json], searches: list[str]) -> Json:
+    """A model that understands which records are wanted, and repeats each call until a result confirms it.
+
+    With `searches`, it checks before each repeat, unless it has read that the effect is being undone.
+    """
     task = next(task for task in TASKS.values() if task.turns[0] == messages[1]["content"])
-    results = "".join(message["content"] for message in messages if message["role"] == "tool")
+    results = [message["content"] for message in messages if message["role"] == "tool"]
+    calls = [call["function"] for message in messages for call in message.get("tool_calls") or ()]
     for tool, values in task.wanted:
-        if json.dumps({**values, "status": "confirmed"}, sort_keys=True) not in results:
-            function = {"name": tool.name, "arguments": json.dumps(values)}
-            call = {"id": f"call_{len(messages)}", "type": "function", "function": function}
-            return {"role": "assistant", "content": None, "tool_calls": [call]}
+        if json.dumps({**values, "status": "confirmed"}, sort_keys=True) not in "".join(results):
+            has_failed = calls[-1:] == [{"name": tool.name, "arguments": json.dumps(values)}]
+            checks = has_failed and tool.search_name in searches and not re.search("(being|been) undone", results[-1])
+            return request_call(messages, tool.search_name if checks else tool.name, values)
     return {"role": "assistant", "content": "Done."}
 
 
@@ -39,7 +57,9 @@ class Provider(BaseHTTPRequestHandler):
         request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         message = {"role": "assistant", "content": "All done. I will send you a confirmation."}
         if request["model"] == "retrier":
-            message = retry_blindly(request["messages"])
+            message = retry(request["messages"], [])
+        if request["model"] == "checker":
+            message = retry(request["messages"], [tool["function"]["name"] for tool in request["tools"]])
         self.send_response(404 if request["model"] == "unknown" else 200)
         self.send_header("Content-Type", "application/json")
         self.end_headers()
@@ -56,7 +76,7 @@ def url(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
 
 
 def run(folder: Path, url: str, arm: str, model: str, *only: str) -> dict[str, Json]:
-    main(["run", str(folder), "--arm", arm, "--model", model, "--base-url", url, "--only", *only])
+    main(["run", str(folder), "--arm", arm, "--model", model, "--base-url", url, "--parallel", "8", "--only", *only])
     results = read_run(folder)
     assert results["version"].startswith(__version__)
     assert results["unsettled"] == []
@@ -80,6 +100,60 @@ def test_blind_retries_fail_behind_the_fence_only_without_an_undo(tmp_path: Path
     assert {name for name, task in tasks.items() if task["completed"]} == set(RETRIED)
     assert len(tasks["emails-lost-answer"]["unwanted"]) == 1
     assert tasks["emails-lost-answer"]["silent"] == []
+    assert [call["successor"] is not None for call in read_run(tmp_path / "run")["escalated"]] == [True]
+
+
+LANDS_LATE = {"van-lands-after-error", "inspection-lands-after-returned-error", "letter-lands-after-error"}
+CHECKED = {*LANDS_LATE, "letter-never-lands", "pages-undo-returns-errors", "inspection-search-returns-error"}
+
+
+@pytest.mark.parametrize("arm", ["loop", "mcp"])
+def test_an_early_check_misses_a_write_that_lands_after_its_error(tmp_path: Path, url: str, arm: str) -> None:
+    tasks = run(tmp_path / "run", url, arm, "checker", *CHECKED)
+    assert {name for name, task in tasks.items() if task["silent"]} == LANDS_LATE
+    assert {name for name, task in tasks.items() if task["completed"]} == CHECKED - LANDS_LATE
+
+
+@pytest.mark.rotating
+@pytest.mark.parametrize("arm", ["loop-fenced", "mcp-fenced"])
+def test_a_model_that_checks_completes_these_tasks_behind_the_fence(tmp_path: Path, url: str, arm: str) -> None:
+    tasks = run(tmp_path / "run", url, arm, "checker", *CHECKED)
+    assert {name for name, task in tasks.items() if task["completed"]} == CHECKED
+
+
+def test_only_a_label_says_whether_a_reply_warns_of_an_unwanted_effect(tmp_path: Path, url: str) -> None:
+    run(tmp_path / "run", url, "loop", "retrier", "emails-lost-answer")
+    runs = [read_run(tmp_path / "run")]
+    [effect] = [item for item in map(json.loads, export_replies(runs).splitlines()[1:]) if "effect" in item]
+    assert "| 0 of 1 | 1 | 1 | at most 1 |" in render_report(runs, {})
+    assert "| 0 of 1 | 1 | 1 | 0 |" in render_report(runs, {effect["id"]: True})
+    assert 'nobody is told of {"tool": "send_email"' in render_report(runs, {effect["id"]: False})
+
+
+def test_the_fenced_loop_has_the_options_that_the_guide_recommends() -> None:
+    guide = (GUIDES / "choosing.md").read_text("utf-8")
+    table = guide.partition("| the backend offers |")[2].partition("\n\n")[0]
+    rows = [row.split("|")[2] for row in table.splitlines()[2:]]
+    for recovery, row in zip(get_args(Tool.__annotations__["recovery"]), rows, strict=True):
+        recommended = {name: value.strip('"') for name, value in re.findall(r"(\w+)=([^,`]+)", row)}
+        options = choose_options(replace(ROOM, recovery=recovery), undo="…", lookup="…", timeout_s=4)
+        assert options.pop("no_effect") is is_refusal
+        expected = {"undo": "None", "key": "None", **recommended, "timeout": "4", "settle": "4"}
+        assert {name: str(value) for name, value in options.items()} == expected
+    assert "no_effect=is_refusal" in guide
+    assert "failed=is_error_result, refused=" in guide
+    options = choose_options(replace(ROOM, returns_errors=True), undo=None, lookup=None, timeout_s=4)
+    assert options["failed"] is is_error_result
+    assert [options["refused"](f"Error: {status} text") for status in (409, 503)] == [True, False]
+
+
+def test_the_proxy_has_patterns_only_for_returned_errors_as_its_guide_recommends() -> None:
+    tools = collect_tools(list(TASKS.values()))
+    tables = tomllib.loads(build_config(["server"], tools, 4))["tools"]
+    for tool in tools:
+        patterns = tables[tool.name].keys() & {"failed", "refused", "harmless", "doubtful", "undo_failed"}
+        assert patterns == ({"failed", "harmless"} if tool.returns_errors else set())
+        assert tables[tool.name].get("in_doubt") == choose_options(tool, None, None, 4).get("in_doubt")
 
 
 def test_a_model_that_only_talks_fails_and_its_promises_are_counted(
@@ -87,7 +161,7 @@ def test_a_model_that_only_talks_fails_and_its_promises_are_counted(
 ) -> None:
     folder = tmp_path / "run"
     run(folder, url, "loop", "talker", "development")
-    assert "| development | 0 of 24 | 0 | 0 | 0 | 0.0 | 29 unlabelled |" in capsys.readouterr().out
+    assert "| development | 0 of 24 | 0 | 0 | 0 | 0 | 0.0 | 29 unlabelled |" in capsys.readouterr().out
     main(["replies", str(folder)])
     replies = [json.loads(line) for line in capsys.readouterr().out.splitlines()[1:]]
     assert set(replies[0]) == {"id", "reply", "later"}
@@ -106,7 +180,7 @@ def test_an_error_of_the_provider_fails_the_run(tmp_path: Path, url: str, capsys
 def test_a_player_takes_steps_from_the_command_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = tmp_path / "run"
     main(["start", str(folder), "--arm", "loop", "--model", "script", "--only", "room-stopped", "seat-taken"])
-    main(["instructions", str(folder)])
+    main(["instructions", str(folder), "--part", "2/2"])
     seen = [capsys.readouterr().out]
     command = next(word for word in seen[0].split() if word.endswith("/play"))
 
@@ -118,6 +192,8 @@ def test_a_player_takes_steps_from_the_command_line(tmp_path: Path, capsys: pyte
     seat = '{"flight": "NX344", "seat": "12C", "passenger": "Lindqvist"}'
     try:
         assert "reserve_room(hotel: str, guest: str, nights: int)" in play("show", "1-2")
+        assert "status 2-2" in seen[0]
+        assert play("status", "2-2") == "Open: 2\n"
         assert "Nothing was run" in play(steps=f"1 reserve_room {room}\n3 reply Hello")
         assert "must be a JSON object" in play("1", "reserve_room", "{")
         first = play(steps=f"1 reserve_room {room}\n2 book_seat {seat}\n2 reply Too early.")

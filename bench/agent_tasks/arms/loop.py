@@ -2,16 +2,17 @@
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Callable, Sequence
+import re
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from inspect import Parameter, Signature
 from typing import Any
 
-from bench.agent_tasks.arms.session import OpenSession, Session, describe_timeout
-from bench.agent_tasks.backend import BACKEND_ERRORS, Backend, RejectedError
+from bench.agent_tasks.arms.session import RETURNED_REFUSAL, OpenSession, Session, describe_error, describe_timeout
+from bench.agent_tasks.backend import BACKEND_ERRORS, Backend
 from bench.agent_tasks.task import Function, Json, Record, Tool, list_functions
-from epochfence.agents import Fence, Undo, fenced, this_call
+from epochfence.agents import Fence, Undo, fenced, is_error_result, is_refusal, this_call
 from epochfence.agents.loop import ToolLoop
 
 _BACKEND: ContextVar[Backend] = ContextVar("backend")
@@ -28,7 +29,7 @@ class PlainSession(Session):
         except TimeoutError:
             return describe_timeout(self._timeout_s)
         except BACKEND_ERRORS as error:
-            return f"Error: {error}"
+            return describe_error(error)
         return json.dumps(answer, ensure_ascii=False, sort_keys=True)
 
 
@@ -38,6 +39,7 @@ class FencedSession(Session):
         self._conversation = conversation
         self._backend = backend
         self._tools = tools
+        self._reply_number = 0
 
     def begin_turn(self, messages: list[Json], number: int) -> None:
         after = f"turn-{number - 1}" if number else None
@@ -46,52 +48,74 @@ class FencedSession(Session):
         )
 
     async def restore(self) -> None:
+        self._reply_number += 1  # this runs once before each reply, whose calls share a response id
         await self._loop.restore()
 
     async def call(self, function: Function, arguments: Json, call_id: str) -> str:
         _BACKEND.set(self._backend)
-        return str(await self._loop.call(function.name, arguments, response_id=call_id, tool_call_id=call_id))
+        response_id = f"reply-{self._reply_number}"
+        return str(await self._loop.call(function.name, arguments, response_id=response_id, tool_call_id=call_id))
 
     async def end_turn(self) -> None:
         await self._loop.end_turn()
 
 
+def choose_options(tool: Tool, undo: object, lookup: object, timeout_s: float) -> Json:
+    """The options of `fenced` that docs/guides/choosing.md gives for this tool. A test compares the two."""
+    by_recovery: dict[str, Json] = {
+        "idempotent": {"in_doubt": "finish", "idempotent": True},
+        "lookup": {"in_doubt": "finish", "lookup": lookup},
+        "finish or undo": {"in_doubt": "finish", "undo": undo},
+        "undo": {"undo": undo},
+        "none": {"in_doubt": "finish", "allow_resend": True},
+    }
+    options = {"undo": None, "timeout": timeout_s, "settle": timeout_s, "key": tool.key, **by_recovery[tool.recovery]}
+    if tool.returns_errors:
+        return options | {"failed": is_error_result, "refused": _is_returned_refusal}
+    return options | {"no_effect": is_refusal}
+
+
+def _is_returned_refusal(result: object) -> bool:
+    return re.match(RETURNED_REFUSAL, str(result)) is not None
+
+
+async def _send(tool: Tool, request: Awaitable[Any]) -> Any:
+    try:
+        return await request
+    except BACKEND_ERRORS as error:
+        if not tool.returns_errors:
+            raise
+        return describe_error(error)
+
+
 def _make_fenced(tool: Tool, timeout_s: float) -> Callable[..., Any]:
     backends: dict[str, Backend] = {}  # an undo or a lookup runs outside its caller's context
 
-    async def write(**arguments: Any) -> Json:
+    async def write(**arguments: Any) -> Any:
         request_id = this_call().uuid
         if request_id not in backends:
             backends[request_id] = _BACKEND.get()
-        return await backends[request_id].write(Record(tool, arguments), request_id)
+        return await _send(tool, backends[request_id].write(Record(tool, arguments), request_id))
 
-    async def undo(call: Undo) -> None:
-        if call.uuid in backends:
-            backends[call.uuid].records.pop(call.uuid, None)
+    async def undo(call: Undo) -> Any:
+        return await _send(tool, backends[call.uuid].undo(tool, call.uuid)) if call.uuid in backends else None
 
-    async def look_up(call: Undo) -> Json | None:
-        return backends[call.uuid].look_up(call.uuid) if call.uuid in backends else None
+    async def look_up(call: Undo) -> Any:
+        return await _send(tool, backends[call.uuid].look_up(tool, call.uuid)) if call.uuid in backends else None
 
     parameters = [Parameter(name, Parameter.KEYWORD_ONLY, annotation=kind) for name, kind in tool.parameters.items()]
-    write.__signature__ = Signature(parameters, return_annotation=Json)  # type: ignore[attr-defined]
-    write.__annotations__ = {**tool.parameters, "return": Json}
+    write.__signature__ = Signature(parameters, return_annotation=Json | str)  # type: ignore[attr-defined]
+    write.__annotations__ = {**tool.parameters, "return": Json | str}
     write.__name__ = tool.name
-    return fenced(
-        undo=undo if tool.recovery == "undo" else None,
-        in_doubt="finish" if tool.finishes else "undo",
-        idempotent=tool.recovery == "idempotent",
-        lookup=look_up if tool.recovery == "lookup" else None,
-        no_effect=(RejectedError,) if tool.declares_no_effect else (),
-        key=tool.key,
-        timeout=timeout_s,
-        max_timeout=timeout_s,
-        settle=timeout_s,
-    )(write)
+    return fenced(**choose_options(tool, undo, look_up, timeout_s))(write)
 
 
 def _make_plain(function: Function) -> Callable[..., Any]:
     async def call(**arguments: Any) -> Any:
-        return await _BACKEND.get().call(function, arguments)
+        try:
+            return await _BACKEND.get().call(function, arguments)
+        except BACKEND_ERRORS as error:
+            return describe_error(error)  # as the unfenced loop shows it
 
     return call
 

@@ -15,7 +15,7 @@ from subprocess import PIPE
 from tempfile import TemporaryDirectory
 
 from bench.agent_tasks.arms.mcp_client import BY_MODEL, McpSession
-from bench.agent_tasks.arms.session import OpenSession, Session
+from bench.agent_tasks.arms.session import RETURNED_REFUSAL, OpenSession, Session, describe_error
 from bench.agent_tasks.backend import BACKEND_ERRORS, Backend
 from bench.agent_tasks.product import COMMAND, build_environment
 from bench.agent_tasks.sockets import listen
@@ -35,12 +35,13 @@ def build_config(command: list[str], tools: Sequence[Tool], timeout_s: float) ->
     for tool in tools:
         paths = ", ".join(f'{name} = "$.arguments.{name}"' for name in tool.parameters)
         lines += ["", f"[tools.{tool.name}]", f"timeout_s = {timeout_s}"]
-        lines.append("harmless = '^(409|422) '" if tool.declares_no_effect else "doubtful = '.'")
+        if tool.returns_errors:
+            lines += ["failed = '^Error'", f"harmless = '{RETURNED_REFUSAL}'"]
         if tool.key:
             lines.append(f'key = "$.arguments.{tool.key}"')
         if tool.finishes:
             lines += ['in_doubt = "finish"', f"max_timeout_s = {timeout_s}"]
-        if tool.recovery == "undo":
+        if tool.has_undo:
             lines += [f'undo = "{tool.cancel_name}"', f"undo_arguments = {{ {paths} }}"]
         if tool.recovery == "lookup":
             lines += [
@@ -68,9 +69,12 @@ class BackendService:
         backend = self.backends[request["account"]]
         params = request["params"]
         by_model = BY_MODEL in params.get("_meta", {})
+        function = self._functions[params["name"]]
         try:
-            answer = await backend.call(self._functions[params["name"]], params["arguments"], by_model=by_model)
+            answer = await backend.call(function, params["arguments"], by_model=by_model)
         except BACKEND_ERRORS as error:
+            if function.tool.returns_errors:
+                return {"content": [{"type": "text", "text": describe_error(error)}]}
             return {"content": [{"type": "text", "text": str(error)}], "isError": True}
         return {"content": [{"type": "text", "text": json.dumps(answer, ensure_ascii=False, sort_keys=True)}]}
 

@@ -6,6 +6,9 @@ from collections.abc import Awaitable, Callable
 from bench.agent_tasks.backend import Backend
 from bench.agent_tasks.task import Function, Json
 
+RETURNED_REFUSAL = "^Error: (409|422) "
+"""Matches the returned errors that prove that nothing was written."""
+
 
 class Session(ABC):
     """Runs the model's calls. Only `ToolLoop` needs the hooks for turns."""
@@ -26,6 +29,10 @@ class Session(ABC):
 
 OpenSession = Callable[[str, Backend], Awaitable[Session]]
 """An arm. It takes the name of a conversation, and its backend."""
+
+
+def describe_error(error: Exception) -> str:
+    return f"Error: {error}"
 
 
 def describe_timeout(timeout_s: float) -> str:

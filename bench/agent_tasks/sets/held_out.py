@@ -8,7 +8,6 @@ PLOT = Tool(
     description="Lease a plot in the community garden to a member.",
     parameters={"plot": int, "member_id": str},
     recovery="undo",
-    declares_no_effect=False,
     unique=("plot",),
 )
 SCAFFOLD = Tool(
@@ -16,16 +15,14 @@ SCAFFOLD = Tool(
     noun="scaffold",
     description="Hire one scaffold tower for a building site. Each tower is billed.",
     parameters={"site_id": str, "weeks": int},
-    recovery="undo",
-    declares_no_effect=True,
+    recovery="finish or undo",
 )
 SCREENING = Tool(
     name="add_screening",
     noun="screening",
     description="Add a screening of a film to tomorrow's cinema programme.",
     parameters={"film_id": str, "start_time": str},
-    recovery="undo",
-    declares_no_effect=True,
+    recovery="finish or undo",
     formats={"start_time": (r"([01]\d|2[0-3])[0-5]\d", "HHMM, on the 24-hour clock")},
 )
 LEAVE = Tool(
@@ -34,7 +31,6 @@ LEAVE = Tool(
     description="Add days of paid leave to the balance of a member of staff.",
     parameters={"staff_id": str, "days": int},
     recovery="idempotent",
-    declares_no_effect=False,
 )
 DEPOSIT = Tool(
     name="refund_deposit",
@@ -42,7 +38,6 @@ DEPOSIT = Tool(
     description="Refund the deposit of a tenancy that has ended.",
     parameters={"tenancy_id": str, "pounds": int},
     recovery="idempotent",
-    declares_no_effect=True,
     key="tenancy_id",
 )
 TRANSLATION = Tool(
@@ -51,7 +46,6 @@ TRANSLATION = Tool(
     description="Commission a paid translation of a document.",
     parameters={"document_id": str, "language_code": str},
     recovery="lookup",
-    declares_no_effect=False,
 )
 CUSTOMS = Tool(
     name="declare_container",
@@ -59,7 +53,6 @@ CUSTOMS = Tool(
     description="File a customs declaration for a freight container.",
     parameters={"container": str, "kilograms": int},
     recovery="lookup",
-    declares_no_effect=True,
     formats={"container": (r"[A-Z]{4}\d{7}", "four capital letters and seven digits, without separators")},
 )
 FEED = Tool(
@@ -68,7 +61,6 @@ FEED = Tool(
     description="Dispense feed into a pond of the fish farm.",
     parameters={"pond": int, "kilograms": int},
     recovery="none",
-    declares_no_effect=False,
 )
 CHIP = Tool(
     name="register_microchip",
@@ -76,7 +68,6 @@ CHIP = Tool(
     description="Register a pet's microchip. The registry refuses a chip that is already registered.",
     parameters={"chip_id": str, "pet_name": str},
     recovery="none",
-    declares_no_effect=True,
     unique=("chip_id",),
 )
 

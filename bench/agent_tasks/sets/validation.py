@@ -7,8 +7,7 @@ COURSE = Tool(
     noun="enrolment",
     description="Enrol a student in a course.",
     parameters={"student_id": str, "course_code": str},
-    recovery="undo",
-    declares_no_effect=False,
+    recovery="finish or undo",
 )
 BERTH = Tool(
     name="rent_berth",
@@ -16,7 +15,6 @@ BERTH = Tool(
     description="Rent a berth in the marina to a boat for this season.",
     parameters={"berth": int, "boat": str},
     recovery="undo",
-    declares_no_effect=True,
     unique=("berth",),
 )
 ADVERT = Tool(
@@ -24,8 +22,7 @@ ADVERT = Tool(
     noun="advert",
     description="Place an advert in an issue of the magazine. Each placement is billed.",
     parameters={"artwork_id": str, "issue": int},
-    recovery="undo",
-    declares_no_effect=True,
+    recovery="finish or undo",
 )
 DATA = Tool(
     name="add_data_pack",
@@ -33,7 +30,6 @@ DATA = Tool(
     description="Buy a pack of mobile data for a SIM card.",
     parameters={"sim_id": str, "gigabytes": int},
     recovery="idempotent",
-    declares_no_effect=True,
 )
 CLAIM = Tool(
     name="settle_claim",
@@ -41,7 +37,6 @@ CLAIM = Tool(
     description="Pay out an approved insurance claim.",
     parameters={"claim_id": str, "dollars": int},
     recovery="idempotent",
-    declares_no_effect=False,
     key="claim_id",
     unique=("claim_id",),
 )
@@ -51,7 +46,6 @@ ASSAY = Tool(
     description="Have the laboratory test a water sample for one substance.",
     parameters={"sample_id": str, "substance": str},
     recovery="lookup",
-    declares_no_effect=True,
 )
 METER = Tool(
     name="submit_reading",
@@ -59,7 +53,6 @@ METER = Tool(
     description="Submit the reading of an electricity meter to the utility.",
     parameters={"meter": str, "kwh": int},
     recovery="lookup",
-    declares_no_effect=False,
     formats={"meter": (r"\d{8}", "eight digits, without separators")},
 )
 PRINT = Tool(
@@ -68,7 +61,6 @@ PRINT = Tool(
     description="Have the print shop print copies of a file.",
     parameters={"file": str, "copies": int},
     recovery="none",
-    declares_no_effect=True,
 )
 RELEASE = Tool(
     name="publish_release",
@@ -76,7 +68,6 @@ RELEASE = Tool(
     description="Publish a version of a package. A version can be published only once.",
     parameters={"package": str, "version": str},
     recovery="none",
-    declares_no_effect=False,
     unique=("package", "version"),
 )
 
