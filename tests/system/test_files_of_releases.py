@@ -10,7 +10,7 @@ import sys
 import pytest
 
 from tests.support.logs.file_log import address, end_processors, proof_of
-from tests.support.processes.verbs import environment
+from tests.support.processes.verbs import ROOT, environment
 from tests.support.releases import earlier_version
 from tests.support.releases.rolling_upgrade import agent
 
@@ -52,3 +52,18 @@ def test_every_decision_is_read_and_the_log_continues(release, tmp_path):
     outcomes |= run_program("new", new)
     proof = proof_of(path)
     assert (proof.findings, proof.counts["calls"]) == ([], len(outcomes))
+
+
+@pytest.mark.rotating
+@pytest.mark.parametrize("release", RELEASES)
+def test_its_calls_with_hidden_values_are_recognized(release, tmp_path):
+    def count_effects(variables):
+        command = [sys.executable, "-m", "tests.support.requests.released_steps", address(tmp_path)]
+        try:
+            return subprocess.check_output(command, cwd=ROOT, env=variables, text=True, timeout=120).count("paid")
+        finally:
+            end_processors(tmp_path / "agent.epochfence")
+
+    old = earlier_version.environment_of(earlier_version.unpack_commit(RELEASES[release], tmp_path / "old"))
+    with_key = environment() | {"EPOCHFENCE_DIGEST_KEYS": "new"}
+    assert list(map(count_effects, [old, environment(), with_key])) == [10, 0, 0]

@@ -20,7 +20,7 @@ from pydantic import (
     create_model,
 )
 
-HIDDEN = "hush"
+HIDDEN = "hush-"
 """Begins each value that must not reach the log."""
 
 

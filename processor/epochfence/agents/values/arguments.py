@@ -36,9 +36,9 @@ from epochfence.agents.values.shapes import get_snapshot
 from epochfence.agents.values.stored_arguments import (
     INSTANCE_KEY,
     NORMALIZED_INPUT_KEY,
+    REQUEST_ONLY_FORMAT,
     SECRETS_DIGEST_KEY,
     TYPES_KEY,
-    UNKNOWN_TO_0_7,
     StoredArguments,
 )
 from epochfence.agents.values.undo_arguments import FlattenedArguments
@@ -193,9 +193,11 @@ class CallArguments:
         if not self.withholds_legacy_digests:
             return stored
         digests = {key: digest for key, digest in stored.digests.items() if key != NORMALIZED_INPUT_KEY}
-        # Under a key, 0.7 never runs the tool again, and a changed tool would make it overlook other arguments.
-        signature = UNKNOWN_TO_0_7 + stored.signature if self.tool.key is None else stored.signature
-        return replace(stored, digests=digests, verbatim_input_digest="", signature=signature)
+        to_log = replace(stored, digests=digests, verbatim_input_digest="")
+        # Without them, 0.7 compares the logged arguments. Under a key it never runs the tool again.
+        if self.tool.key is None and (self._has_keyed_secrets or self.request_parts.may_be_generated(stored.explicit)):
+            to_log.format = REQUEST_ONLY_FORMAT
+        return to_log
 
     def _has_guessable_input_digest(self) -> bool:
         if self.model_input is None or self._serializer.has_secrets or self.hasher.scheme == PLAIN:

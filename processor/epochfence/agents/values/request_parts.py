@@ -28,6 +28,7 @@ class RequestParts:
         self._defaults = tool.parameters.whole_defaults
         self._sent = None if sent is None else ValueCopier().copy(sent)
         self._values = dict(self._defaults)
+        self._field_defaults: list[Any] = []
         self.hidden: dict[str, Any] = {}
         self.added_hidden: dict[str, Any] = {}
         self.has_added_logged = False
@@ -50,6 +51,7 @@ class RequestParts:
         if is_added and is_unlogged and not self._has_aliases:
             return  # an access token may change with each attempt
         self._values[name] = copied
+        self._field_defaults += copier.fixed_defaults
         if copier.hidden:
             self.hidden[name] = copier.hidden
         if copier.has_hidden_fields and not (is_unlogged and copied is OPAQUE and self._sent is None):
@@ -77,6 +79,11 @@ class RequestParts:
         if self.has_added_logged:
             parts["within"] = RequestPart(conversation)
         return parts
+
+    def may_be_generated(self, logged: Any) -> bool:
+        """Whether logged JSON has a value that neither the model nor a fixed default has supplied."""
+        supplied = list_texts([self._sent, self._defaults, self._field_defaults])
+        return not set(map(_normalize, list_texts(logged))) <= set(map(_normalize, supplied))
 
     def find_hidden_texts(self, sent: Any) -> frozenset[str]:
         """Return what the log does not show of a model's JSON. A validator may have dropped or hashed a password."""

@@ -9,7 +9,7 @@
 
 | key in `@types` | holds |
 |---|---|
-| `@format` | 4. Versions 0.2.0 and 0.3.0 wrote none of these keys |
+| `@format` | 4 or 5. Versions 0.2.0 and 0.3.0 wrote none of these keys |
 | `@signature` | a digest of the function's parameters, annotations and defaults |
 | `@defaults` | the default of each omitted parameter, or null if it is not serializable |
 | `@kinds` | the type tag of each non-JSON value: a digest of its types, and its class names |
@@ -39,9 +39,8 @@ _DEFAULTS_KEY = "@defaults"
 _TYPE_TAGS_KEY = "@kinds"
 _VERBATIM_INPUT_KEY = "@sent"
 _LEGACY_FORMAT = 3
-UNKNOWN_TO_0_7 = "~"
-"""Prefixes the signature of a call without the digests that 0.7 compares. That release then takes the tool for changed,
-and refuses a replay instead of running it again."""
+REQUEST_ONLY_FORMAT = 5
+"""Format 4, for a call that only `@request` identifies. 0.7 refuses its replay, where it would run the tool again."""
 
 
 @dataclass(slots=True)
@@ -65,11 +64,13 @@ class StoredArguments:
         stored.digests = {key: logged[key] for key in _DIGEST_KEYS if key in logged}
         metadata = logged.get(TYPES_KEY, {})
         stored.format = metadata.get(_FORMAT_KEY, _LEGACY_FORMAT)
+        if stored.format == REQUEST_ONLY_FORMAT and REQUEST_KEY in metadata:
+            stored.format = CURRENT_FORMAT
         if stored.has_newer_format:
             return stored
         stored.shapes = {key: shape for key, shape in metadata.items() if not key.startswith("@")}
         stored.type_tags = metadata.get(_TYPE_TAGS_KEY, {})
-        stored.signature = metadata.get(_SIGNATURE_KEY, "").removeprefix(UNKNOWN_TO_0_7)
+        stored.signature = metadata.get(_SIGNATURE_KEY, "")
         stored.request = StoredRequest.from_json(metadata.get(REQUEST_KEY))
         stored.verbatim_input_digest = metadata.get(_VERBATIM_INPUT_KEY, "")
         for key, default in metadata.get(_DEFAULTS_KEY, {}).items():

@@ -41,6 +41,7 @@ class ValueCopier:
         self._is_from_model = is_from_model
         self.hidden: list[Any] = []
         self.generated_secrets: list[Any] = []
+        self.fixed_defaults: list[Any] = []
         self.has_hidden_fields = False
         """Whether there is a place for a hidden value, even if it holds only its default."""
         self.has_generated_hidden_values = False
@@ -115,6 +116,8 @@ class ValueCopier:
             else:
                 try:
                     copied[name] = self._copy(item, path)
+                    if name not in given_names:
+                        self.fixed_defaults.append(copied[name])
                 except _OpaqueError:
                     needs_dump = True
         if needs_dump:  # only the class's own serializer can describe the rest
