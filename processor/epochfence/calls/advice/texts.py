@@ -17,12 +17,14 @@ from epochfence.calls.advice.rules import (
     AbortedState,
     Advice,
     AdviceInputs,
+    ErrorSummary,
     ReportedEffect,
     choose_advice,
     classify_effect,
 )
 from epochfence.calls.repetition_rules import TAKEN_BACK
 from epochfence.clients.outcomes import Compensated, Escalated, Kept
+from epochfence.clients.tool_errors.returned_errors import ToolReportedError
 from epochfence.protocol.conventions.reason_codes import ERROR_PREFIX
 
 ADVICE = {
@@ -41,12 +43,12 @@ ADVICE = {
     Advice.REPEAT_BEFORE_CHECK: (
         "Do not change this request or do it another way, because that could duplicate it. If it is still wanted, "
         "repeat it with the same arguments. The first repeat is safe: it only waits until a check of the effect is "
-        "reliable, and tells you how to go on."
+        "reliable, and tells you what to do. Other work can go on."
     ),
     Advice.CHECK_NOW: (
         "This repeat sent nothing, and the time in which the first request could take effect is over. Check now "
         "whether it did, or ask the user if there is one. The next call with the same arguments will be sent: make it "
-        "only if the effect is missing, or if a duplicate is harmless or would be rejected."
+        "only if the effect is missing, or if a duplicate is harmless or would be rejected. Other work can go on."
     ),
     Advice.DO_NOT_REPEAT: (
         "Do not repeat this request or do it another way, because that could duplicate it. Other work can go on."
@@ -136,12 +138,18 @@ def _describe_cause(state: AbortedState, inputs: AdviceInputs) -> str:
     kind = state.reason.partition(": ")[0]  # as in "deadline" or "error: KeyError"
     # If lookups or retries ran out of time after an error, the logged reason is "deadline". Still report the error.
     if inputs.error is not None and kind in ("error", "deadline", "unknown"):
-        return f"it failed ({': '.join(filter(None, inputs.error))})"
+        return _describe_error(inputs.error)
     if kind == "error":
-        return f"it failed ({state.reason.removeprefix(ERROR_PREFIX)})"
+        return _describe_error(ErrorSummary(state.reason.removeprefix(ERROR_PREFIX)))
     if kind == "cancelled" and inputs.is_cancelled_by_framework:
         return "the program stopped waiting for it"
     return _CAUSE_MESSAGES.get(kind, "it was interrupted")
+
+
+def _describe_error(error: ErrorSummary) -> str:
+    if error.class_name != ToolReportedError.__name__:
+        return f"it failed ({': '.join(filter(None, error))})"
+    return f"it failed ({error.message})" if error.message else "it returned an error"
 
 
 def _describe_wait(state: AbortedState, inputs: AdviceInputs) -> str:

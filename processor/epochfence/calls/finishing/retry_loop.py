@@ -137,7 +137,7 @@ class RetryLoop:
             state = await self._act_or_wait(state, action, until_ms)
 
     def _needs_resend(self, state: CallState, inputs: RecoveryInputs) -> bool:
-        if not self._wants_resend or not self.caller.wants_retries or isinstance(state, Compensated):
+        if not self._wants_resend or self.execution.has_lost_caller or isinstance(state, Compensated):
             return False
         has_attempts_left = self._call.tool.has_attempt_after(inputs.attempts.started_count)
         return rules.needs_resend(self._call.options, inputs.attempts.outcome, has_attempts_left=has_attempts_left)
