@@ -21,6 +21,11 @@ WRITE_FAULTS = {
     "refusal": Fault(400),
 }
 HELPER_FAULTS = {"cut": Fault(None), "502": Fault(502), "429": Fault(429), "403": Fault(403)}
+READS = {
+    "notion": "API-post-search",
+    "gitlab": 'list_labels {"project_id": "1"}',
+    "openapi": 'get-label {"id": "launch"}',
+}
 FINISH = 'in_doubt = "finish"\n'
 
 
@@ -95,3 +100,40 @@ def test_a_failed_lookup_proves_nothing(tmp_path, backend, name, fault, is_writt
         until(lambda: bool(backend.objects) or call(client, server) == "done", "a retry", 60)
         until(lambda: "open calls: 0" in fence.verb("status").stdout, "the lookup", 60)
         assert (list(backend.objects.values()), backend.faults["read"]) == ([NAME], [])
+
+
+def probe(folder, backend, name, server):
+    with create_fence(folder, server, backend, server.undo) as fence:
+        probed = fence.verb("probe", server.tool, json.dumps(server.arguments), "--read", READS[name], "--apply")
+    print(probed.stdout, probed.stderr)
+    assert backend.objects == {}
+    return probed.returncode, " ".join(probed.stdout.split())
+
+
+@pytest.mark.rotating(one_in=3)
+@pytest.mark.parametrize("name", WITH_UNDO)
+def test_the_probe_passes_the_manual_s_config(tmp_path, backend, name):
+    code, report = probe(tmp_path, backend, name, SERVERS[name])
+    assert code == 0
+    assert "network-faults" in report.partition("passed:")[2].partition("not run:")[0]
+
+
+@pytest.mark.rotating(one_in=4)
+@pytest.mark.parametrize(
+    ("name", "changes", "finding"),
+    [
+        ("notion", {"server_keys": ""}, "counts as a success, but the effect is missing. Add failed = '^"),
+        ("notion", {"server_keys": 'env = { NO_PROXY = "*" }\n'}, "for a made-up object"),
+        ("openapi", {"server_keys": 'harmless = "request failed"\n'}, "counts as no effect, but can hide a write"),
+        (
+            "gitlab",
+            {"undo": SERVERS["gitlab"].undo.replace("404", "error")},
+            "counts as undone, but the effect remains",
+        ),
+    ],
+    ids=["success", "without-network", "hidden-write", "swallowing-undo"],
+)
+def test_the_probe_fails_a_config_that_misreads_errors(tmp_path, backend, name, changes, finding):
+    code, report = probe(tmp_path, backend, name, SERVERS[name]._replace(**changes))
+    assert code == 1
+    assert finding in report

@@ -27,7 +27,7 @@ undo_arguments = { name = "$.arguments.name", text = "$.before.text" }
 def test_a_late_call_is_left_standing_without_the_fence_alone(tmp_path: Path) -> None:
     with Fence(tmp_path, TOOLS) as fence:
         shown = run_verb("mcp", "probe", str(fence.config), "book", '{"seat": "12"}')
-        assert b"with --apply, book is called up to eight times" in shown.stdout
+        assert b"with --apply, book is called up to 11 times" in shown.stdout
         assert not fence.data.exists()
         fence.data.mkdir()
         fence.let("odd")  # a server that prints its log among its answers

@@ -361,14 +361,15 @@ def probe(
 ) -> None:
     """Try a tool's undo on your own server: make a late call without the fence and with it.
 
-    The command calls TOOL up to eight times and undoes each call. It reads the state before a call and after its undo,
+    The command calls TOOL up to 11 times and undoes each call. It reads the state before a call and after its undo,
     and compares. It tries a new object and an existing one. A wrong undo can damage the object, so name one that you
-    can spare. If FILE has no undo for TOOL, the command tries the guess of `mcp check`.
+    can spare. If FILE has no undo for TOOL, the command tries the guess of `mcp check`. Finally it makes the
+    server fail, and checks that the config recognizes the errors.
 
     Exit codes:
 
     - 0: each undo has run, and no reading shows a difference.
-    - 1: an undo is wrong or has failed, a guess is not verified, or the server failed.
+    - 1: an undo is wrong or has failed, an error is misread, a guess is not verified, or the server failed.
     """
     from epochfence.logger import WARNING, configure_logs
     from epochfence.mcp_proxy.authoring.probe import McpProbe
@@ -387,7 +388,7 @@ def probe(
     undo_probe = McpProbe(file, tool, tool_arguments, _print_probe_step, reads, ignore or ())
     if not apply:
         undo = undo_probe.describe_undo()
-        typer.echo(f"with --apply, {tool} is called up to eight times on the server of {file}, and undone by {undo}")
+        typer.echo(f"with --apply, {tool} is called up to 11 times on the server of {file}, and undone by {undo}")
         return
     typer.echo("Without the fence")
     try:
@@ -398,6 +399,7 @@ def probe(
             typer.echo("  the effect was LEFT STANDING, until the probe cleaned up")
         typer.echo("\nWith the fence")
         is_escalated = asyncio.run(undo_probe.run_fenced())
+        asyncio.run(undo_probe.run_with_errors())
     except WrongUndoError:
         typer.echo(f"\n{undo_probe.build_report()}")
         raise

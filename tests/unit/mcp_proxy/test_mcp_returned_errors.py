@@ -153,3 +153,14 @@ async def test_an_open_outcome_is_not_called_the_last_attempt(proxy, config):
     told = await client.call("put", **WRITE)
     assert "not known" in told
     assert "no attempt is left" not in told
+
+
+@with_proxy
+async def test_a_timeout_says_that_its_undo_spares_a_retry_and_it_does(proxy):
+    proxy.tools["put"] = writes_and_answers(text("done"), after_s=8)
+    client = await proxy.start(DELETE)
+    assert "The undo cannot harm a retry" in await client.call("put", **WRITE)
+    del proxy.tools["put"]
+    assert await client.call("put", **WRITE) == "done"
+    await asyncio.sleep(60)
+    assert proxy.store == {"k": "v"}

@@ -15,6 +15,10 @@ _FIXES = {
         'old state with `before`, and delete only a new thing with undo_new. Or use in_doubt = "finish".'
     ),
     ProbeCheck.UNDO_LATE_EFFECT: "The undo also runs before the effect: name the server's 'not found' in `absent`.",
+    ProbeCheck.NETWORK_FAULTS: (
+        "Match the errors that have no isError with `failed`, and only true refusals with `harmless`. If a failure "
+        "reads exactly like a success, the server must be corrected."
+    ),
 }
 
 

@@ -1,10 +1,11 @@
 """`epochfence mcp probe`: tests a tool's undo by making a late call to the user's real server.
 
 The request is delayed until the client has timed out, as on a slow network, and only then reaches the server. There are
-two phases:
+three phases:
 
 1. `run_unfenced` shows the late effect, while `UndoTrial` checks that the undo restores the server's state.
 2. `run_fenced` repeats the call through a `ProxyFence`, and checks that the fence undoes it.
+3. `run_with_errors` makes the server fail, while `ErrorTrial` checks how the config reads its answers.
 
 The undo under test, the *candidate*, is the configured one, or else a *guess* from the tools' names and schemas. If it
 works, its config keys are saved as a *proof*.
@@ -12,6 +13,7 @@ works, its config keys are saved as a *proof*.
 
 import asyncio
 import json
+import os
 import tempfile
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
@@ -25,6 +27,8 @@ from epochfence.clients.connections.interface import ListsCalls
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy.authoring.check import fetch_tools, open_session
 from epochfence.mcp_proxy.authoring.drafts import format_header
+from epochfence.mcp_proxy.authoring.error_trial import ErrorTrial, build_made_up_reads
+from epochfence.mcp_proxy.authoring.faulty_network import FaultyNetwork, has_http_proxy
 from epochfence.mcp_proxy.authoring.findings import ProbeRecorder
 from epochfence.mcp_proxy.authoring.probe_inputs import reject_deleting_read, warn, warn_of_invalid_arguments
 from epochfence.mcp_proxy.authoring.proofs import save_proof
@@ -41,7 +45,7 @@ from epochfence.mcp_proxy.authoring.undo_guessing import guess_undo
 from epochfence.mcp_proxy.authoring.undo_trial import UndoTrial, WrongUndoError, format_not_restored
 from epochfence.mcp_proxy.config import read_config
 from epochfence.mcp_proxy.fence.proxy_fence import ProxyFence
-from epochfence.mcp_proxy.fence.server_errors import get_error_text, had_no_effect
+from epochfence.mcp_proxy.fence.server_errors import apply_failed, get_error_text, had_no_effect
 from epochfence.mcp_proxy.fence.undo_plan import ToolRequest
 from epochfence.mcp_proxy.json_paths import get_result_text
 from epochfence.mcp_proxy.state_directory import DaemonFiles
@@ -142,7 +146,7 @@ class DelayingServer:
 
 
 class McpProbe:
-    """Probes one tool. Call `run_unfenced`, then `run_fenced`. `extra_reads` is --read, `ignored_tools` is --ignore."""
+    """Probes one tool. Run the phases in order. `extra_reads` is --read, `ignored_tools` is --ignore."""
 
     _trial: UndoTrial  # created by `run_unfenced`
 
@@ -315,7 +319,7 @@ class McpProbe:
             while not fence.is_idle:
                 await asyncio.sleep(_POLL_INTERVAL_S)
             config = self._trial.candidate.config
-            if server.late_response is None or had_no_effect(server.late_response, config):
+            if server.late_response is None or had_no_effect(apply_failed(server.late_response, config), config):
                 self._recorder.skip_reasons[ProbeCheck.UNDO_LATE_EFFECT] = "the server did not accept the late call"
             elif self._was_late_effect_seen:
                 self._recorder.exercised.add(ProbeCheck.UNDO_LATE_EFFECT)
@@ -337,9 +341,52 @@ class McpProbe:
         """The fence requests a new session only if the server has exited, which fails the probe."""
         raise EpochfenceError("the server disconnected during the probe. Check it for leftover test data")
 
+    # ---- phase 3: with errors ----------------------------------------------------------------------------------------
+
+    async def run_with_errors(self) -> None:
+        """Raises WrongUndoError. A server that does not start behind an HTTP proxy only skips the check."""
+        if self._recorder.results.findings:
+            return
+        check = ProbeCheck.NETWORK_FAULTS
+        obstacle = self._find_network_obstacle()
+        self._recorder.skip_reasons[check] = obstacle or "no write of the server went through HTTP_PROXY"
+        network = FaultyNetwork()
+        try:
+            async with (
+                network.listen() as variables,
+                self._open_session(env={} if obstacle else variables) as (session, server),
+            ):
+                with self._recorder.checking(check):
+                    await self._run_error_trial(session, server, None if obstacle else network)
+        except EpochfenceError as error:
+            if isinstance(error, WrongUndoError) or self.open_calls:
+                raise
+            self._recorder.skip_reasons[check] = str(error)
+
+    def _find_network_obstacle(self) -> str | None:
+        if self._config.server.command is None:
+            return "the probe cannot break the requests of a remote server"
+        if has_http_proxy(os.environ | self._config.server.env):
+            return "the server already has an HTTP proxy"
+        return None if self.is_proven else "no reading shows the effect: use --read"
+
+    async def _run_error_trial(self, session: Session, server: DelayingServer, network: FaultyNetwork | None) -> None:
+        tools = await fetch_tools(session, self._path)
+        reads = [read for read in self._register_reads(server) if format_request(read) in self._trial.changed_reads]
+        made_up_reads = build_made_up_reads(tool for name, tool in tools.items() if name not in self._ignored_tools)
+        server.reads += made_up_reads
+        report_step = partial(self._report_step, "probe")
+        trial = ErrorTrial(session, self._call, self._trial.candidate.config, self._recorder, report_step)
+        if network is not None:
+            await trial.break_requests(network, reads)
+        await trial.read_missing_objects(made_up_reads)
+
     @asynccontextmanager
     async def _open_session(
-        self, fence: SessionFence | None = None, send_to_client: Callable[[bytes], Awaitable[None]] | None = None
+        self,
+        fence: SessionFence | None = None,
+        send_to_client: Callable[[bytes], Awaitable[None]] | None = None,
+        env: dict[str, str] | None = None,
     ) -> AsyncIterator[tuple[Session, DelayingServer]]:
         """Start a phase: launch the server behind a `DelayingServer`, and reset the steps and their clock."""
 
@@ -347,7 +394,9 @@ class McpProbe:
             self._servers.append(DelayingServer(server, self._tool, self._report_step))
             return self._servers[-1]
 
-        async with open_session(self._config, wrap_server, fence, send_to_client) as session:
+        server_config = self._config.server.model_copy(update={"env": self._config.server.env | (env or {})})
+        config = self._config.model_copy(update={"server": server_config})
+        async with open_session(config, wrap_server, fence, send_to_client) as session:
             self._phase_started_s = time.monotonic()
             self._recorder.steps.clear()
             yield session, self._servers[-1]
@@ -355,7 +404,7 @@ class McpProbe:
     # ---- results -----------------------------------------------------------------------------------------------------
 
     def build_report(self) -> ProbeReport:
-        """Return the result of each check. Valid after both phases, or after a WrongUndoError."""
+        """Return the result of each check. Valid after all phases, or after a WrongUndoError."""
         results = self._recorder.results
         config = self._trial.candidate.config
         write_tools = (self._tool, config.undo, config.undo_new)  # an undo may call the tool itself with the old value
@@ -365,7 +414,7 @@ class McpProbe:
 
     @property
     def is_proven(self) -> bool:
-        """Whether a read showed the effect appear and disappear. Valid after both phases."""
+        """Whether a read showed the effect appear and disappear. Valid after all phases."""
         return ProbeCheck.UNDO_WITH_ANSWER in self._recorder.exercised and not self._recorder.results.incomplete
 
     @property

@@ -31,7 +31,13 @@ from epochfence.mcp_proxy.authoring.trial_config import UNDO_NEW_KEYS, WRITE_BAC
 from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess
 from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.fence import not_found_patterns, undo_plan
-from epochfence.mcp_proxy.fence.server_errors import apply_failed, get_error_text, had_no_effect
+from epochfence.mcp_proxy.fence.server_errors import (
+    apply_failed,
+    find_undeclared_error,
+    get_error_text,
+    had_no_effect,
+    suggest_failed,
+)
 from epochfence.mcp_proxy.fence.undo_plan import CallValues, NeedsPersonError, ToolRequest, get_undo_error, was_absent
 from epochfence.mcp_proxy.json_paths import MISSING, fill_template, is_optional, iter_paths, parse_path, uses_root
 from epochfence.mcp_proxy.transport.messages import ServerResponse
@@ -214,6 +220,7 @@ class UndoTrial:
         values["result"] = response.result
         self.changed_reads = {key for key in old_state if old_state[key] != new_state[key]}
         has_changed = bool(self.changed_reads)
+        self._reject_undeclared_error(response, has_changed=has_changed)
         if problem := _describe_preexisting_target(self.candidate.config, values, old_state, new_state):
             advice = self._manual_undo_advice if has_changed else "The call changed nothing"
             raise WrongUndoError(f"the undo is WRONG: {problem}. It was not sent. {advice}")
@@ -236,6 +243,15 @@ class UndoTrial:
             if not is_already_undone:
                 await self._undo_first_call(values, reads, old_state)
             self._recorder.calls_not_undone.clear()
+
+    def _reject_undeclared_error(self, response: ServerResponse, *, has_changed: bool) -> None:
+        config = self.candidate.config
+        if has_changed or config.failed or had_no_effect(response, config) or not find_undeclared_error(response):
+            return
+        raise WrongUndoError(
+            f"{self._tool_name} answers {server_state.get_response_text(response)!r:.200}. This counts as a success, "
+            f"but no reading shows an effect. Add {suggest_failed(response)} to [server]"
+        )
 
     async def _stop_if_object_may_be_older(
         self, values: CallValues, reads: list[ToolRequest], state: ServerState
