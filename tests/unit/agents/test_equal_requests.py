@@ -3,14 +3,16 @@
 import asyncio
 import hashlib
 import io
+from dataclasses import dataclass
 from datetime import datetime
 from decimal import Decimal
 from functools import partial
 from itertools import count, pairwise
+from typing import Annotated
 from uuid import UUID, uuid4
 
 import pytest
-from pydantic import BaseModel, Field, SecretStr, model_validator
+from pydantic import BaseModel, Field, PlainSerializer, SecretStr, model_validator
 from structlog.testing import capture_logs
 
 from epochfence.agents import Fence, NotDone, ToolChangedError, fenced
@@ -145,6 +147,37 @@ async def test_a_validator_does_not_change_the_history(shop):
         loop = ToolLoop(fence, "a", [{"role": "user", "content": "Please"}], [pay])
         assert await loop.call("pay", sent, response_id="1", tool_call_id="1") == "payment 1"
     assert sent["order"] == {"item": "tea"}
+
+
+class PrivatePin(BaseModel):
+    _pin: str = ""
+
+    @model_validator(mode="wrap")
+    @classmethod
+    def keep_pin(cls, data, handler):
+        order = handler(data)
+        order._pin = data.get("pin", "")
+        return order
+
+
+class MaskedPin(BaseModel):
+    pin: Annotated[str, PlainSerializer(lambda _: "xxxx")]
+
+
+@dataclass
+class AnnotatedPin:
+    pin: Annotated[str, Field(exclude=True)]
+
+
+@pytest.mark.parametrize("annotation", [PrivatePin, MaskedPin, AnnotatedPin])
+@scene
+async def test_a_value_that_its_class_does_not_dump_still_counts(shop, annotation):
+    fence = await shop.open(pay := Till().tool(annotation))
+    answers = [await on_loop(fence, pay, request, "a", "1") for request in [TEA, OTHER_PIN] * 2]
+    assert answers == ["payment 1", "payment 2"] * 2
+    if annotation is not PrivatePin:  # a step has no JSON that would show it
+        with fence.step("b", step=1, tool_call_id="1"):
+            assert [await pay(7, annotation(pin=pin)) for pin in ("1111", "2222")] == ["payment 3", "payment 4"]
 
 
 @scene

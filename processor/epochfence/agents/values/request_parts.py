@@ -51,6 +51,9 @@ class RequestParts:
         if is_added and is_unlogged and not self._has_aliases:
             return  # an access token may change with each attempt
         self._values[name] = copied
+        # What the model sent may have ended up where the copy does not reach, such as in a private attribute.
+        if copier.is_incomplete and (lost := _find_lost_texts((self._sent or {}).get(name), list_texts(copied))):
+            self._values[name] = [copied, copier.copy_hidden(lost)]
         self._field_defaults += copier.fixed_defaults
         if copier.hidden:
             self.hidden[name] = copier.hidden
@@ -88,13 +91,15 @@ class RequestParts:
     def find_hidden_texts(self, sent: Any) -> frozenset[str]:
         """Return what the log does not show of a model's JSON. A validator may have dropped or hashed a password."""
         hidden_texts = _list_hidden_texts(self.hidden)
-        received_texts = list_texts(self._values)
-        changed = list_texts(sent) - received_texts
-        if changed:
-            shown = set(map(_normalize, received_texts - hidden_texts))
-            changed = {text for text in changed if _normalize(text) not in shown}
-        unchanged = hidden_texts & list_texts(sent, with_keys=True) if hidden_texts else hidden_texts
-        return unchanged | changed
+        lost = _find_lost_texts(sent, list_texts(self._values) - hidden_texts)
+        hidden_and_sent = hidden_texts & list_texts(sent, with_keys=True) if hidden_texts else hidden_texts
+        return hidden_and_sent | lost
+
+
+def _find_lost_texts(sent: Any, shown_texts: set[str]) -> set[str]:
+    changed = list_texts(sent) - shown_texts
+    normalized = set(map(_normalize, shown_texts)) if changed else set()
+    return {text for text in changed if _normalize(text) not in normalized}
 
 
 def _list_hidden_texts(hidden: Mapping[str, Any]) -> frozenset[str]:

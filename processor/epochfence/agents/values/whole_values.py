@@ -45,6 +45,8 @@ class ValueCopier:
         self.has_hidden_fields = False
         """Whether there is a place for a hidden value, even if it holds only its default."""
         self.has_generated_hidden_values = False
+        self.is_incomplete = False
+        """Whether a copy lacks private attributes, or an object without a value."""
 
     def copy(self, value: Any, path: _Path = ()) -> Any:
         """Copy a logged value. If its fields cannot be read, its own serializer describes it."""
@@ -62,6 +64,7 @@ class ValueCopier:
             copied = ValueCopier(is_from_model=self._is_from_model)._copy(value, path)
         except (_OpaqueError, RecursionError):
             copied = OPAQUE
+            self.is_incomplete = True
         if copied is not None and copied is not OPAQUE:
             self.hidden.append(copied)
         return copied
@@ -121,6 +124,7 @@ class ValueCopier:
                 except _OpaqueError:
                     needs_dump = True
         if needs_dump:  # only the class's own serializer can describe the rest
+            self.is_incomplete = True
             copied["@dump"] = _dump_or_raise(value)
         return {f"@{cls.__name__}": copied}
 
