@@ -62,6 +62,28 @@ async def test_after_a_resend_its_key_has_that_result_for_everybody(shop):
     assert (len(backend.sent), len(shop.for_a_person())) == (2, 1)
 
 
+@with_and_without_key
+@scene
+async def test_a_rollback_that_cannot_undo_the_call_leaves_the_first_repeat_safe(shop, key):
+    backend = Backend(["write", 503])
+    ask = await open_chat(shop, backend, key=key)
+    await ask(1)
+    await (await shop.open(backend.tool(**MAIL, key=key))).rollback("chat")
+    await asyncio.sleep(100)
+    assert (CHECK in await ask(2), len(backend.sent)) == (True, 1)
+    assert await ask(3) == "booked"
+
+
+@scene
+async def test_a_restored_call_does_not_promise_a_repeat_that_is_used_up(shop):
+    backend = Backend(["write", 503])
+    ask = await open_chat(shop, backend)
+    await ask(1)
+    await ask(2)
+    missed = await (await shop.open(backend.tool(**MAIL))).missed("chat", is_known=lambda *_: False)
+    assert "if a check shows" in str(missed.calls[0].error)
+
+
 @scene
 async def test_nothing_is_resent_by_default(shop):
     backend = Backend([503])
@@ -77,7 +99,7 @@ async def test_nothing_is_resent_by_default(shop):
 async def test_replays_and_the_calls_of_one_reply_count_once(shop, key):
     backend = Backend([503], [1.0, "write"])
     ask, other = await open_chat(shop, backend, key=key), await open_chat(shop, backend, key=key)
-    for reply, expected, sent in [(1, REPEAT, 1), (2, CHECK, 1), (1, REPEAT, 1)]:
+    for reply, expected, sent in [(1, REPEAT, 1), (2, CHECK, 1), (1, CHECK, 1)]:
         for heard in (await ask(reply), await other(reply), await ask(reply, f"b{now()}")):
             assert (expected in heard, len(backend.sent)) == (True, sent)
         await asyncio.sleep(100)

@@ -55,6 +55,9 @@ TRANSIENT = [
     "Issue deletion failed: Server disconnected without sending a response.",
     "GitLab API error: 429 Too Many Requests",
     "Rate limit exceeded",
+    {"error": "Client error '401 Unauthorized' for url 'http://shop.example/1'"},
+    "Error: 403 Client Error: Forbidden for url: http://shop.example/1",
+    "Failed to delete the page. Please try again later",
     "502 Server Error: Bad Gateway for url: http://shop.example/not_found",
     b"Error: status code 507",
     # `return str(error)`

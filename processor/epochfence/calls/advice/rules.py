@@ -125,7 +125,8 @@ def choose_advice(state: AbortedState, inputs: AdviceInputs) -> Advice:
         return Advice.CHECK_NOW
     may_be_retried = effect is ReportedEffect.UNDER_WAY and not inputs.has_used_all_attempts
     if inputs.allows_resend and not is_unwanted and not may_be_retried and effect is not ReportedEffect.KEPT:
-        return Advice.REPEAT_BEFORE_CHECK
+        # A note or a restored call cannot promise a safe repeat: a reply that was lost may have used it up.
+        return Advice.REPEAT_BEFORE_CHECK if inputs.deduplicates_repeats else Advice.CHECK_FIRST
     if is_unwanted or inputs.has_used_all_attempts:
         return Advice.DO_NOT_REPEAT
     if not inputs.deduplicates_repeats:

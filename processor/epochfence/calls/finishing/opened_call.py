@@ -116,4 +116,6 @@ class OpenedCall:
 
 
 def to_recovery_options(tool: Tool) -> RecoveryOptions:
-    return RecoveryOptions(tool.idempotent, tool.lookup is not None, tool.undo is not None, tool.settle_ms)
+    return RecoveryOptions(
+        tool.idempotent, tool.lookup is not None, tool.undo is not None, tool.settle_ms, tool.allows_resend
+    )

@@ -29,8 +29,9 @@ class ResendOffers:
             self._first_number_by_reply.setdefault(entry.resend_offered_in, record.number)
             self.offer_number_by_call.setdefault(entry.call_id, record.number)
 
-    def has_made_call(self, reply_id: str, call_id: str) -> bool:
-        return self._first_reply_by_call.get(call_id) == reply_id
+    def may_offer(self, reply_id: str, call_id: str) -> bool:
+        """The reply that made the call gets no offer of its own, but its replay must learn of an existing one."""
+        return call_id in self.offer_number_by_call or self._first_reply_by_call.get(call_id) != reply_id
 
     def follows_offer(self, reply_id: str | None, call_id: str) -> bool:
         if reply_id is None or call_id not in self.offer_number_by_call:

@@ -87,17 +87,17 @@ class RetryLoop:
     async def join(self) -> RunOutcome:
         """Wait for a call that another caller opened."""
         await self._launcher.join_existing_call()
-        self._wants_resend = await self._is_repeat_from_later_reply()
+        self._wants_resend = await self._may_get_resend_offer()
         call_log = self._call.call_log
         query = build_state_query(self.execution.call_id, call_log.source, call_log.connection.now_ms())
         return await self.wait(require_known(await self._subscription.submit(query, call_log.answer_timeout_ms)))
 
-    async def _is_repeat_from_later_reply(self) -> bool:
+    async def _may_get_resend_offer(self) -> bool:
         request = self.caller.request
         if request.reply_id is None or request.conversation is None:
             return False
         offers = await self._services.duplicate_calls.fetch_resend_offers(request.conversation)
-        return not offers.has_made_call(request.reply_id, self.execution.call_id)
+        return offers.may_offer(request.reply_id, self.execution.call_id)
 
     async def wait(self, state: CallState) -> RunOutcome:
         """Return the call's final state, or its current one once this caller can do nothing more."""

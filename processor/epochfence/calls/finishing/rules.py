@@ -24,6 +24,7 @@ class RecoveryOptions(NamedTuple):
     has_lookup: bool
     has_undo: bool
     settle_ms: int
+    allows_resend: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,6 +168,8 @@ def reserved_until_ms(options: RecoveryOptions, backoff_until_ms: int) -> int:
 
 
 def effect_may_remain(options: RecoveryOptions, outcome: AttemptOutcome | None) -> bool:
+    if outcome is AttemptOutcome.ROLLED_BACK:  # an equal call is then new, unless the model was told that it only waits
+        return options.allows_resend and not options.has_undo
     return outcome in (None, AttemptOutcome.KEPT) or (outcome is AttemptOutcome.UNKNOWN and not options.has_undo)
 
 
@@ -178,7 +181,9 @@ def needs_resend(options: RecoveryOptions, outcome: AttemptOutcome | None, *, ha
 
 def is_ready_for_resend(options: RecoveryOptions, inputs: RecoveryInputs) -> bool:
     """Whether a check of the backend is conclusive for an escalated call: nothing runs, and no request can land."""
-    is_in_doubt = inputs.attempts.outcome in (None, AttemptOutcome.UNKNOWN) and not inputs.has_result
+    outcome = inputs.attempts.outcome
+    is_kept = outcome is AttemptOutcome.KEPT or (outcome is None and inputs.has_result)
+    is_in_doubt = effect_may_remain(options, outcome) and not is_kept
     return is_in_doubt and not inputs.is_running_locally and inputs.now_ms >= resend_at_ms(options, inputs.attempts)
 
 

@@ -4,6 +4,7 @@
     timeout, or an empty reason    yes                          yes
     broken connection, 5xx         yes                          yes
     no connection, rate limit      no                           yes
+    401, 403                       no                           yes, with new credentials
     not found, already exists      no                           no
 
 Words are only a heuristic, so a match may make an outcome unknown, but never proves one. URLs and text echoed from the
@@ -59,7 +60,8 @@ _SERVER_ERROR = re.compile(
     re.IGNORECASE,
 )
 _RATE_LIMIT = re.compile(
-    r"\brate[ _-]?limit|\btoo[ _]?many[ _]?(requests|429 error)|\bthrottl(ed|ing)|\bdatabase is (locked|busy)\b",
+    r"\brate[ _-]?limit|\btoo[ _]?many[ _]?(requests|429 error)|\bthrottl(ed|ing)|\bdatabase is (locked|busy)\b"
+    r"|\btry again later\b",
     re.IGNORECASE,
 )
 _NOT_FOUND = re.compile(
@@ -99,7 +101,7 @@ _LABELLED_STATUS = re.compile(
 _BARE_STATUS = re.compile(
     # "Failed to delete: 502" and "API error (502)", but not "Error: 500 rows are locked" or "no seat 503".
     r"(?:^|: |(?i:\b(?:error|failed|failed with|returned|responded with)) ?['(\[]?)"
-    r"(408|429|50[0-4]|52\d)(?![\w-]|[.,]\d| (?!null\b|from\b)[a-z])",
+    r"(40[138]|429|50[0-4]|52\d)(?![\w-]|[.,]\d| (?!null\b|from\b)[a-z])",
     re.MULTILINE,
 )
 _URL = re.compile(r"\b[a-z]{2,12}://[^\s'\"]+|\burl: /\S*", re.IGNORECASE)
@@ -140,7 +142,7 @@ def reports_transient_cause(error: str, arguments: Any = None) -> bool:
         return False
     if _EMPTY_REASON.fullmatch(own_words) or _NO_CONNECTION.search(own_words) or _RATE_LIMIT.search(own_words):
         return True
-    return 429 in _find_statuses(own_words, arguments) or reports_doubt(error, arguments)
+    return bool({401, 403, 429} & _find_statuses(own_words, arguments)) or reports_doubt(error, arguments)
 
 
 def reports_not_found(error: str, arguments: Any = None) -> bool:
