@@ -22,7 +22,7 @@ from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS, read_summaries
 from epochfence.audit.time_ranges import TimeRange, fetch_offset_bounds
 from epochfence.errors import AccessError
 from epochfence.log.interface import LiveHistory, SearchableHistory
-from epochfence.protocol.conventions.relations import get_conversation, is_undo, to_undo_id
+from epochfence.protocol.conventions.relations import KEY_LABEL, get_conversation, is_undo, to_undo_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import ToolCall
 from epochfence.stories import State
@@ -41,7 +41,7 @@ class _Request(NamedTuple):
     """Calls that share one of these are equal."""
 
     tool: str
-    conversation: str | None
+    scope: str | None  # the key, which spans conversations, or else the conversation
     identity: str
 
 
@@ -149,5 +149,5 @@ def _to_ref(summary: CallSummary) -> _CallRef:
 
 
 def _list_requests(call: ToolCall | CallSummary) -> set[_Request]:
-    conversation = get_conversation(call.call_id, call.labels)
-    return {_Request(call.tool, conversation, identity) for identity in list_request_identities(call.arguments)}
+    scope = call.labels.get(KEY_LABEL) or get_conversation(call.call_id, call.labels)
+    return {_Request(call.tool, scope, identity) for identity in list_request_identities(call.arguments)}

@@ -54,16 +54,27 @@ def decode_call_arguments(body: bytes | None) -> Any:
 def list_request_identities(body: bytes | None) -> set[str]:
     """Return texts of which equal calls of one tool share one. There are none if the log cannot prove equality."""
     request = parse_request(body)
-    if request.digests:
-        return set(request.global_digests)
+    identities = set(request.global_digests)
     if not body or _PROXY_STUB_KEY in body or (_MASK in body and not request.hidden):
-        return set()
+        return identities
     value = decode_body(body)
     if _is_proxy_envelope(value):  # its other fields differ for each call
-        value = [value.get("environment"), value["arguments"], request.hidden]
-    elif not isinstance(value, dict) or "@types" not in value:  # a planner's call is identified by its id alone
-        return set()
-    return {json.dumps(value, sort_keys=True)}
+        return {json.dumps([value.get("environment"), value["arguments"], request.hidden], sort_keys=True)}
+    if not isinstance(value, dict) or not isinstance(value.get("@types"), dict):
+        return set()  # a planner's call is identified by its id alone
+    kinds = value["@types"].get("@kinds")
+    if identities and (request.hidden or kinds):  # the log may show only a part of its values
+        return identities
+    received = _get_logged_defaults(value["@types"]) | value | {"@types": kinds, "@asked": None}
+    return identities | {json.dumps(received, sort_keys=True)}
+
+
+def _get_logged_defaults(types: dict[str, Any]) -> dict[str, Any]:
+    """Each default is stored as a list that begins with its JSON."""
+    defaults = types.get("@defaults")
+    if not isinstance(defaults, dict):
+        return {}
+    return {name: stored[0] for name, stored in defaults.items() if isinstance(stored, list) and stored}
 
 
 def is_proxied(view: CallView) -> bool:

@@ -3,10 +3,13 @@
 import asyncio
 import json
 from contextlib import suppress
+from uuid import UUID, uuid4
 
 import pytest
+from pydantic import BaseModel, Field, SecretStr
 
 from epochfence.agents import Fence, NotDone, fenced
+from epochfence.agents.loop import ToolLoop
 from epochfence.audit.console.dashboard import LogFollower
 from epochfence.audit.console.pages import PageRenderer
 from epochfence.audit.erasure import ErasedLogView
@@ -89,6 +92,50 @@ def test_a_repeat_that_did_not_run_is_no_successor():
 def test_a_resend_is_the_successor_and_the_repeat_before_it_is_not():
     log = send_mails(lost("a"), sent("a"), sent("a"), in_doubt="finish", allow_resend=True)
     assert [call.successor for call in find_escalated(log)] == ["step/chat/2/a/0"]
+
+
+@pytest.mark.parametrize("conversation", ["chat", "other"])
+def test_a_resend_under_a_key_is_the_successor_in_any_conversation(conversation):
+    repeat = sent("a", conversation=conversation)
+    log = send_mails(lost("a"), repeat, repeat, repeat, in_doubt="finish", allow_resend=True, key="to")
+    [resend] = find_calls(log, call_filter=OutcomeFilter(state=State.DONE)).summaries
+    assert [call.successor for call in find_escalated(log)] == [resend.call_id]
+
+
+class Letter(BaseModel):
+    pin: SecretStr
+    note: str = Field("", exclude=True)
+    id: UUID = Field(default_factory=uuid4)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "is_equal"),
+    [
+        ({"letter": {"pin": "1234"}}, {"letter": {"pin": "1234"}}, True),
+        ({"letter": {"pin": "1234"}}, {"letter": {"pin": "9876"}}, False),
+        ({"letter": {"pin": "1234", "note": "a"}}, {"letter": {"pin": "1234", "note": "b"}}, False),
+        ({}, {"copies": 1}, True),
+        ({"copies": 2}, {"copies": "2"}, True),
+    ],
+    ids=["a generated id", "another nested secret", "another excluded field", "a default", "a converted value"],
+)
+@scene
+async def test_the_audit_and_the_fence_agree_on_which_calls_of_a_model_are_equal(shop, first, second, is_equal):
+    errors = [ConnectionResetError()]
+
+    @fenced(undo=None, in_doubt="finish", allow_resend=True)
+    async def post(letter: Letter | None = None, copies: int = 1) -> str:
+        if errors:
+            raise errors.pop()
+        return "posted"
+
+    loop = ToolLoop(await shop.open(post), "chat", [{"role": "user", "content": "Post it."}], {"post": post})
+    results = []
+    for number, arguments in enumerate([first, second, second]):
+        results.append(await loop.call("post", arguments, response_id=str(number), tool_call_id=str(number)))
+        await asyncio.sleep(60)
+    assert results.index("posted") == (2 if is_equal else 1)
+    assert [call.successor is not None for call in find_escalated(shop.cluster)] == [is_equal]
 
 
 def test_two_calls_of_a_planner_are_two_requests():
