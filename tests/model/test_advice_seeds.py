@@ -10,7 +10,7 @@ from tests.support.black_box.obedient import CHECK, OTHER_WAY, RESEND, SAME_CALL
 
 
 def test_following_the_advice_neither_doubles_nor_loses_an_effect():
-    scenarios = {seed: play_obedient(seed) for seed in (*range(30), 32, 133, 292, 375)}
+    scenarios = {seed: play_obedient(seed) for seed in (*range(30), 32, 133, 292, 375, 582)}
     assert {seed: scenario.faults for seed, scenario in scenarios.items() if scenario.faults} == {}
     retries = sum((scenario.retries for scenario in scenarios.values()), Counter())
     assert set(retries) == {SAME_CALL, OTHER_WAY, CHECK, RESEND}
@@ -34,7 +34,7 @@ def test_the_judge_notices_unsafe_advice(function, result, first_seed):
     ("rule", "result", "kind", "first_seed"),
     [
         ("rules.resend_at_ms", 0, "doubled on advice", 292),
-        ("duplicate_index.DuplicateIndex.find_resend", None, "a promised resend was not sent", 32),
+        ("duplicate_calls.DuplicateDetector.is_ready_for_resend", False, "a promised resend was not sent", 32),
     ],
 )
 def test_each_rule_for_resending_is_needed(rule, result, kind, first_seed):

@@ -148,6 +148,8 @@ def test_the_fenced_loop_has_the_options_that_the_guide_recommends() -> None:
 
 
 def test_the_proxy_has_patterns_only_for_returned_errors_as_its_guide_recommends() -> None:
+    guide = (GUIDES / "mcp.md").read_text("utf-8")
+    assert all(re.search(f"`{key}`|{key} = ", guide) for key in ("failed", "harmless"))
     tools = collect_tools(list(TASKS.values()))
     tables = tomllib.loads(build_config(["server"], tools, 4))["tools"]
     for tool in tools:

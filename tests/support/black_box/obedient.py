@@ -36,7 +36,7 @@ class ObedientScenario(Scenario):
         if plan.seed % 5 == 0 and not plan.tools[0].key:  # a tool that the model may check itself is rarely drawn
             plan.tools[0] = plan.tools[0]._replace(in_doubt="undo", idempotent=False, undo=False)
             plan.fault_rate = plan.fault_rate and 0.7
-        if plan.allows_resend and not plan.tools[0].key:
+        if plan.allows_resend:
             plan.tools[0] = plan.tools[0]._replace(in_doubt="finish", undo=False)
             plan.fault_rate = plan.fault_rate and 0.7
         self.retries = Counter()

@@ -114,7 +114,7 @@ class Plan:
         self.returns_errors = seed % 7 in (2, 3)
         """Whether tools, undos and lookups catch the backend's errors and return them. Lookups can then fail too."""
         self.allows_resend = seed % 5 == 2
-        """For each finishing tool without a key."""
+        """For each finishing tool."""
         self.has_operator = has_operator and not self.is_calm
         if self.has_operator:
             self._crowd()

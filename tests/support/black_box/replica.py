@@ -95,7 +95,7 @@ class Replica:
             no_effect=DeclinedError if options.refusal == "no_effect" else (),
             refused=(lambda answer: "declined" in answer) if options.refusal == "refused" else None,
             failed=is_error_result if self._plan.returns_errors else None,
-            allow_resend=self._plan.allows_resend and options.in_doubt == "finish" and not options.key,
+            allow_resend=self._plan.allows_resend and options.in_doubt == "finish",
         )(tool)
 
     async def _work(self, job, options):
