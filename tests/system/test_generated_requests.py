@@ -18,6 +18,8 @@ from tests.support.requests.play import judge, play_in_two_processes
 SEEDS = range(18)  # each kind of field is the one that differs
 ADAPTERS = ["loop", "pydantic_ai", "langchain", "openai_agents", "mcp", "fastmcp", "google_adk"]
 
+pytestmark = pytest.mark.timeout(900)
+
 
 @pytest.fixture
 def find_faults(tmp_path):
