@@ -178,11 +178,13 @@ def test_a_client_that_hangs_up_has_cancelled_its_call(tmp_path: Path, token: di
     ],
     ids=["no server", "it ends", "a faulty config"],
 )
-def test_a_client_on_http_is_told_why_it_is_not_served(tmp_path: Path, config: str, why: str) -> None:
+def test_a_client_with_the_token_is_told_why_it_is_not_served(tmp_path: Path, config: str, why: str) -> None:
     headers, body = standing_alone("book", {"seat": "1"})
-    with listening(tmp_path) as (fence, url):
+    token = {"Authorization": "Bearer t0ken"}
+    headers |= token
+    with listening(tmp_path, EPOCHFENCE_MCP_TOKEN="t0ken") as (fence, url):
         fence.config.write_text(config)
-        accept = {"Accept": "application/json, text/event-stream"}
+        accept = {"Accept": "application/json, text/event-stream"} | token
         for answer in (
             httpx.post(url, json=GREETING, headers=accept, timeout=60),
             httpx.post(url, content=body, headers=headers, timeout=60),

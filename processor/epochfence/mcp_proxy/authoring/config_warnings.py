@@ -61,7 +61,7 @@ class ConfigWarnings:
             marker_file.parent.mkdir(exist_ok=True)
             marker_file.touch()
         message = f"no probe on this machine has tried the undo by {tool_config.undo}"
-        self._report(tool_name, [f"{message}. A wrong undo can destroy data. Try it with `epochfence mcp probe`"])
+        self._report(tool_name, [f"{message}. An unproven undo can destroy data. Try it with `epochfence mcp probe`"])
 
     def _report(self, tool_name: str, warnings: Iterable[str]) -> None:
         self._report_lines(f"[tools.{tool_name}]: {warning}" for warning in warnings)
