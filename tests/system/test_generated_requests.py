@@ -57,7 +57,7 @@ def test_also_across_a_rotation_of_the_digest_keys(find_faults):
 @pytest.mark.parametrize("adapter", ["loop", "pydantic_ai"])  # one compared the raw arguments, and one the validated
 def test_a_mixed_fleet_is_no_worse_than_one_of_0_7_1(find_faults, adapter, tmp_path):
     old, new = environment_of(unpack_commit(VERSION_0_7_1, tmp_path / "old")), environment()
-    seeds = SEEDS[1::2]
+    seeds = SEEDS[::2]
     released = find_faults(adapter, seeds, [old, old])
     assert {"doubled", "another's result"} <= {fault for _, fault in released}
 

@@ -16,6 +16,7 @@ from pydantic import BaseModel, Field, PlainSerializer, SecretStr, model_validat
 from structlog.testing import capture_logs
 
 from epochfence.agents import Fence, NotDone, ToolChangedError, fenced
+from epochfence.agents.adapter import CallIdentity, ModelCall
 from epochfence.agents.loop import ToolLoop
 from epochfence.errors import UsageError
 from epochfence.settings import load_settings
@@ -178,6 +179,31 @@ async def test_a_value_that_its_class_does_not_dump_still_counts(shop, annotatio
     if annotation is not PrivatePin:  # a step has no JSON that would show it
         with fence.step("b", step=1, tool_call_id="1"):
             assert [await pay(7, annotation(pin=pin)) for pin in ("1111", "2222")] == ["payment 3", "payment 4"]
+
+
+class Incomparable:
+    """Has no JSON, and its `==` has no truth value, like a data frame's."""
+
+    __hash__ = None
+
+    def __eq__(self, other):
+        return self
+
+    def __bool__(self):
+        raise ValueError
+
+
+@pytest.mark.parametrize("is_validated", [False, True])
+@scene
+async def test_an_object_among_an_adapters_arguments_does_not_hide_the_others(shop, is_validated):
+    fence = await shop.open(pay := Till().tool(object, unlogged="order"))
+    answers = []
+    for table in (7, 8, 7):
+        arguments = {"table": table, "order": Incomparable()}
+        sent = {"table": table, "order": [1]} if is_validated else None
+        call = ModelCall(partial(CallIdentity, "a", "1", "1"), "pay", "1", arguments, fence.tool_of(pay), sent=sent)
+        answers.append(await fence.around(call, partial(pay, **arguments)))
+    assert answers == ["payment 1", "payment 2", "payment 1"]
 
 
 @scene

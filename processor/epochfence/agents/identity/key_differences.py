@@ -92,7 +92,7 @@ def _find_generated_differences(arguments: CallArguments, names: list[str]) -> l
 
     No rule serves both, so each adapter does what it has always done: it refuses if it gets validated arguments.
     """
-    if names and arguments.sent != arguments.model_arguments:
+    if names and arguments.has_validated_input:
         return names
     if names or arguments.request_parts.has_generated_hidden_values:
         arguments.tool.warn_once(

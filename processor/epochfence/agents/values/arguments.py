@@ -88,6 +88,10 @@ class CallArguments:
         self.instance = instance
         self.model_arguments = model_arguments
         self.sent = sent
+        try:
+            self.has_validated_input = sent != model_arguments
+        except (ValueError, TypeError, RuntimeError):  # validation has made an array, whose `==` has no truth value
+            self.has_validated_input = True
         self.conversation = conversation
         self._identity_ignores_self = identity_ignores_self
         self._digest_keys = digest_keys
@@ -169,7 +173,7 @@ class CallArguments:
         The call then has the same bytes as on 0.7, whose replicas take over only a call with the same bytes.
         """
         stored, serializer = self.serialized, self._serializer
-        if self.sent != self.model_arguments or stored.verbatim_input_digest:
+        if self.has_validated_input or stored.verbatim_input_digest:
             return False  # validation, the framework or the application has changed or added something
         if not (stored.type_tags or stored.shapes or serializer.unlogged or self.tool.unlogged):
             return True  # plain JSON

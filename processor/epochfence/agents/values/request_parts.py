@@ -14,8 +14,12 @@ from datetime import datetime
 from typing import Any
 
 from epochfence.agents.tool_options import FencedTool
+from epochfence.agents.values.classes import JSON_SCALARS
+from epochfence.agents.values.context_parameters import is_context
 from epochfence.agents.values.whole_values import OPAQUE, ValueCopier, list_texts
 from epochfence.calls.equality import RequestPart
+
+_JSON_TYPES = (*JSON_SCALARS, dict, list)
 
 
 class RequestParts:
@@ -26,7 +30,7 @@ class RequestParts:
     ) -> None:
         self._tool = tool
         self._defaults = tool.parameters.whole_defaults
-        self._sent = None if sent is None else ValueCopier().copy(sent)
+        self._sent = None if sent is None else _copy_sent(tool, sent)
         self._values = dict(self._defaults)
         self._field_defaults: list[Any] = []
         self.hidden: dict[str, Any] = {}
@@ -35,7 +39,7 @@ class RequestParts:
         self.names_with_hidden_fields: set[str] = set()
         self.has_generated_hidden_values = False
         # With an alias, the names do not tell which parameters the model has set.
-        self._has_aliases = sent is not None and not sent.keys() <= received.keys()
+        self._has_aliases = self._sent is not None and not self._sent.keys() <= received.keys()
         for name, value in received.items():
             self._add(name, value, is_unlogged=name in unlogged)
 
@@ -94,6 +98,16 @@ class RequestParts:
         lost = _find_lost_texts(sent, list_texts(self._values) - hidden_texts)
         hidden_and_sent = hidden_texts & list_texts(sent, with_keys=True) if hidden_texts else hidden_texts
         return hidden_and_sent | lost
+
+
+def _copy_sent(tool: FencedTool, sent: Mapping[str, Any]) -> dict[str, Any]:
+    """Copy each argument by itself, since an adapter may have put objects among them that have no JSON."""
+    copier = ValueCopier()
+    return {
+        name: copier.copy(value)
+        for name, value in sent.items()
+        if name not in tool.contexts and (type(value) in _JSON_TYPES or not is_context(value))
+    }
 
 
 def _find_lost_texts(sent: Any, shown_texts: set[str]) -> set[str]:

@@ -55,6 +55,7 @@ class ValueCopier:
         try:
             return self._copy(value, path)
         except (_OpaqueError, RecursionError):
+            self.is_incomplete = True
             return _dump(value)
 
     def copy_hidden(self, value: Any, path: _Path = ()) -> Any:
