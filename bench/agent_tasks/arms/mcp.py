@@ -41,6 +41,8 @@ def build_config(command: list[str], tools: Sequence[Tool], timeout_s: float) ->
             lines.append(f'key = "$.arguments.{tool.key}"')
         if tool.finishes:
             lines += ['in_doubt = "finish"', f"max_timeout_s = {timeout_s}"]
+        if tool.key and tool.finishes and tool.recovery == "none":
+            lines.append("allow_resend = true")
         if tool.has_undo:
             lines += [f'undo = "{tool.cancel_name}"', f"undo_arguments = {{ {paths} }}"]
         if tool.recovery == "lookup":

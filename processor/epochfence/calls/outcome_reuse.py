@@ -80,10 +80,13 @@ class OutcomeReuse:
 
     async def _may_resend(self, state: Escalated) -> bool:
         request, detector = self._request, self._services.duplicate_calls
-        if request.conversation is None or self._wait_for_others.is_cancelled:
+        if self._wait_for_others.is_cancelled:
             return False
-        offers = await detector.fetch_resend_offers(request.conversation)
-        has_read_offer = offers.follows_offer(request.reply_id, state.call_id)
+        if request.conversation is None:
+            has_read_offer = request.has_read_resend_offer is not None and request.has_read_resend_offer(state.call_id)
+        else:
+            offers = await detector.fetch_resend_offers(request.conversation)
+            has_read_offer = offers.follows_offer(request.reply_id, state.call_id)
         return has_read_offer and await detector.is_ready_for_resend(state, request.tool)
 
     async def _try_accept_own_result(self, result: CallResult, *, has_hold: bool) -> bool:

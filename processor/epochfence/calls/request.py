@@ -78,6 +78,8 @@ class Request:
     """Names the model reply that made the request. Set only in a conversation, for a tool that `allows_resend`."""
     comparable: ComparableRequest | None = None
     """Without it, `arguments` are the whole request."""
+    has_read_resend_offer: Callable[[str], bool] | None = None
+    """Takes a call id. For a caller that has no conversation, and so tracks its offers itself."""
 
     def has_values_of(self, logged_arguments: bytes | None) -> bool:
         """Whether this request may run the tool for a call that was logged with those arguments."""

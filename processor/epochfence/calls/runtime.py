@@ -24,6 +24,7 @@ from epochfence.calls import conversation_calls, conversation_updates, conversat
 from epochfence.calls.advice.inputs import load_call_inputs
 from epochfence.calls.advice.rules import AbortedState
 from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import CallState
 from epochfence.calls.conversation_scan import IsMissing
 from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.calls.finishing.duplicate_calls import DuplicateDetector
@@ -280,6 +281,9 @@ class Calls:
         If its retention is not known yet, the first call with a key warns instead.
         """
         await self._requests.key_expiry_warning.fetch_and_check(self.log.connection)
+
+    async def is_ready_for_resend(self, state: CallState, tool: Tool) -> bool:
+        return await self._services.duplicate_calls.is_ready_for_resend(state, tool)
 
     def give_up(self, call_id: str) -> None:
         """Give up on an open call. It is aborted and undone in the background."""

@@ -161,6 +161,8 @@ class ToolConfig(_TomlTable):
 
     key: Annotated[str, AfterValidator(_validate_path)] | None = None
     """The idempotency key. A second call with the same key gets the result of the first."""
+    allow_resend: bool = False
+    """Whether a key whose call was escalated may run again (see `fence.resends`). A call without a key always may."""
     before: str | None = Field(default=None, min_length=1)
     """A tool that reads the data that this tool will overwrite."""
     before_arguments: ArgumentsTemplate = {}
@@ -219,6 +221,8 @@ class ToolConfig(_TomlTable):
         if uses_root(self.undo_arguments, "before") and self.before is None:
             fix = f"Set it to a read tool. {format_example('tools.NAME', 'before')}"
             raise ValueError(f"`undo_arguments` uses $.before, but `before` names no tool. {fix}")
+        if self.allow_resend and (self.in_doubt != "finish" or self.has_undo):
+            raise ValueError('`allow_resend` needs in_doubt = "finish" and no undo. Change those, or remove it')
         if self.max_timeout_s is not None and self.max_timeout_s < self.timeout_s:
             raise ValueError(f"`max_timeout_s` must be at least `timeout_s`, which is {self.timeout_s:g}")
         if uses_root(self.lookup_arguments, "result"):
@@ -233,6 +237,10 @@ class ToolConfig(_TomlTable):
     @property
     def has_undo(self) -> bool:
         return self.undo is not None or self.undo_new is not None
+
+    @property
+    def resends_key(self) -> bool:
+        return self.allow_resend and self.key is not None
 
     @property
     def takes_locks(self) -> bool:

@@ -63,6 +63,7 @@ KEYS_BY_TABLE = {
         "harmless": _HARMLESS,
         "doubtful": _DOUBTFUL,
         "key": KeyHelp('one path, or "$.arguments" for all arguments', '"$.arguments.order"', "idempotency dedupe"),
+        "allow_resend": KeyHelp("true or false. With true, a key that is in doubt can run again", "false"),
         "before": KeyHelp("the name of one read tool. Its arguments go in `before_arguments`", '"get_order"'),
         "before_arguments": _ARGUMENTS,
         "before_absent": KeyHelp(f"{_PATTERN} what `before` says of a missing object", '".*not found.*"'),

@@ -54,6 +54,7 @@ class TrackedOutcome:
     """This replica reported the call to a client, so it must also deliver any correction."""
     entry_number: int = 0
     """The position of its latest entry in the replicas' shared list, or a lower bound after a background write."""
+    ended_at_s: float | None = None  # when this replica first had an outcome for it
     outcome_ready: "asyncio.Future[None]" = field(default_factory=lambda: asyncio.get_running_loop().create_future())
 
     @property
@@ -74,6 +75,7 @@ class TrackedOutcome:
         self.status = status
         self.payload = payload
         if not self.outcome_ready.done():
+            self.ended_at_s = self.outcome_ready.get_loop().time()
             self.outcome_ready.set_result(None)
 
 

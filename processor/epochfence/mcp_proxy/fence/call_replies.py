@@ -46,6 +46,8 @@ def _build_retry_advice(call: ProxiedCall) -> AdviceInputs:
     )
     if call.is_idempotent and call.tool_config.key is None:  # the server deduplicates, so a retry is safe
         advice_inputs = replace(advice_inputs, deduplicates_repeats=True, reruns_if_no_effect=True)
+    if call.tool_config.resends_key:
+        advice_inputs = replace(advice_inputs, allows_resend=True)
     return advice_inputs
 
 

@@ -24,14 +24,16 @@ from epochfence.calls.finishing.remote_attempt import report_late_outcome
 from epochfence.calls.request import CallResult
 from epochfence.calls.run_state import ExecutionContext
 from epochfence.calls.runtime import CallRuntime
+from epochfence.clients import Committed
 from epochfence.clients.ledgers import LedgersUnavailableError
 from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.fence import runtime_mapping
 from epochfence.mcp_proxy.fence.bodies import BodyStore
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall, ToolError
-from epochfence.mcp_proxy.fence.finishing_call import has_fallen_back_to_undo
+from epochfence.mcp_proxy.fence.finishing_call import RunToCompletionCall, has_fallen_back_to_undo
 from epochfence.mcp_proxy.fence.keyed_calls import KeyedCalls, extract_key
 from epochfence.mcp_proxy.fence.request_digests import ProxiedRequest
+from epochfence.mcp_proxy.fence.resends import Resends
 from epochfence.mcp_proxy.fence.resources import compute_resource_names
 from epochfence.mcp_proxy.fence.undo_plan import CallValues, build_request_values
 from epochfence.mcp_proxy.fence.undo_tool_calls import McpUndoer, build_sender_fields
@@ -59,6 +61,7 @@ class CallSubmitter:
         self._on_tool_done = on_tool_done
         self._late_outcome_tasks = RunningTasks()
         self._keyed_calls = KeyedCalls(runtime, body_store)
+        self._resends = Resends(runtime)
         process_name = secrets.token_hex(4)
         self._tracking_ids = (f"{process_name}-{number}" for number in itertools.count())
 
@@ -87,11 +90,21 @@ class CallSubmitter:
     async def _submit(self, call: ProxiedCall, runtime_tool: Tool, body: CallValues, id_source: Identity) -> CallResult:
         request = await self._prepare_request(call, runtime_tool, body, id_source)
         try:
+            if call.tool_config.resends_key and isinstance(call, RunToCompletionCall):
+                return await self._run_or_offer_resend(call, request)
             return await self._run_when_free(call, request)
         except LedgersUnavailableError:  # an old log, which cannot store locks
             if call.tool_config.resource:  # the fallback cannot take the locks that the user configured
                 raise
         return await self._submit_to_old_log(call, request, runtime_tool, body)
+
+    async def _run_or_offer_resend(self, call: RunToCompletionCall, request: Request) -> CallResult:
+        request.has_read_resend_offer = partial(self._resends.has_read_offer, call)
+        call_result = await self._run_when_free(call, request)
+        if call.is_sent or isinstance(call_result.outcome, Committed):
+            return call_result
+        await self._resends.wait_and_offer(call, request.tool, call_result.outcome.call_id)
+        return await self._run_when_free(call, request) if call.needs_reply else call_result
 
     async def _prepare_request(
         self, call: ProxiedCall, runtime_tool: Tool, body: CallValues, id_source: Identity
@@ -166,7 +179,7 @@ class CallSubmitter:
         self, call: ProxiedCall, request: Request, runtime_tool: Tool, body: CallValues
     ) -> CallResult:
         """Until it is upgraded, a log stores no `resources` and no separate old state, and knows only "undo" mode."""
-        request.tool = replace(runtime_tool, in_doubt="undo")
+        request.tool = replace(runtime_tool, in_doubt="undo", allows_resend=False)
         request.resources = call.resources = []
         request.before = None
         # The runtime calls this once nothing blocks the call, and logs its result in place of `request.arguments`.

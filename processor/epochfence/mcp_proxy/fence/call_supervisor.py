@@ -178,7 +178,7 @@ def _encode_ambiguous_error(call: RunToCompletionCall) -> bytes:
     if call.response.is_declared_error:
         return call.encode_response({"result": call.response.result | {"isError": True}})
     if error := get_object(call.response.message, "error"):
-        doubt = model_messages.format_in_doubt_outcome(is_idempotent=call.is_idempotent)
+        doubt = model_messages.format_in_doubt_outcome(call.tool_config, is_idempotent=call.is_idempotent)
         message = f"{error.get('message')}\n[epochfence] This call {doubt}"
         return call.encode_response({"error": error | {"message": message}})
     return call.encode_server_response()

@@ -114,12 +114,13 @@ class DuplicateHandler:
         return EffectStatus.UNKNOWN if is_cancelled else original.status
 
     def _compare_with_original(self, call: RunToCompletionCall, original: TrackedOutcome) -> DuplicateComparison:
+        is_same_account = call.session.account.matches_digest(original.account_digest)
         return DuplicateComparison(
             self._get_status(original),
-            is_same_account=call.session.account.matches_digest(original.account_digest),
+            is_same_account=is_same_account,
             # With a deduplication key, an identical call is a retry whatever came in between.
             has_write_between=call.tool_config.key is None and self._writes.has_written_since(call.session, original),
-            is_idempotent=call.is_idempotent,
+            is_idempotent=call.is_idempotent or (call.tool_config.resends_key and is_same_account),  # its key decides
         )
 
     async def _wait_for_original(
@@ -163,12 +164,16 @@ class DuplicateHandler:
         self, duplicate: RunToCompletionCall, original: TrackedOutcome, comparison: DuplicateComparison
     ) -> None:
         """Reject this duplicate, but let the next one run. The outcome is never revealed to another account."""
-        outcome = describe_outcome(original, duplicate.session, self._read_body) if comparison.is_same_account else None
+        outcome = None
+        if comparison.is_same_account:
+            outcome = describe_outcome(original, duplicate.session, self._read_body, duplicate.tool_config)
         rejection = model_messages.format_ambiguous_duplicate(duplicate.name, original.age_s, outcome)
         # Delivering the outcome ends the undelivered state, so the next identical call matches nothing.
         if comparison.is_retry:  # rejected only because the outcome is unknown
             has_key = duplicate.tool_config.key is not None
-            message = model_messages.format_duplicate_in_doubt(duplicate.name, has_key=has_key)
+            elapsed_s = 0 if original.ended_at_s is None else max(duplicate.received_at_s - original.ended_at_s, 0)
+            left_s = duplicate.tool_config.timeout_s + duplicate.max_effect_delay_s - elapsed_s
+            message = model_messages.format_duplicate_in_doubt(duplicate.name, has_key=has_key, lands_within_s=left_s)
             self._reply_with_outcome(duplicate, original, message)
         elif comparison.is_same_account and original.status is not EffectStatus.RUNNING:
             self._reply_with_outcome(duplicate, original, rejection)

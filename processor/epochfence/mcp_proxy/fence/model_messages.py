@@ -5,10 +5,12 @@ return sentence fragments that complete "The earlier call ...".
 """
 
 import json
+import math
 from typing import Any
 
 from epochfence.calls.advice.rules import AbortedState, Advice, AdviceInputs
 from epochfence.calls.advice.texts import ADVICE, NO_FOLLOW_UP, describe_advice, describe_failure
+from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.fence.server_errors import MAX_EXCERPT_CHARS
 from epochfence.mcp_proxy.json_paths import get_result_text
 from epochfence.mcp_proxy.transport.messages import RpcMessage, build_response, to_line
@@ -56,16 +58,29 @@ def format_still_running(tool: str) -> str:
     return f"{tool} is still under way, and its outcome is not known yet. {_REPEAT_UNCHANGED} {NO_FOLLOW_UP}"
 
 
-def format_duplicate_in_doubt(tool: str, *, has_key: bool) -> str:
+def format_duplicate_in_doubt(tool: str, *, has_key: bool, lands_within_s: float) -> str:
     """Reject a repeat of a call with an unknown effect. A key stays in use until that call is resolved."""
     summary = f"{tool} was not run again: the server has not said whether an equal, earlier call took effect."
     if has_key:
         return f"{summary} {_DO_NOT_REPEAT}"
+    if lands_within_s > 0:
+        return (
+            f"{summary} It may still do so for another {math.ceil(lands_within_s)} s, so an earlier check can miss it. "
+            "Check for its effect after that. Only if it is still missing, or if the service rejects duplicates, "
+            "call the tool again, and that call will run."
+        )
     return (
         f"{summary} "
         "Check for its effect now, even if you have before, because it may come late. Only if it is still missing, "
         "or if the service rejects duplicates, call the tool again, and that call will run."
     )
+
+
+def format_resend_offer(tool: str, *, is_ready: bool) -> str:
+    summary = f"{tool} was not run again: it is not known whether an equal, earlier call took effect."
+    if is_ready:
+        return f"{summary} {ADVICE[Advice.CHECK_NOW]}"
+    return f"{summary} It is too early for a check. {_REPEAT_UNCHANGED} It waits on, and tells you when to check."
 
 
 def format_replay_notice(tool: str, *, is_same_client: bool) -> str:
@@ -99,8 +114,10 @@ def format_success_outcome(result: dict[str, Any]) -> str:
     return f"has succeeded, and its effect is kept, so it needs no retry. Its answer was: {text[:MAX_EXCERPT_CHARS]}"
 
 
-def format_in_doubt_outcome(*, is_idempotent: bool) -> str:
+def format_in_doubt_outcome(config: ToolConfig | None, *, is_idempotent: bool) -> str:
     advice = _REPEAT_UNCHANGED if is_idempotent else _CHECK_EFFECT_BEFORE_REPEATING
+    if config is not None and config.key is not None:  # the key stays in use, whatever a check shows
+        advice = ADVICE[Advice.REPEAT_BEFORE_CHECK] if config.allow_resend else _DO_NOT_REPEAT
     return f"is in doubt: the server has not said whether it took effect, and it may still do so. {advice}"
 
 

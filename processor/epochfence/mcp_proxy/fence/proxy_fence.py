@@ -109,7 +109,7 @@ class ProxyFence(SessionFence):
         self._in_flight: set[ProxiedCall] = set()  # submitted calls whose tools are running or may still start
 
         self._deliveries = DeliveryTracker()  # stores which outcomes are still owed to clients
-        self._reply_tracker = ReplyTracker(self._deliveries, self._read_body)
+        self._reply_tracker = ReplyTracker(self._deliveries, self._read_body, lambda: self.config)
         self._supervisor = CallSupervisor(self._deliveries, self._reply_tracker, self._read_body)
         self._order = CallOrder()
         self._prepare_locks: WeakKeyDictionary[Session, asyncio.Lock] = WeakKeyDictionary()

@@ -16,13 +16,14 @@ tell whether an identical call is a retry, it rejects the call once, and runs it
 """
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from weakref import WeakKeyDictionary, WeakSet, ref
 
 from epochfence.calls.finishing.client_retries import EffectStatus
 from epochfence.calls.finishing.deliveries import DeliveryTracker
 from epochfence.calls.finishing.outcome_watcher import DELIVERY_RETENTION_S, TrackedOutcome
+from epochfence.mcp_proxy.config import Config, ToolConfig
 from epochfence.mcp_proxy.fence import model_messages, result_notices
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall, ReadBody
 from epochfence.mcp_proxy.fence.runtime_mapping import strip_server_name
@@ -69,7 +70,7 @@ def _is_recipient(session: Session, outcome: TrackedOutcome) -> bool:
     return may_have_reconnected and session.account.matches_digest(outcome.account_digest)
 
 
-def describe_outcome(outcome: TrackedOutcome, session: Session, read_body: ReadBody) -> str:
+def describe_outcome(outcome: TrackedOutcome, session: Session, read_body: ReadBody, config: ToolConfig | None) -> str:
     if outcome.status is EffectStatus.SUCCEEDED:
         return model_messages.format_success_outcome(read_body(outcome.payload))
     if outcome.status is EffectStatus.FAILED:
@@ -78,7 +79,7 @@ def describe_outcome(outcome: TrackedOutcome, session: Session, read_body: ReadB
         return model_messages.RUNNING_OUTCOME
     listed_tool = session.tools.get(strip_server_name(outcome.tool))
     is_idempotent = listed_tool is not None and listed_tool.is_idempotent
-    return model_messages.format_in_doubt_outcome(is_idempotent=is_idempotent)
+    return model_messages.format_in_doubt_outcome(config, is_idempotent=is_idempotent)
 
 
 @dataclass
@@ -91,7 +92,8 @@ class _UnconfirmedNotice:
 
 
 class ReplyTracker:
-    def __init__(self, deliveries: DeliveryTracker, read_body: ReadBody) -> None:
+    def __init__(self, deliveries: DeliveryTracker, read_body: ReadBody, get_config: Callable[[], Config]) -> None:
+        self._get_config = get_config
         self._read_body = read_body
         self._deliveries = deliveries
         self._unconfirmed_notices: dict[TrackedOutcome, _UnconfirmedNotice] = {}
@@ -112,7 +114,8 @@ class ReplyTracker:
         notices = []
         for outcome in due_outcomes[:_MAX_NOTICES_PER_RESPONSE]:
             arguments = self._read_body(outcome.arguments).get("arguments")
-            text = describe_outcome(outcome, session, self._read_body)
+            config = self._get_config().tools.get(strip_server_name(outcome.tool))
+            text = describe_outcome(outcome, session, self._read_body, config)
             notices.append(model_messages.format_outcome_notice(strip_server_name(outcome.tool), arguments, text))
             self.record_sent(outcome, session, request_id, as_notice=True)
         return to_line(result_notices.append_notices(response, notices))

@@ -40,6 +40,7 @@ def build_tool_options(server: ServerConfig, tool: ToolConfig) -> dict[str, Any]
         "settle_ms": int(get_max_effect_delay_s(server, tool) * 1000),
         "linger_ms": int(server.linger_s * 1000),
         "in_doubt": tool.in_doubt,
+        "allows_resend": tool.resends_key,
     }
 
 
