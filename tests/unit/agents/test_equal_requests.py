@@ -3,6 +3,7 @@
 import asyncio
 import hashlib
 import io
+from collections.abc import Iterable
 from dataclasses import dataclass
 from datetime import datetime
 from decimal import Decimal
@@ -345,6 +346,51 @@ async def test_a_replay_on_an_object_with_only_a_secret_warns(shop, has_id):
         assert not lines
         await shop.ask(fence, Account("bob").charge, step=1)
     assert ["`id`" in line["what_to_do"] for line in lines] == ([] if has_id else [True])
+
+
+@pytest.mark.parametrize("options", [{}, {"key": "table"}, {"in_doubt": "finish"}])
+@scene
+async def test_a_parameter_may_become_a_secret(shop, options):
+    till = Till(*[ConnectionError()] * ("in_doubt" in options))
+    answers = []
+    for reply, annotation in {"1": str, "2": SecretStr}.items():
+        fence = await shop.open(pay := till.tool(annotation, **options))
+        answers.append(await on_loop(fence, pay, {"table": 7, "order": "7391"}, "a", reply if options else "1"))
+    assert (len(till.paid), "payment" in answers[1]) == (1, "payment" in answers[0])
+    if "key" in options:
+        assert REFUSED in await on_loop(fence, pay, {"table": 7, "order": "2468"}, "a", "3")
+
+
+@scene
+async def test_patches_that_clear_different_fields_differ(shop):
+    class Patch(BaseModel):
+        phone: str | None = None
+        email: str | None = None
+
+    fence = await shop.open(pay := Till().tool(Patch, key="table"))
+    await on_loop(fence, pay, {"table": 7, "order": {"phone": None}}, "a", "1")
+    assert REFUSED in await on_loop(fence, pay, {"table": 7, "order": {"email": None}}, "a", "2")
+
+
+@scene
+async def test_an_added_object_that_cannot_be_compared_warns(shop):
+    fence = await shop.open(pay := Till().tool(str, key="table", unlogged="user"))
+    with capture_logs() as lines:
+        for chat in "ab":
+            await on_loop(fence, partial(pay, user=object()), {"table": 7, "order": "tea"}, chat, "1")
+    assert [line["parameters"] for line in lines if "parameters" in line] == ["user"]
+
+
+@scene
+async def test_an_iterable_field_keeps_its_items(shop):
+    class Seats(BaseModel):
+        numbers: Iterable[int]
+
+    till = Till()
+    fence = await shop.open(pay := till.tool(Seats))
+    for numbers in ([1, 2], [3], [1, 2]):
+        await shop.ask(fence, pay, 7, Seats(numbers=numbers), step=1)
+    assert [list(order.numbers) for order in till.paid] == [[1, 2], [3]]
 
 
 # ---- digests ---------------------------------------------------------------------------------------------------------

@@ -189,6 +189,9 @@ def _has_equal_model_input(arguments: CallArguments, logged: StoredArguments) ->
     | seat="12"      | seat=12            | that, and a normalized digest, which ignores default values |
     """
     current = arguments.serialized
+    is_logged_verbatim = not logged.digests and not logged.verbatim_input_digest
+    if is_logged_verbatim and not has_same_signature(arguments, logged) and logged.explicit == arguments.sent:
+        return True  # even if a deploy has since made a parameter a secret
     if arguments.model_input is None or secrets_differ(current, logged):
         return False
     normalized_digest = current.digests.get(NORMALIZED_INPUT_KEY)

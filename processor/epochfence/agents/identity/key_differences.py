@@ -21,6 +21,7 @@ from epochfence.agents.values.arguments import CallArguments, to_json_value
 from epochfence.agents.values.differences import Difference, iter_differences
 from epochfence.agents.values.stored_arguments import StoredArguments
 from epochfence.agents.values.type_tags import has_enum
+from epochfence.agents.values.whole_values import list_texts
 from epochfence.calls.equality import Equality
 from epochfence.calls.key_conflicts import find_differing_keys
 from epochfence.protocol.conventions.ledgers import fit_into_label
@@ -47,6 +48,12 @@ def name_differences(arguments: CallArguments, logged: StoredArguments) -> list[
         may_be_renamed = not same_signature and (arguments.sent is None or logged.has_all_values)
         if not may_be_renamed:
             names.add(_join_names(arguments.secret_parameter_names))
+        for name, hidden in arguments.request_parts.hidden.items():  # a deploy may have made it a secret
+            is_newly_hidden = name in logged.explicit and name not in arguments.serialized.explicit
+            if is_newly_hidden and list_texts(hidden) != list_texts(logged.explicit[name]):
+                names.add(name)
+    elif arguments.sent is not None and not logged.has_all_values and secrets_differ(arguments.serialized, logged):
+        names.add(_UNKNOWN_NAME)  # only the earlier call has a secret
     return sorted(names)
 
 
@@ -94,11 +101,12 @@ def _find_generated_differences(arguments: CallArguments, names: list[str]) -> l
     """
     if names and arguments.has_validated_input:
         return names
+    names = names + arguments.request_parts.added_opaque_names  # a connection, or the user
     if names or arguments.request_parts.has_generated_hidden_values:
         arguments.tool.warn_once(
-            "a call got the result of another conversation's call with its key, although generated values may differ",
+            "a call got the result of another conversation's call with its key, although some values may differ",
             parameters=", ".join(names) or _UNKNOWN_NAME,
-            what_to_do="if a default or a validator reads the current user, add that value to the key",
+            what_to_do="if one of these parameters holds the current user, add that value to the key",
         )
     return []
 

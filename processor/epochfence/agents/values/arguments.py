@@ -42,7 +42,7 @@ from epochfence.agents.values.stored_arguments import (
     StoredArguments,
 )
 from epochfence.agents.values.undo_arguments import FlattenedArguments
-from epochfence.agents.values.whole_values import is_rewindable
+from epochfence.agents.values.whole_values import is_rewindable, read_lazy_fields
 from epochfence.calls.equality import DigestKey, RequestHasher
 from epochfence.clients.bodies import NoBodyError, as_bytes
 from epochfence.protocol.conventions.requests import NO_REQUEST, PLAIN, StoredRequest, needs_key, parse_request
@@ -152,8 +152,8 @@ class CallArguments:
     @property
     def listed_request(self) -> StoredRequest:
         stored = self.serialized
-        # The target covers a call without digests, unless a deploy adds a field to the class of an argument.
-        if stored.request is NO_REQUEST and stored.type_tags and not stored.digests:
+        # The target covers a call without digests, but a model's JSON still matches after a deploy.
+        if stored.request is NO_REQUEST and self.sent is not None and not stored.digests:
             return self.hasher.stored
         return stored.request
 
@@ -177,7 +177,8 @@ class CallArguments:
             return False  # validation, the framework or the application has changed or added something
         if not (stored.type_tags or stored.shapes or serializer.unlogged or self.tool.unlogged):
             return True  # plain JSON
-        if self._has_keyed_secrets or (self.request_parts.added_hidden and self.tool.key is not None):
+        has_added_unlogged = self.request_parts.added_hidden or self.request_parts.added_opaque_names
+        if self._has_keyed_secrets or (has_added_unlogged and self.tool.key is not None):
             return False
         # The digest of the secrets is exact for texts and numbers that are parameters of their own.
         exact_names = {name for name in serializer.unlogged if self._is_hidden_scalar(name)}
@@ -363,6 +364,8 @@ class _ArgumentSerializer:
     def _store(self, name: str, value: Any) -> None:
         parameters = self.tool.parameters
         try:
+            if type(value) not in JSON_SCALARS:
+                read_lazy_fields(value)
             as_json, shape, type_tag = parameters.codecs.get(name, parameters.untyped_codec).serialize(value)
         except NoBodyError:
             if self.is_injected(name) and name in parameters.defaults:

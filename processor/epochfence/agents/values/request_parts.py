@@ -35,6 +35,7 @@ class RequestParts:
         self._field_defaults: list[Any] = []
         self.hidden: dict[str, Any] = {}
         self.added_hidden: dict[str, Any] = {}
+        self.added_opaque_names: list[str] = []
         self.has_added_logged = False
         self.names_with_hidden_fields: set[str] = set()
         self.has_generated_hidden_values = False
@@ -52,6 +53,8 @@ class RequestParts:
         copied = copier.copy_hidden(value) if is_unlogged else copier.copy(value)
         if added_hidden := copier.generated_secrets + (copier.hidden if is_added else []):
             self.added_hidden[name] = added_hidden
+        if is_added and copied is OPAQUE:
+            self.added_opaque_names.append(name)
         if is_added and is_unlogged and not self._has_aliases:
             return  # an access token may change with each attempt
         self._values[name] = copied
@@ -83,7 +86,9 @@ class RequestParts:
             parts["filled"] = sent._replace(json=used_defaults | self._sent)
         if self.added_hidden and self._tool.key is not None:
             parts["added"] = RequestPart(self.added_hidden, _list_hidden_texts(self.added_hidden))
-        if self.has_added_logged:
+        # Calls with the same bytes are not compared, so a key's call from another conversation would get no warning.
+        has_uncompared_values = self.added_opaque_names or self.has_generated_hidden_values
+        if self.has_added_logged or (has_uncompared_values and self._tool.key is not None):
             parts["within"] = RequestPart(conversation)
         return parts
 

@@ -124,6 +124,10 @@ class ValueCopier:
                         self.fixed_defaults.append(copied[name])
                 except _OpaqueError:
                     needs_dump = True
+        # A tool that patches a record clears a field that is null, and leaves an omitted one alone.
+        if self._is_from_model and (nulls := [name for name in given_names if fields.get(name) is None]):
+            copied["@nulls"] = dict.fromkeys(nulls)
+        self.is_incomplete |= len(getattr(value, "__dict__", ())) > len(fields)  # as `__post_init__` may add
         if needs_dump:  # only the class's own serializer can describe the rest
             self.is_incomplete = True
             copied["@dump"] = _dump_or_raise(value)
@@ -220,6 +224,28 @@ def list_texts(copied: Any, *, with_keys: bool = False) -> set[str]:
         elif item is not None:
             texts.add(str(item))
     return texts
+
+
+def read_lazy_fields(value: Any, path: _Path = ()) -> None:
+    """Turn the `Iterable` fields of Pydantic objects into lists, or logging would leave no items for the tool."""
+    if id(value) in path or len(path) > _MAX_DEPTH:
+        return
+    if hasattr(type(value), "__pydantic_validator__"):
+        children = getattr(value, "__dict__", {})
+    elif isinstance(value, list | tuple):
+        children = dict(enumerate(value))
+    elif type(value) is dict:
+        children = dict(value)
+    else:
+        return
+    for name, child in children.items():
+        if type(child).__name__ == "ValidatorIterator" and hasattr(value, "__dict__"):
+            try:
+                children[name] = list(child)
+            except ValueError:  # an item is invalid
+                raise NoBodyError(value) from None
+        if type(child) not in JSON_PRIMITIVES:
+            read_lazy_fields(children[name], (*path, id(value)))
 
 
 def copy_containers(value: Any, depth: int = 0) -> Any:

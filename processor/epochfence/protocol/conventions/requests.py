@@ -30,7 +30,7 @@ class StoredRequest(NamedTuple):
     added: str = ""
     """The hidden values that the application added to a model's keyed call."""
     within: str = ""
-    """The conversation, if the application added logged arguments. Equal JSON in another may be another user's."""
+    """The conversation, if the application added arguments. Equal JSON in another may be another user's."""
 
     @classmethod
     def from_json(cls, stored: object) -> "StoredRequest":
