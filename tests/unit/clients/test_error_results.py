@@ -10,7 +10,7 @@ import requests
 
 from epochfence import is_error_result
 from epochfence.clients.tool_errors.error_results import is_transient_error_result
-from epochfence.clients.tool_errors.error_texts import reports_doubt
+from epochfence.clients.tool_errors.error_texts import reports_doubt, reports_gateway_error
 
 
 @dataclass(slots=True)
@@ -46,6 +46,7 @@ TRANSIENT = [
     {"content": [{"type": "text", "text": '{"status": 502}'}]},
     [{"type": "text", "text": "Error: fetch failed"}],
     "Error: ",
+    "Error: 503 upstream overloaded",
     "❌ Failed to delete the page: 502",
     "Error: getaddrinfo ENOTFOUND api.example",
     "Database error: database is locked",
@@ -156,6 +157,11 @@ def test_a_request_that_was_turned_away_is_not_in_doubt():
     assert not reports_doubt("ConnectionError: [Errno 111] Connection refused")
     assert not reports_doubt("HTTP 429")
     assert reports_doubt("ConnectionError")
+
+
+@pytest.mark.parametrize("text", ["Key not found: 503", "Error: 503 not found", "Error: 503 does not exist"])
+def test_the_name_of_a_missing_object_is_no_status(text):
+    assert not reports_gateway_error(text)
 
 
 def test_odd_values_are_judged_without_side_effects():

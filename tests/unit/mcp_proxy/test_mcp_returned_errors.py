@@ -69,6 +69,8 @@ async def test_the_server_s_pattern_covers_a_tool_without_a_table(proxy):
         (DELETE + LOOKUP, text("Fehler: k already exists")),
         (DELETE + LOOKUP + 'in_doubt = "finish"', text("Fehler: k already exists")),
         (DELETE + 'harmless = "invalid"', text("k already exists", isError=True)),
+        (DELETE, text("Error: 500 UNIQUE constraint failed: items.id")),
+        (DELETE + 'harmless = "invalid"\nrefused = "Nein"', text("Nein", isError=True)),
     ],
 )
 @with_proxy
@@ -94,6 +96,8 @@ async def test_an_object_that_existed_is_not_deleted_even_after_a_restart(proxy,
         (DELETE + FAILED + 'absent = "7"', "Fehler 7", 1),
         (DELETE + '[tools.delete]\nrefused = "Nein"', "Nein", 2),
         (DELETE + '[tools.delete]\nrefused = "Nein"', "Nein: not found", 1),
+        (DELETE + 'absent = "not found"', "Error: 503 upstream host not found", 2),
+        (DELETE + 'absent = "not found"', "Error: booking 503 not found", 1),
         (DELETE, '{"status": 429}', 2),
         (DELETE + 'undo_failed = "kept"', "Rate limit exceeded", 2),
         (DELETE, '{"status": 404}', 1),
@@ -132,6 +136,31 @@ async def test_an_error_of_before_is_neither_written_back_nor_taken_for_absence(
     assert "not known" in await client.call("put", **WRITE, after_s=8)
     await asyncio.sleep(60)
     assert (proxy.store, len(proxy.open_calls)) == ({"k": "v"}, 1)
+
+
+unusable_reads = pytest.mark.parametrize("answer", [text("Nein"), text("HTTP 503: host not found", isError=True)])
+GET_REFUSES = '\n[tools.get]\nrefused = "Nein"'
+
+
+@unusable_reads
+@with_proxy
+async def test_a_read_that_was_refused_or_never_arrived_is_no_old_state(proxy, answer):
+    answers_once(proxy, "get", answer)
+    client = await proxy.start(WRITE_BACK + GET_REFUSES)
+    await client.call("put", **WRITE, after_s=8)
+    await asyncio.sleep(60)
+    assert (proxy.store, len(proxy.open_calls)) == ({"k": "v"}, 1)
+
+
+@unusable_reads
+@with_proxy
+async def test_nor_does_it_settle_a_lookup(proxy, answer):
+    proxy.tools["put"] = writes_and_answers(text("timed out", isError=True))
+    proxy.tools["get"] = answers(answer)
+    client = await proxy.start(FINISH + LOOKUP + 'lookup_absent = ".*not found"' + GET_REFUSES)
+    await client.call("put", **WRITE)
+    await asyncio.sleep(600)
+    assert len(proxy.open_calls) == 1
 
 
 @with_proxy

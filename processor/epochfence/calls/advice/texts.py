@@ -157,7 +157,7 @@ def _describe_wait(state: AbortedState, inputs: AdviceInputs) -> str:
     duration = _format_duration(inputs.lands_within_ms)
     if not state.reason.startswith(ERROR_PREFIX):
         duration += ", or longer if the first request still runs"
-    wait = f"{_RETRY_IS_SAFE} That can take {duration}."
+    wait = f"{_RETRY_IS_SAFE} The wait can take {duration}."
     retry_may_time_out = inputs.lands_within_ms > inputs.wait_timeout_ms
     if retry_may_time_out:
         return f"{wait} If it is turned away before then, it has no effect and can be sent again."

@@ -81,7 +81,7 @@ NOT_FOUND_SENTENCE = (
 )
 """These two must match all the words of an answer, without its punctuation."""
 _FAILURE_PREFIX = re.compile(r"\s*(error|failed|cannot|could not)\b", re.IGNORECASE)
-_CONFLICT = re.compile(r"already[ _]?exist", re.IGNORECASE)
+_CONFLICT = re.compile(r"already[ _]?(exist|(been )?taken)|unique constraint|duplicate (key|entry)", re.IGNORECASE)
 _CAUSES = (
     _TIMEOUT_PHRASE,
     _TIMEOUT_WORD,
@@ -101,7 +101,7 @@ _LABELLED_STATUS = re.compile(
 _BARE_STATUS = re.compile(
     # "Failed to delete: 502" and "API error (502)", but not "Error: 500 rows are locked" or "no seat 503".
     r"(?:^|: |(?i:\b(?:error|failed|failed with|returned|responded with)) ?['(\[]?)"
-    r"(40[138]|429|50[0-4]|52\d)(?![\w-]|[.,]\d| (?!null\b|from\b)[a-z])",
+    r"(40[138]|429|50[0-4]|52\d)(?![\w-]|[.,]\d| (?:[a-z]*s|not|already)\b)",
     re.MULTILINE,
 )
 _URL = re.compile(r"\b[a-z]{2,12}://[^\s'\"]+|\burl: /\S*", re.IGNORECASE)
@@ -143,6 +143,14 @@ def reports_transient_cause(error: str, arguments: Any = None) -> bool:
     if _EMPTY_REASON.fullmatch(own_words) or _NO_CONNECTION.search(own_words) or _RATE_LIMIT.search(own_words):
         return True
     return bool({401, 403, 429} & _find_statuses(own_words, arguments)) or reports_doubt(error, arguments)
+
+
+def reports_gateway_error(error: str, arguments: Any = None) -> bool:
+    """Whether the status is 502, 503 or 504. A "not found" beside it may be about a host, and not about the object."""
+    own_words = _extract_own_words(error, arguments)
+    if not_found := _NOT_FOUND.search(own_words):
+        own_words = own_words[: not_found.end()]  # the object's name may follow, as in "Not found: 503"
+    return bool({502, 503, 504} & _find_statuses(own_words, arguments))
 
 
 def reports_not_found(error: str, arguments: Any = None) -> bool:

@@ -16,7 +16,12 @@ import re
 from enum import Enum, auto
 from typing import Any, NamedTuple
 
-from epochfence.clients.tool_errors.error_texts import BARE_NOT_FOUND, NOT_FOUND_SENTENCE, begins_like_failure
+from epochfence.clients.tool_errors.error_texts import (
+    BARE_NOT_FOUND,
+    NOT_FOUND_SENTENCE,
+    begins_like_failure,
+    reports_gateway_error,
+)
 from epochfence.mcp_proxy.fence.not_found_patterns import build_message_pattern, looks_like_not_found
 from epochfence.mcp_proxy.fence.server_errors import find_undeclared_error, get_error_text, never_ran
 from epochfence.mcp_proxy.json_paths import get_result_text
@@ -54,7 +59,9 @@ class LookupExchange(NamedTuple):
 
     @property
     def is_unavailable(self) -> bool:
-        """Whether an ordinary answer reports a fault such as a rate limit, which says nothing of the object."""
+        """Whether the answer reports a fault such as a rate limit, which says nothing of the object."""
+        if self.has_failed and reports_gateway_error(self.text, self.arguments):
+            return True
         error = find_undeclared_error(self.response._replace(is_declared_error=False))
         return error is not None and error.is_transient(self.arguments)
 

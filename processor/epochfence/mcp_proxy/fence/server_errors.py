@@ -11,7 +11,7 @@ import json
 import re
 
 from epochfence.clients.tool_errors.error_results import ErrorResult, read_error_result
-from epochfence.clients.tool_errors.error_texts import reports_doubt
+from epochfence.clients.tool_errors.error_texts import reports_doubt, reports_not_found
 from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.json_paths import get_result_text
 from epochfence.mcp_proxy.patterns import matches
@@ -41,11 +41,17 @@ _USUAL_FAILED_PATTERNS = (
 
 
 def apply_failed(response: ServerResponse, tool: ToolConfig, helper: str | None = None) -> ServerResponse:
-    """Mark an ordinary answer as an error if `failed` matches. `helper` names its undo, lookup or `before`."""
-    patterns = {tool.failed, tool.get_helper_table(helper).failed if helper else None} - {None}
-    if not patterns or get_error_text(response) is not None:
+    """Mark an ordinary answer as an error if `failed` matches. `helper` names its undo, lookup or `before`.
+
+    A helper has also failed if its own table's `refused` matches, unless it has only found nothing.
+    """
+    table = tool.get_helper_table(helper) if helper else None
+    patterns = {tool.failed, table.failed if table else None} - {None}
+    if not (patterns or table) or get_error_text(response) is not None:
         return response
     text = get_answer_text(response)
+    if table is not None and table.refused and not reports_not_found(text):
+        patterns.add(table.refused)
     return response._replace(is_declared_error=any(matches(pattern, text, if_slow=True) for pattern in patterns))
 
 

@@ -92,10 +92,13 @@ def parse_before_response(tool: ToolConfig, response: ServerResponse) -> CallVal
     error = get_error_text(response)
     if never_ran(response) or response.is_lost or response.result.get("resultType") == "input_required":
         return {}
+    checked = apply_failed(response, tool, tool.before)
+    if error_texts.reports_gateway_error(get_error_text(checked) or ""):
+        return {}
     if error is not None:
         return {"before_error": error}
     values = {"before": response.result}
-    if apply_failed(response, tool, tool.before).is_declared_error and not was_absent(tool, values):
+    if checked.is_declared_error and not was_absent(tool, values):
         return {}  # not `before_error`, of which a part may match: a stored text can contain "Error: not found"
     return values
 
@@ -133,7 +136,7 @@ def _reads_like_refusal(text: str) -> bool:
 
 
 def describe_refusal(helper: str | None) -> str:
-    return f"the answer reads like a refusal, so {helper} could act on what was there before"
+    return f"the answer reads like a refusal, so {helper} could take an older object for this call's"
 
 
 def may_be_refusal(tool: ToolConfig, response: ServerResponse, arguments: dict[str, Any]) -> bool:
@@ -146,6 +149,8 @@ def may_be_refusal(tool: ToolConfig, response: ServerResponse, arguments: dict[s
         return True
     if is_doubtful or error_texts.reports_transient_cause(error, arguments):
         return False
+    if matches(tool.refused, error):
+        return True
     is_undone_blindly = tool.lookup is None and _is_undone_by_arguments(tool)
     return response.is_declared_error and is_undone_blindly and error_texts.begins_like_failure(error)
 
@@ -206,17 +211,15 @@ def get_undo_error(tool: ToolConfig, request: ToolRequest, response: ServerRespo
         return "it asks for input, and no client is there to give it"
     if error is None and _reports_failed_undo(tool, request, response):
         error = get_answer_text(response)[:MAX_EXCERPT_CHARS]
-    is_effect_gone = error is None or matches(tool.absent, error)  # `absent` matches "nothing to undo"
-    return None if is_effect_gone else error
+    if error is None or error_texts.reports_gateway_error(error, request.arguments):
+        return error
+    return None if matches(tool.absent, error) else error  # `absent` matches "nothing to undo"
 
 
 def _reports_failed_undo(tool: ToolConfig, request: ToolRequest, response: ServerResponse) -> bool:
     """Judge an ordinary answer of the undo."""
     text = get_result_text(response.result)
     if is_transient_error_result(get_answer_text(response), request.arguments):
-        return True
-    is_refused = matches(tool.get_helper_table(request.tool).refused, text, if_slow=True)
-    if is_refused and not error_texts.reports_not_found(text, request.arguments):
         return True
     return matches(tool.undo_failed, text, if_slow=True) if tool.undo_failed else error_texts.begins_like_failure(text)
 
