@@ -30,7 +30,7 @@ def load(text):
 @pytest.mark.parametrize("name", Settings.model_fields)
 def test_each_mistake_ends_with_a_working_example_of_its_setting(name, caplog):
     mistakes = [f"{name}x", f"[other]\n{name}"]
-    if name != "skip_topic_settings":  # `topics` checks its value
+    if name not in ("skip_topic_settings", "digest_keys"):  # a list of strings is valid for these
         mistakes.append(name)
     if "_" in name:
         mistakes += [name.replace("_", "-"), "[{}]\n{}".format(*name.split("_", 1))]

@@ -101,6 +101,8 @@ async def test_a_predicate_that_raises_leaves_the_call_in_doubt(shop):
 def test_failed_must_be_a_plain_predicate(failed):
     with pytest.raises(UsageError, match="failed"):
         fenced(undo=None, failed=failed)
+    with pytest.raises(UsageError, match="failed"):
+        ToolGateway(None, {"book": print}, journal=MemoryJournal(), failed=failed)
 
 
 @pytest.mark.parametrize("error", [BAD_GATEWAY, "Error: ", {"status": 429}, httpx.Response(401)])

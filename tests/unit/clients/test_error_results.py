@@ -1,6 +1,7 @@
 """Which returned values are errors, and which of those have a transient cause."""
 
 import json
+import os
 from dataclasses import dataclass
 from subprocess import CompletedProcess
 
@@ -169,4 +170,5 @@ def test_odd_values_are_judged_without_side_effects():
     cyclic["error"].append(cyclic)
     assert is_error_result(cyclic)
     assert not is_error_result(LazyRecord())
+    assert not is_error_result(os.environb)  # a mapping that raises for a str key
     assert not is_error_result("[" * 100_000)

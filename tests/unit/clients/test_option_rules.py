@@ -57,7 +57,7 @@ ENTRY_POINTS = {
     "EventSerializer": lambda c: confluent.EventSerializer,
 }
 FLAGS = {"compensated_elsewhere", "follow", "shared"}
-CHECKED_BY_THEIR_CLASS = {"name", "terms", "unknown_tools", "no_effect"}
+CHECKED_BY_THEIR_CLASS = {"name", "terms", "unknown_tools", "no_effect", "refused", "failed"}
 
 
 @pytest.mark.parametrize("entry_point", ENTRY_POINTS)

@@ -91,7 +91,14 @@ def is_transient_error_result(result: object, arguments: Any = None) -> bool:
     return error is not None and error.is_transient(arguments)
 
 
-def read_error_result(value: object, depth: int = 0) -> ErrorResult | None:
+def read_error_result(value: object) -> ErrorResult | None:
+    try:
+        return _read_value(value, depth=0)
+    except Exception:  # noqa: BLE001 - a user's mapping may raise anything, which must not fail its call
+        return None
+
+
+def _read_value(value: object, depth: int) -> ErrorResult | None:
     if value is None or depth > _MAX_DEPTH:
         return None
     if isinstance(value, str):
@@ -107,7 +114,7 @@ def read_error_result(value: object, depth: int = 0) -> ErrorResult | None:
     if (status := _find_response_status(value)) is not None:
         return ErrorResult(find_text(value, "_content _body"), status) if status >= 400 else None
     if type(value) is tuple and len(value) == 2:  # a flag and a message, or LangChain's content and artifact
-        return read_error_result(value[1] if value[0] is False else value[0], depth + 1)
+        return _read_value(value[1] if value[0] is False else value[0], depth + 1)
     if isinstance(value, list):
         return _read_list(value, depth)
     return _read_fields(_get_fields(value), depth)
@@ -117,7 +124,7 @@ def _read_list(items: list[Any], depth: int) -> ErrorResult | None:
     """Read content blocks, or the `[{"error": …}]` of a tool that must return a list."""
     first = _get_fields(items[0]) if items else {}
     if first.get("type") == "text":
-        return read_error_result(_find_first_text(items), depth + 1)
+        return _read_value(_find_first_text(items), depth + 1)
     return _read_fields(first, depth) if len(items) == 1 and list(first) == ["error"] else None
 
 
@@ -131,10 +138,10 @@ def _read_text(text: str, depth: int) -> ErrorResult | None:
     head = text[:_MAX_PHRASE_CHARS].lstrip()
     if head.startswith(("{", "[", '"')):
         with suppress(ValueError, RecursionError):
-            return read_error_result(json.loads(text), depth + 1)
+            return _read_value(json.loads(text), depth + 1)
     if head.startswith(("{'", "[{'", "['")):  # `str` of a dict or a list
         with suppress(ValueError, TypeError, SyntaxError, RecursionError, MemoryError):
-            return read_error_result(ast.literal_eval(text[:_MAX_LITERAL_CHARS]), depth + 1)
+            return _read_value(ast.literal_eval(text[:_MAX_LITERAL_CHARS]), depth + 1)
     if response := _RESPONSE_AS_TEXT.match(head):
         return ErrorResult(text, int(response[1] or response[2]))
     return ErrorResult(text) if _ERROR_PHRASE.match(head) else None
@@ -147,7 +154,7 @@ def _read_fields(fields: Mapping[Any, Any], depth: int) -> ErrorResult | None:
         if "id" in fields and "tool_call_id" not in fields:
             return None  # a record, whose status and content are data
         if status is None:
-            return read_error_result(content, depth + 1)
+            return _read_value(content, depth + 1)
     status = status or _find_error_status(_get_fields(fields.get("error")))
     parts = [part for name, part in fields.items() if _REASON_FIELD.search(str(name))]
     parts = [repr(part) if isinstance(part, BaseException) else _get_fields(part) or part for part in parts]
