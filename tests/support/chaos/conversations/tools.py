@@ -6,7 +6,7 @@ from uuid import uuid4
 
 import httpx
 
-from epochfence.agents import Fence, NotDone, Undo, fenced, is_refusal, this_call
+from epochfence.agents import Fence, NotDone, Undo, fenced, is_error_result, is_refusal, this_call
 from epochfence.calls.rollback import RollbackExecutor
 from epochfence.calls.undoing import rules
 from epochfence.calls.undoing.undo_lease import UndoLease
@@ -122,10 +122,13 @@ def mail_tools(port: int, timeout_s: float, in_doubt: str) -> list[Callable]:
         """Mail an item."""
         return await send(item, once=True)
 
-    @fenced(lookup=search, **options)
+    @fenced(lookup=search, failed=is_error_result, **options)
     async def mail_with_search(row: str, item: str, remark: str) -> str:
-        """Mail an item."""
-        return await send(item)
+        """Mail an item. It returns its errors."""
+        try:
+            return await send(item)
+        except (OSError, httpx.HTTPError) as error:
+            return f"Error: {error!r}"
 
     @fenced(max_timeout=timeout_s, **options)
     async def mail(row: str, item: str, remark: str) -> str:
