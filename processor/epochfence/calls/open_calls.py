@@ -38,7 +38,7 @@ from epochfence.protocol.vocabulary import Action, Reason, Status, Verdict
 from epochfence.stories.progress import ends_call, is_new_undo_request, is_out_of_epochs
 from epochfence.system.bounded_dict import BoundedDict
 
-_MAX_AT_RISK_TARGETS = 10_000
+_MAX_AT_RISK_TARGETS = 40_000  # a call has up to four
 _MAX_DUPLICATES_PER_TARGET = 16
 
 Target = tuple[str, bytes]
