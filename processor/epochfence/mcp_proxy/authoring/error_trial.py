@@ -97,12 +97,14 @@ class ErrorTrial:
         self._report_step(f"fails the next request of {request.tool}")
         with network.failing(fault):
             response = await call_tool(self._session, request)
-        if network.injected is None or get_undo_error(self._config, request, response) is not None:
+        error = get_undo_error(self._config, request, response)
+        # The proxy ignores `absent` for a 502, but a pattern that matches one would also match a 500.
+        if network.injected is None or (error is not None and not matches(self._config.absent, error)):
             return
         if await self._find_change() is not None:
             answer = f"after {network.injected}, {request.tool} answers {get_response_text(response)!r:.200}"
             fix = "Match it with `failed` or `undo_failed`, and not with `absent`"
-            raise WrongUndoError(f"{answer}. This counts as undone, but the effect remains. {fix}")
+            raise WrongUndoError(f"{answer}. By this config it counts as undone, but the effect remains. {fix}")
 
     async def _fetch_pre_call_values(self) -> CallValues:
         return await undo_plan.fetch_pre_call_values(self._session, self._config, self._call.arguments)
