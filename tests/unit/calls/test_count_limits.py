@@ -54,9 +54,9 @@ async def test_the_log_is_asked_about_a_holder_after_ten_thousand_other_successe
     assert fleet.cluster.decisions("a")[-1].decision.is_question == is_asked
 
 
-@pytest.mark.parametrize(("others", "is_awaited"), [(9_999, True), (10_000, False)])
+@pytest.mark.parametrize(("others", "is_awaited"), [(39_999, True), (40_000, False)])
 @scenario
-async def test_late_answers_are_awaited_for_ten_thousand_targets(fleet, others, is_awaited):
+async def test_late_answers_are_awaited_for_ten_thousand_calls_with_four_targets(fleet, others, is_awaited):
     replica = await fleet.replica()
     await fleet.crash_in_call("a")
     await asyncio.sleep(60)
