@@ -7,10 +7,15 @@ import signal
 from contextlib import asynccontextmanager
 
 import pytest
+import typer
 
+from epochfence.audit.time_ranges import ALL_TIME
+from epochfence.cli import _resolve_many
 from epochfence.clients import Planner, Terms, connect
 from epochfence.clients.operator import CallChangedError, Operator
 from epochfence.clients.round_trip import new_id, submit_event
+from epochfence.operations.call_selection import CallFilter
+from epochfence.operations.resolving import ResolveAction
 from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.events import Compensation
 from epochfence.protocol.vocabulary import Outcome
@@ -118,6 +123,38 @@ def test_the_printed_command_touches_only_the_reviewed_calls(open_shop):
             assert b"closed or changed since: 2" in applied.stderr
             assert shop.find("kept") == {"unchanged", "retried"}
             assert "recorded as undone by ann: refunded" in shop.run("resolve", "closed by ann", "--keep", code=1)[1]
+
+    run(scenario)
+
+
+@pytest.mark.parametrize("cause", [None, "undo-failed-OSError"])
+def test_a_token_covers_no_call_that_the_dry_run_missed_during_an_outage(open_shop, tmp_path, monkeypatch, cause):
+    async def scenario():
+        async with open_shop() as shop:
+            early = {f"early {number}" for number in range(8)}
+            for call_id in early:
+                await shop.escalate(call_id)
+            read_table = shop.operator.standing
+
+            async def read_table_during_outage(**options):
+                records = await read_table(**options)
+                for number in range(4):
+                    await shop.escalate(f"late {number}")
+                for call_id in early:
+                    await shop.answer_undo(call_id, "OSError")
+                await shop.answer_undo("early 0", "KeyError")
+                return records
+
+            request = _resolve_many.ResolveRequest(ResolveAction.DONE, "", False, address(tmp_path), None, None)
+            call_filter = CallFilter("charge", ALL_TIME, cause)
+            monkeypatch.setattr(shop.operator, "standing", read_table_during_outage)
+            with typer.Context(typer.core.TyperCommand("resolve")):
+                selection = await _resolve_many._fetch_selection(shop.operator, request, call_filter, None)
+            await shop.answer_undo("early 0", "OSError")
+
+            options = ["--cause", cause] if cause else []
+            shop.run("resolve", "--tool", "charge", *options, "--reviewed", selection.token, "--keep", "--apply")
+            assert shop.find("kept") == {call.record.call_id for call in selection.calls} == early
 
     run(scenario)
 

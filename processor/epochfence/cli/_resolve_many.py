@@ -10,6 +10,7 @@ import asyncio
 import sys
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -28,7 +29,13 @@ from epochfence.clients.reading.epoch_table import LocatedCall
 from epochfence.errors import EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.operations.call_names import find_unknown_names
-from epochfence.operations.call_selection import CallFilter, CallSelection, EscalatedCall, select_calls
+from epochfence.operations.call_selection import (
+    CallFilter,
+    CallSelection,
+    EscalatedCall,
+    fetch_newest_seqs,
+    select_calls,
+)
 from epochfence.operations.resolving import (
     BulkResolveResult,
     ResolveAction,
@@ -107,11 +114,13 @@ async def _fetch_selection(
 ) -> CallSelection:
     """Select among the unresolved calls: those that are escalated, or whose undo is still under way."""
     tool, window = call_filter.tool, call_filter.time_range
+    open_log = partial(open_live_log, request.bootstrap_servers, request.prefix)
+    reviewed = fetch_newest_seqs(open_log()) if review_token is None else review_token
     unresolved = await operator.standing(tool=tool, since_ms=window.since_ms, until_ms=window.until_ms)
     if tool is not None and not unresolved:
         # Search the whole log for the tool, and raise if its name is misspelled.
         require_tool(tool, known_tools=(), bootstrap_servers=request.bootstrap_servers, prefix=request.prefix)
-    return select_calls(open_live_log(request.bootstrap_servers, request.prefix), unresolved, call_filter, review_token)
+    return select_calls(open_log(), unresolved, call_filter, reviewed)
 
 
 async def _apply_resolution(

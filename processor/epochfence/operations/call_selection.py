@@ -4,8 +4,8 @@ A call is *unresolved* while it may have an effect that should be undone. Either
 call is *escalated*: it waits for an operator. Only escalated calls qualify.
 
 Say a dry run lists 12, and the operator refunds them by hand. A 13th that escalates meanwhile must not be closed with
-them. So the dry run prints a *review token* with the newest decision number (`seq`) of an escalated call in each
-partition, and `_filter_reviewed` drops what changed since:
+them. So before it reads any call, the dry run notes the newest decision number (`seq`) of each partition. Both runs
+select the calls that were escalated at that point and have not changed since. The *review token* carries the point:
 
     12-3f.0.a1-5d41c0    12 calls; seq 0x3f, 0 and 0xa1; a checksum of these, the log and the filter
 """
@@ -15,11 +15,12 @@ from collections.abc import Iterable, Mapping, Sequence
 from hashlib import sha256
 from typing import NamedTuple
 
-from epochfence.audit.archive import LogSource
+from epochfence.audit.archive import LogSource, read_decisions_in
 from epochfence.audit.escalated_calls import EscalatedCalls
 from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS, read_summaries
 from epochfence.audit.time_ranges import TimeRange
 from epochfence.errors import UsageError
+from epochfence.log.interface import Bounds, LiveHistory
 from epochfence.operations.call_names import CallNameMatcher
 from epochfence.protocol.records import CallRecord
 from epochfence.stories.causes import has_cause
@@ -27,6 +28,7 @@ from epochfence.stories.story import CallSummary
 from epochfence.wire.routing import key_of, partition_for_key
 
 _TOKEN_PATTERN = re.compile(r"([0-9]{1,12})-([0-9a-f]{1,16}(?:\.[0-9a-f]{1,16})*)-[0-9a-f]{6}")
+_FIRST_LOOKBACK = 64
 
 
 class CallFilter(NamedTuple):
@@ -47,12 +49,9 @@ class EscalatedCall(NamedTuple):
     record: CallRecord
     summary: CallSummary
 
-    @property
-    def seq(self) -> int:
-        """The seq of the newest decision about the call to close."""
-        if self.summary.undo_call_id is not None:
-            return self.record.seq
-        return max(self.record.seq, self.summary.seq)  # the same call, but the summary was read later
+    def may_have_decision_after(self, seq: int) -> bool:
+        # A failed undo attempt leaves the record as it is, and the summary of a success has only that call's seq.
+        return self.summary.undo_call_id is not None or max(self.record.seq, self.summary.seq) > seq
 
 
 class CallSelection(NamedTuple):
@@ -69,16 +68,44 @@ class _ReviewToken(NamedTuple):
     seqs: Sequence[int]
 
 
-def select_calls(
-    log: LogSource, unresolved: Sequence[CallRecord], call_filter: CallFilter, token: str | None = None
-) -> CallSelection:
-    """Select the escalated calls among `unresolved` that match the filter.
+def fetch_newest_seqs(log: LogSource) -> list[int]:
+    """Return the point in the log that a dry run reviews."""
+    return [_fetch_newest_seq(log, partition) for partition in range(log.facts.partition_count)]
 
-    `unresolved` is fresh, and already filtered by tool and time. Raises UsageError for another log's or filter's token.
+
+def _fetch_newest_seq(log: LogSource, partition: int) -> int:
+    history, topic = log.partition(partition), log.facts.decisions_topic
+    earliest, end = history.bounds(topic)
+    if isinstance(history, LiveHistory):
+        end = history.fetch_stable_offset(topic)
+    lookback = _FIRST_LOOKBACK
+    while True:
+        start = max(earliest, end - lookback)
+        seq = max(
+            (decided.decision.seq for decided in read_decisions_in(log, partition, Bounds(start, end))), default=0
+        )
+        if seq or start == earliest:
+            return seq
+        lookback *= 8
+
+
+def select_calls(
+    log: LogSource, unresolved: Sequence[CallRecord], call_filter: CallFilter, reviewed: str | list[int]
+) -> CallSelection:
+    """Select the calls among `unresolved` that were escalated and matched the filter at the reviewed point.
+
+    `reviewed` is a token, or the result of `fetch_newest_seqs`. `unresolved` was read after it, and is already filtered
+    by tool and time. Raises UsageError for another log's or filter's token.
     """
-    review = None if token is None else _parse_token(token, log, call_filter)
+    review = _parse_token(reviewed, log, call_filter) if isinstance(reviewed, str) else _ReviewToken(0, reviewed)
     escalated = _find_escalated(log, unresolved)
-    calls = [call for call in escalated if call_filter.cause is None or has_cause(call.summary, call_filter.cause)]
+    unchanged = _filter_reviewed(log, escalated, dict(enumerate(review.seqs)), call_filter.cause)
+    reviewed_ids = {call.record.call_id for call in unchanged}
+    # A cause can change and change back, so a dry run lists every call that its token may select later.
+    listed_ids = set() if isinstance(reviewed, str) else reviewed_ids
+    calls = [
+        call for call in escalated if call.record.call_id in listed_ids or _has_cause(call.summary, call_filter.cause)
+    ]
     escalated_ids = {call.record.call_id for call in escalated}
     being_undone = [record for record in unresolved if record.call_id not in escalated_ids]
     unmatched_ids: list[str] = []
@@ -89,16 +116,23 @@ def select_calls(
         matched_ids = [matcher.find_names(call.record, call.summary.uuid) for call in calls]
         matched_ids += [matcher.find_names(record) for record in being_undone]
         unmatched_ids = sorted(set(call_filter.ids).difference(*matched_ids))
-    newest_seqs = [0] * log.facts.partition_count
-    for call in escalated:
-        newest_seqs[call.partition] = max(newest_seqs[call.partition], call.seq)
-    new_token = _format_token(_ReviewToken(len(calls), newest_seqs), log, call_filter)
-    selection = CallSelection(calls, new_token, len(being_undone), unmatched_ids)
-    if review is None:
-        return selection
-    reviewed = _filter_reviewed(log, calls, dict(enumerate(review.seqs)), call_filter.cause)
-    missing = max(review.call_count - len(reviewed), 0)
-    return selection._replace(calls=reviewed, unreviewed_count=len(calls) - len(reviewed), missing_count=missing)
+    selected = [call for call in calls if call.record.call_id in reviewed_ids]
+    if isinstance(reviewed, str) and len(selected) > review.call_count:
+        raise UsageError(
+            "--reviewed selects more calls than its dry run listed. Nothing was changed: repeat the dry run"
+        )
+    return CallSelection(
+        selected,
+        token=_format_token(_ReviewToken(len(selected), review.seqs), log, call_filter),
+        undoing_count=len(being_undone),
+        unmatched_ids=unmatched_ids,
+        unreviewed_count=len(calls) - len(selected),
+        missing_count=max(review.call_count - len(selected), 0),
+    )
+
+
+def _has_cause(summary: CallSummary, cause: str | None) -> bool:
+    return cause is None or has_cause(summary, cause)
 
 
 def _index_by_record_id(summaries: Iterable[CallSummary]) -> dict[str, CallSummary]:
@@ -127,18 +161,16 @@ def _filter_reviewed(
     Escalated undos are retried automatically, so a newer decision is not necessarily a change. Calls that have one are
     replayed up to the review and compared.
     """
-    updated = {call.record.call_id: call for call in calls if call.seq > seqs[call.partition]}
+    updated = {call.record.call_id: call for call in calls if call.may_have_decision_after(seqs[call.partition])}
     since_ms = max(0, min((call.record.opened_at_ms for call in updated.values()), default=0) - MAX_CLOCK_SKEW_MS)
     at_review = _index_by_record_id(read_summaries(log, updated, since_ms, seqs))
-    changed = {
-        call_id for call_id, call in updated.items() if not _is_unchanged(at_review.get(call_id), call.summary, cause)
-    }
-    return [call for call in calls if call.record.call_id not in changed]
+    at_review |= {call.record.call_id: call.summary for call in calls if call.record.call_id not in updated}
+    return [call for call in calls if _is_unchanged(at_review.get(call.record.call_id), call.summary, cause)]
 
 
 def _is_unchanged(at_review: CallSummary | None, current: CallSummary, cause: str | None) -> bool:
     """Return whether the dry run listed the call in its current state, ignoring further failed undo attempts."""
-    if at_review is None or (cause is not None and not has_cause(at_review, cause)):
+    if at_review is None or not _has_cause(at_review, cause):
         return False
     return _comparison_key(at_review) == _comparison_key(current)
 
