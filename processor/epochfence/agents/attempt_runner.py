@@ -16,6 +16,7 @@ from epochfence.agents.tool_invocation import ToolInvocation
 from epochfence.agents.tool_options import FencedTool
 from epochfence.agents.values.shapes import has_omitted_fields
 from epochfence.calls.run_state import ExecutionContext
+from epochfence.clients.bodies import to_ordered_bytes
 from epochfence.clients.function_runner import LoopBoundFunction, needs_thread, run_and_capture, with_early_slot_release
 from epochfence.clients.lazy_results import await_fully
 from epochfence.errors import UsageError
@@ -25,7 +26,7 @@ class BeforeFailedError(Exception):
     """The tool's `before` callback failed. `__cause__` is the original exception."""
 
 
-def serialize_before(tool: FencedTool, value: Any) -> dict[str, Any]:
+def serialize_before(tool: FencedTool, value: Any) -> bytes:
     """Serialize the value returned by `before`. Raises UsageError if part of it would be omitted from the log."""
     tool.declared_results.check_old_state(value)
     # `shape` and `type_tag` describe what the JSON lacks to rebuild the Python value.
@@ -33,7 +34,7 @@ def serialize_before(tool: FencedTool, value: Any) -> dict[str, Any]:
     if has_omitted_fields(shape):
         tool.warn_once("before= gave a secret or an excluded field, which is not stored: no undo could restore it")
         raise UsageError("the value of before= has a secret or an excluded field, which the log does not store")
-    return {"value": json_value, "shape": shape, "kind": type_tag}
+    return to_ordered_bytes({"kind": type_tag, "shape": shape, "value": json_value})
 
 
 class AttemptRunner:
@@ -74,14 +75,14 @@ class AttemptRunner:
         assert before is not None
         serialize = partial(serialize_before, self.tool)
 
-        async def await_and_serialize(value: Awaitable[Any]) -> dict[str, Any]:
+        async def await_and_serialize(value: Awaitable[Any]) -> bytes:
             return serialize(await await_fully(value))
 
         def read_sync(values: dict[str, Any]) -> Any:
             value = before(values)
             return await_and_serialize(value) if inspect.isawaitable(value) else serialize(value)
 
-        async def read_async(values: dict[str, Any]) -> dict[str, Any]:
+        async def read_async(values: dict[str, Any]) -> bytes:
             return await await_and_serialize(before(values))
 
         read = read_async if inspect.iscoroutinefunction(before) else read_sync

@@ -16,7 +16,7 @@ from weakref import WeakSet
 from epochfence.clients.misuse import require_attribute, warn_if_wrong_signature, warn_of_argument
 from epochfence.errors import UsageError, require_callable
 from epochfence.system.annotations import get_raw_annotations
-from epochfence.wire.jsonl import canonical_json
+from epochfence.wire.jsonl import canonical_json, ordered_json
 
 
 def validate_tool_functions(functions_by_tool: Mapping[str, Callable[..., object]]) -> None:
@@ -70,11 +70,20 @@ def as_payload(body: Body) -> bytes | None:
     return None if body is None else as_bytes(body)
 
 
+def to_ordered_bytes(value: Any) -> bytes:
+    """Serialize a value as JSON with its keys in their own order, or raise NoBodyError."""
+    return as_bytes(_to_json(value, ordered_json))
+
+
 def _to_canonical_json(value: Any) -> str:
+    return _to_json(value, canonical_json)
+
+
+def _to_json(value: Any, encode: Callable[[Any], str]) -> str:
     try:
         # The round trip turns keys into strings and tuples into lists, as storing and reloading the value would.
         text = json.dumps(value, default=_json_default)
-        return canonical_json(json.loads(text, object_pairs_hook=_reject_duplicate_keys))
+        return encode(json.loads(text, object_pairs_hook=_reject_duplicate_keys))
     except NoBodyError as error:
         raise NoBodyError(value, f"{error.given} in it has no JSON") from None
     except RecursionError:

@@ -281,6 +281,14 @@ def canonical_json(value: Any) -> str:
     return _CANONICAL_ENCODER.encode(value)
 
 
+_ORDERED_ENCODER = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, allow_nan=False)
+
+
+def ordered_json(value: Any) -> str:
+    """Like `canonical_json`, but keep the order of keys. For values that are read back, and never compared as bytes."""
+    return _ORDERED_ENCODER.encode(value)
+
+
 def _encode_utf8(name: str, value: str) -> bytes:
     try:
         return value.encode("utf-8")

@@ -21,7 +21,7 @@ from epochfence.agents.values.serialization import pack_value
 from epochfence.agents.values.shapes import decode_bytes, get_snapshot, has_omitted_fields
 from epochfence.clients.bodies import NoBodyError, as_bytes
 from epochfence.errors import PortableError
-from epochfence.wire.jsonl import canonical_json
+from epochfence.wire.jsonl import ordered_json
 
 RETURN_VALUE = "returned"
 NEEDS_USER_INPUT = "asks"  # the tool has stopped before it had any effect
@@ -113,12 +113,12 @@ def _serialize(codec: ValueCodec, value: Any, methods: tuple[str, ...]) -> tuple
         if type_tag and codec.is_annotated:
             payload["kind"] = type_tag
         return _with_bytes(payload)
-    json_form, shape = pack_value(_convert_objects(value, methods))
+    json_form, shape = pack_value(_convert_objects(value, methods), keep_order=True)
     return _with_bytes({RETURN_VALUE: json_form, "shape": shape, CONVERTED: True})
 
 
 def _with_bytes(payload: dict[str, Any]) -> tuple[dict[str, Any], bytes]:
-    return payload, as_bytes(canonical_json(payload))
+    return payload, as_bytes(ordered_json(dict(sorted(payload.items()))))
 
 
 def _convert_objects(value: Any, methods: tuple[str, ...]) -> Any:

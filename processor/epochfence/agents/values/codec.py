@@ -109,6 +109,7 @@ class ValueCodec:
     def __init__(self, function: Callable[..., Any], name: str) -> None:
         self._function = function
         self._name = name
+        self._keeps_order = name == "return"  # arguments are sorted, so that equal calls have equal bytes
 
     @cached_property
     def annotation(self) -> Any:
@@ -140,7 +141,7 @@ class ValueCodec:
         if type(value) is self.annotation and type(value) in JSON_PRIMITIVES:
             return StoredValue(value, None, _PLAIN_JSON_TAG)
         try:
-            as_json, shape = pack_value(value)
+            as_json, shape = pack_value(value, keep_order=self._keeps_order)
         except RecursionError:
             raise NoBodyError(value, "it is nested too deep") from None
         is_plain_json = shape is None
@@ -159,7 +160,7 @@ class ValueCodec:
         restored = self.deserialize(as_json, shape)
         if not _is_strictly_equal(restored, value):
             with suppress(NoBodyError, RecursionError):  # the raw fields may not be serializable
-                snapshot = Snapshot(shape, *pack_value(value, with_classes=True))
+                snapshot = Snapshot(shape, *pack_value(value, with_classes=True, keep_order=self._keeps_order))
                 if (snapshot.as_json, snapshot.shape) != (as_json, shape):
                     return _store_snapshot(as_json, snapshot)
         return StoredValue(as_json, shape, compute_type_tag(restored))

@@ -29,7 +29,7 @@ from epochfence.agents.values.shapes import (
     Shape,
     get_snapshot,
 )
-from epochfence.clients.bodies import NoBodyError, as_bytes
+from epochfence.clients.bodies import NoBodyError, as_bytes, to_ordered_bytes
 from epochfence.errors import UsageError
 
 if TYPE_CHECKING:
@@ -56,11 +56,11 @@ class _NotStored:
     get_secret_value = __str__ = __bool__ = _fail
 
 
-def pack_value(value: Any, *, with_classes: bool = False) -> tuple[Any, Shape]:
+def pack_value(value: Any, *, with_classes: bool = False, keep_order: bool = False) -> tuple[Any, Shape]:
     """Return (JSON, shape). Raises NoBodyError if the value is not serializable.
 
     Pydantic models, dataclasses and enums can be rebuilt only if `with_classes` records their class names in the shape.
-    Otherwise they are marked as UNNAMED_CLASS, and are unpacked as JSON.
+    Otherwise they are marked as UNNAMED_CLASS, and are unpacked as JSON. Their keys are sorted unless `keep_order`.
     """
     cls = type(value)
     if cls in JSON_PRIMITIVES or (cls is float and math.isfinite(value)):
@@ -70,25 +70,28 @@ def pack_value(value: Any, *, with_classes: bool = False) -> tuple[Any, Shape]:
     if _SCALARS.get(cls.__name__) is cls:
         return _get_adapter(cls).dump_python(value, mode="json"), cls.__name__
     if cls is dict and (key_types := {type(key) for key in value}) in ({str}, {int}, set()):
-        as_json, shapes = _pack_fields({str(key): item for key, item in value.items()}, with_classes=with_classes)
+        as_json, shapes = _pack_fields(
+            {str(key): item for key, item in value.items()}, with_classes=with_classes, keep_order=keep_order
+        )
         if key_types == {int}:
             return as_json, {INT_KEYS: shapes}
         return as_json, ({"dict": shapes} if shapes else None)
     if COLLECTION_TYPES.get(cls.__name__) is cls:
         items = sorted(value, key=_encode_for_sorting) if cls in (set, frozenset) else value
         by_index = {str(index): item for index, item in enumerate(items)}
-        as_json, shapes = _pack_fields(by_index, with_classes=with_classes)
+        as_json, shapes = _pack_fields(by_index, with_classes=with_classes, keep_order=keep_order)
         is_plain_json = cls is list and not shapes
         return list(as_json.values()), (None if is_plain_json else {cls.__name__: shapes})
-    if with_classes and (packed_instance := _pack_instance(value)) is not None:
+    if with_classes and (packed_instance := _pack_instance(value, keep_order=keep_order)) is not None:
         return packed_instance
     try:
-        # `as_bytes` encodes a list as JSON, including the objects in it.
-        return json.loads(as_bytes([value]))[0], UNNAMED_CLASS
+        # Both encode a list as JSON, including the objects in it.
+        encode = to_ordered_bytes if keep_order else as_bytes
+        return json.loads(encode([value]))[0], UNNAMED_CLASS
     except NoBodyError:
         if (fields := get_field_values(value)) is None:
             raise NoBodyError(value) from None
-        as_json, shapes = _pack_fields(fields)  # retry field by field, which also handles bytes
+        as_json, shapes = _pack_fields(fields, keep_order=keep_order)  # retry field by field, which also handles bytes
         return as_json, {UNNAMED_CLASS: shapes}
 
 
@@ -98,13 +101,15 @@ def _encode_for_sorting(item: Any) -> bytes:
     return as_bytes([as_json])
 
 
-def _pack_fields(fields: dict[str, Any], *, with_classes: bool = False) -> tuple[dict[str, Any], dict[str, Shape]]:
-    packed = {name: pack_value(item, with_classes=with_classes) for name, item in fields.items()}
+def _pack_fields(
+    fields: dict[str, Any], *, with_classes: bool = False, keep_order: bool = False
+) -> tuple[dict[str, Any], dict[str, Shape]]:
+    packed = {name: pack_value(item, with_classes=with_classes, keep_order=keep_order) for name, item in fields.items()}
     json_fields = {name: as_json for name, (as_json, _) in packed.items()}
     return json_fields, {name: shape for name, (_, shape) in packed.items() if shape}
 
 
-def _pack_instance(value: Any) -> tuple[Any, Shape] | None:
+def _pack_instance(value: Any, *, keep_order: bool) -> tuple[Any, Shape] | None:
     """Pack a model, dataclass or enum with its class name, omitting secrets. Return None for any other type."""
     if is_secret(value):
         return None, OMITTED
@@ -114,7 +119,7 @@ def _pack_instance(value: Any) -> tuple[Any, Shape] | None:
         return None
     excluded = {name for name, field in getattr(cls, "model_fields", {}).items() if field.exclude}
     redacted = {name: None if name in excluded else fields[name] for name in fields}
-    as_json, shapes = _pack_fields(redacted, with_classes=True)
+    as_json, shapes = _pack_fields(redacted, with_classes=True, keep_order=keep_order)
     return as_json, {CLASS_PREFIX + register_class(cls): shapes | dict.fromkeys(excluded, OMITTED)}
 
 
@@ -153,7 +158,7 @@ def _construct_instance(name: str, fields: dict[str, Any], namespace: Mapping[st
     if not is_model and not is_dataclass(cls):
         raise ValueChangedError(f"it is a {name!r:.200}, and this process has not imported that class")
     declared = get_class_fields(cls)
-    extra = {field: fields.pop(field) for field in fields.keys() - declared.keys()}
+    extra = {field: fields.pop(field) for field in list(fields) if field not in declared}
     if extra and not (is_model and cls.model_config.get("extra") == "allow"):
         raise ValueChangedError(f"today's code {Difference.REMOVED.value}")
     added = declared.keys() - fields.keys()
@@ -168,7 +173,7 @@ def _construct_instance(name: str, fields: dict[str, Any], namespace: Mapping[st
     if is_model:
         object.__setattr__(instance, "__pydantic_fields_set__", {*fields, *extra})
         if extra:
-            instance.__pydantic_extra__.update(sorted(extra.items()))
+            instance.__pydantic_extra__.update(extra)
     return instance
 
 

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from epochfence.system.threads import run_in_thread
-from epochfence.wire.jsonl import canonical_json
+from epochfence.wire.jsonl import canonical_json, ordered_json
 
 UNREFERENCED_RETENTION_S = 40 * 24 * 3600
 """Longer than a compensator retains its idempotency keys."""
@@ -92,14 +92,15 @@ class BodyStore:
             reference.unlink()
 
     async def encode(self, body: dict[str, Any], expansion_factor: int = 1) -> bytes:
-        """Return the body as canonical JSON, or store it in a file and return a stub.
+        """Return the body as JSON, or store it in a file and return a stub.
 
         A body is spilled if its size times `expansion_factor` exceeds the log's limit, if it has no canonical JSON (a
         lone surrogate, for example), or if it would be mistaken for a stub.
         """
         encoded = try_encode_canonical(body)
         if encoded is not None and len(encoded) * expansion_factor <= self._max_bytes and _DIGEST_KEY not in body:
-            return encoded
+            # Equal calls need equal bytes. Results and old states keep their order, because an undo writes them back.
+            return encoded if "arguments" in body else ordered_json(dict(sorted(body.items()))).encode()
         return await run_in_thread(self._store_in_file, body)
 
     def _store_in_file(self, body: dict[str, Any]) -> bytes:

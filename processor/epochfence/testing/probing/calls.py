@@ -23,7 +23,6 @@ from epochfence.agents.values.answers import serialize_result
 from epochfence.agents.values.arguments import CallArguments
 from epochfence.calls.tools import Effect, PersonNeeded
 from epochfence.clients.attempt_verdict import AttemptVerdict, classify_attempt
-from epochfence.clients.bodies import as_bytes
 from epochfence.clients.compensator import CompensationRun
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.lazy_results import await_fully, reject_lazy_result
@@ -103,7 +102,7 @@ class ProbedCall:
             labels = await call_without_blocking(tool.labels, values) or {}
             self._labels = {str(name): str(value) for name, value in labels.items()}
         if tool.before is not None:
-            self._before_state = as_bytes(serialize_before(tool, await call_without_blocking(tool.before, values)))
+            self._before_state = serialize_before(tool, await call_without_blocking(tool.before, values))
 
     async def attempt(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         with self._record_attempt():
