@@ -7,11 +7,27 @@ string with their message history, and `conversation_updates.py` resumes reading
 import re
 import zlib
 from dataclasses import dataclass, field
-from typing import Self
+from typing import NamedTuple, Self
 
 from epochfence.clients.ledgers import LedgerHead
 
 _POSITIONS_PATTERN = re.compile("[0-9]{1,18}(/p?[0-9]{1,18})*")
+_LEDGER_ID_PATTERN = re.compile("([0-9a-f]{8})-([0-9]{1,18})/")
+
+
+class LedgerId(NamedTuple):
+    """The part of a bookmark that names its ledger. See `_format_ledger_id`."""
+
+    checksum: int
+    incarnation: int
+
+    @classmethod
+    def parse(cls, bookmark: str) -> Self | None:
+        match = _LEDGER_ID_PATTERN.match(str(bookmark))
+        return None if match is None else cls(int(match[1], 16), int(match[2]))
+
+    def has_name(self, name: str) -> bool:
+        return zlib.crc32(name.encode()) == self.checksum
 
 
 @dataclass

@@ -28,6 +28,7 @@ from epochfence.calls.call_states import CallState
 from epochfence.calls.conversation_scan import IsMissing
 from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.calls.finishing.duplicate_calls import DuplicateDetector
+from epochfence.calls.foreign_bookmarks import check_bookmark
 from epochfence.calls.lifecycle import Call
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.outcome_recorder import record_reported
@@ -314,8 +315,9 @@ class Calls:
         """
         require_type(str, conversation=conversation, example="str(thread_id)")
         entries_seen = 0
-        if bookmark is not None:
+        if bookmark is not None and after is None:
             head = await self.log.ledger(ledgers.conversation(conversation)).require_head(feature="a rollback")
+            await check_bookmark(self.log, self._services.agent, conversation, bookmark)
             entries_seen = conversation_calls.bookmark_to_position(bookmark, head)
         entry_range = await select_after_call(self.log, self._services.agent, conversation, after, entries_seen, asking)
         return await self._rollbacks.run(entry_range)

@@ -20,6 +20,7 @@ from epochfence.agents.history.text_receipts import get_end_position
 from epochfence.calls.bookmarks import Bookmark
 from epochfence.calls.call_states import parse_call_kind
 from epochfence.calls.conversation_calls import bookmark_to_position, fetch_call_ids_before
+from epochfence.calls.foreign_bookmarks import check_bookmark
 from epochfence.calls.rollback import NotUndone
 from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.calls.runtime import CallRuntime
@@ -52,6 +53,7 @@ async def fetch_end_bookmark(
         return None
     logged = await _fetch_logged_conversation(reader.runtime, reader.agent, conversation, head)
     if bookmark is not None:
+        await check_bookmark(reader.runtime.log, reader.agent, conversation, bookmark)
         history = replace(history, bookmark_position=bookmark_to_position(bookmark, head))
     end = find_history_end(history, logged)
     if end is None:
