@@ -116,7 +116,7 @@ async def is_found_by_name(session: Session, reads: list[ToolRequest], arguments
 
 
 def is_listed_in(state: ServerState, arguments: dict[str, Any]) -> bool:
-    """Whether every argument is a string that appears in a listing, meaning a read without arguments."""
+    """Whether every argument is a string that a read without arguments lists. Kept as a released name."""
     listings = " ".join(text for key, text in state.items() if key.endswith(" {}"))
     values = collect_scalars(arguments)
     return bool(values) and all(isinstance(value, str) and has_word(listings, value) for value in values)
@@ -129,7 +129,7 @@ def collect_scalars(value: Any) -> list[Any]:
 def is_preexisting_id(value: Any, argument_values: list[Any], before: ServerState, after: ServerState) -> bool:
     """Whether a value from a call's result identifies an object that existed before the call."""
     word = str(value)
-    count_before = _count_word(" ".join(before.values()), word)
+    count_before = count_word(" ".join(before.values()), word)
     if not value or not count_before:
         return False
     if after == before:
@@ -139,17 +139,17 @@ def is_preexisting_id(value: Any, argument_values: list[Any], before: ServerStat
         return False
     # Numbers often match by coincidence, but a new object's id occurs more often after the call.
     if word.isdigit():
-        return _count_word(" ".join(after.values()), word) == count_before
+        return count_word(" ".join(after.values()), word) == count_before
     return isinstance(value, str)
 
 
-def _count_word(text: str, word: str) -> int:
+def count_word(text: str, word: str) -> int:
     """Count the occurrences of `word` that are not part of a longer identifier."""
     return len(re.findall(rf"(?<![\w.-]){re.escape(word)}(?![\w-])", text))
 
 
 def has_word(text: str, word: str) -> bool:
-    return _count_word(text, word) > 0
+    return count_word(text, word) > 0
 
 
 def build_success_pattern(text: str, arguments: dict[str, Any]) -> str:

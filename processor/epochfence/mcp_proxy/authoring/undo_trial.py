@@ -21,6 +21,7 @@ from typing import Any
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy.authoring import server_state
 from epochfence.mcp_proxy.authoring.config_mistakes import find_dropped_options, find_undo_blockers
+from epochfence.mcp_proxy.authoring.existing_objects import Target, find_older_target, is_any_listed, list_targets
 from epochfence.mcp_proxy.authoring.findings import ProbeRecorder
 from epochfence.mcp_proxy.authoring.not_found_detection import NotFoundFormat, detect_not_found_format
 from epochfence.mcp_proxy.authoring.observed import iter_result_paths
@@ -208,7 +209,9 @@ class UndoTrial:
                 f"no tool is known that reads what {self._tool_name} changes, so the probe has proved nothing. "
                 "It changed nothing. Name such a tool with --read"
             )
-        _require_new_object(self.candidate.config, values, self._tools[self._tool_name], old_state)
+        targets = _list_named_targets(self.candidate.config, values)
+        if self._undo_removes_object and is_any_listed(targets, reads, old_state):
+            raise _build_existing_object_error(self.candidate.config)
 
         # Step 2: call. Send no undo if the result, or the lack of a change, shows that its target is an older object.
         response = await self._track_call(make_call, arguments)
@@ -226,6 +229,7 @@ class UndoTrial:
             raise WrongUndoError(f"the undo is WRONG: {problem}. It was not sent. {advice}")
         self.candidate.learn_success_pattern(arguments, response)
         if has_changed:
+            await self._stop_if_target_was_not_added(values, reads, old_state, new_state)
             self.is_effect_observed = True
         elif _undo_uses_only_arguments(self.candidate.config):
             await self._stop_if_object_may_be_older(values, reads, old_state)
@@ -253,13 +257,37 @@ class UndoTrial:
             f"but no reading shows an effect. Add {suggest_failed(response)} to [server]"
         )
 
+    @property
+    def _undo_removes_object(self) -> bool:
+        tool = self._tools[self._tool_name]
+        undo = self._tools.get(self.candidate.config.undo or "")
+        return tool.has_create_verb if undo is None else tool.is_removed_by(undo)
+
+    async def _stop_if_target_was_not_added(
+        self, values: CallValues, reads: list[ToolRequest], old_state: ServerState, new_state: ServerState
+    ) -> None:
+        """Some read has changed, but that may be a counter, or another item of a batch."""
+        targets = _list_named_targets(self.candidate.config, values)
+        older = find_older_target(targets, old_state, new_state)
+        if older is None and targets and self._undo_removes_object:
+            named = _build_undo_or_placeholder(self.candidate.config, values).arguments
+            by_name = {server_state.format_request(read) for read in reads if read.arguments == named}
+            is_shown_as_new = not self.changed_reads.isdisjoint(by_name) or is_any_listed(targets, reads, new_state)
+            if not is_shown_as_new and await server_state.is_found_by_name(self._session, reads, named):
+                older = targets[0]
+        if older is not None:
+            raise EpochfenceError(
+                f"the undo was not sent, because {', '.join(map(repr, older)):.200} seems to be older than the probe. "
+                f"{self._manual_undo_advice}, and name only new objects"
+            )
+
     async def _stop_if_object_may_be_older(
         self, values: CallValues, reads: list[ToolRequest], state: ServerState
     ) -> None:
         """The call changed no read. It may have "created" an existing directory, which the undo would delete."""
         target = _build_undo_or_placeholder(self.candidate.config, values).arguments
-        exists = server_state.is_listed_in(state, target)
-        if not exists and self._tools[self._tool_name].has_create_verb:  # `lock_file` rightly names an existing file
+        exists = is_any_listed(list_targets(target, values["arguments"]), reads, state)
+        if not exists and self._undo_removes_object:  # `lock_file` rightly names an existing file
             exists = await server_state.is_found_by_name(self._session, reads, target)
         if exists:
             reason = f"{self._tool_name} changed nothing that a tool reads"
@@ -427,16 +455,16 @@ def _would_store_not_found(config: ToolConfig, not_found: NotFoundFormat, argume
     return any(not was_absent(config, values) and _can_undo(config, values) for values in samples)
 
 
-def _require_new_object(config: ToolConfig, values: CallValues, tool: ListedTool, state: ServerState) -> None:
-    """Before the call: raise UsageError if the object to create exists already, since the undo would remove it."""
-    if not _undo_uses_only_arguments(config) or not tool.has_create_verb:
-        return
-    undo_arguments = fill_template(config.undo_arguments, values)
-    if undo_arguments is MISSING or not server_state.is_listed_in(state, undo_arguments):
-        return
+def _list_named_targets(config: ToolConfig, values: CallValues) -> list[Target]:
+    """Return the objects that the undo would name, if it takes them from the call's arguments alone."""
+    undo_arguments = fill_template(config.undo_arguments, values) if _undo_uses_only_arguments(config) else MISSING
+    return [] if undo_arguments is MISSING else list_targets(undo_arguments, values["arguments"])
+
+
+def _build_existing_object_error(config: ToolConfig) -> UsageError:
     if any(iter_paths(config.undo_arguments)):
-        raise UsageError(f"this object seems to exist, and {config.undo} would remove it. Name a new one")
-    raise UsageError(
+        return UsageError(f"this object seems to exist, and {config.undo} would remove it. Name a new one")
+    return UsageError(
         f"`undo_arguments` has only constants, so {config.undo} would remove an object that seems to exist. "
         'Identify the new object with a path, such as "$.result.json.id"'
     )

@@ -33,6 +33,8 @@ CONTENT_PARAMETERS: Final = frozenset(["body", "content", "contents", "data", "t
 IDENTIFIER_PARAMETERS: Final = ("path", "key", "name", "filename", "id")
 _CREATE_VERBS: Final = frozenset(["add", "append", "book", "create", "insert", "post", "reserve", "upload"])
 """The "created" object may have existed before the call, so undoing by arguments alone could delete too much."""
+_STORE_VERBS: Final = frozenset(["put", "save", "set", "store", "upsert", "write"])
+_DELETE_VERBS: Final = frozenset(["del", "delete", "drop"])
 
 
 class ObservedCalls(NamedTuple):
@@ -98,6 +100,11 @@ class ListedTool:
     @property
     def has_create_verb(self) -> bool:
         return any(word in _CREATE_VERBS for word in self.name_words)
+
+    def is_removed_by(self, undo: "ListedTool") -> bool:
+        """Whether, going by both names, `undo` removes the object that this tool names. `unlock_file` does not."""
+        stores = not _STORE_VERBS.isdisjoint(self.name_words)
+        return self.has_create_verb or (stores and not _DELETE_VERBS.isdisjoint(undo.name_words))
 
     @property
     def parameters(self) -> Mapping[str, Schema]:
