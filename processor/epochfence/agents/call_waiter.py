@@ -88,6 +88,12 @@ class CallWaiter:
         self.key_conflict: KeyConflict | None = None
         self.advice_inputs = AdviceInputs()
 
+    @property
+    def call_id(self) -> str | None:
+        """None until the call has an outcome."""
+        result = self._handle_or_result
+        return result.outcome.call_id if isinstance(result, CallResult) else None
+
     async def start_and_wait(self, tool_name: str, request: Request) -> CallResult:
         """Start the call, add it to the enclosing transaction, and await its outcome. Runs on the fence's loop."""
         runtime = self._bridge.runtime

@@ -48,7 +48,7 @@ from epochfence.agents.history.turn_log import TurnLog
 from epochfence.agents.identity.precomputed_digests import precompute_digests, use_digests
 from epochfence.agents.legacy.whole_runs import LegacyRunMixin
 from epochfence.agents.runtime_tools import build_runtime_tools, to_runtime_tool
-from epochfence.agents.scope.accessors import list_enclosing_call_ids
+from epochfence.agents.scope.accessors import is_call_of_current_tool, list_enclosing_call_ids
 from epochfence.agents.scope.call_sites import (
     CallIdentity,
     CallScope,
@@ -93,6 +93,8 @@ else:
     Settings = lazy_type("epochfence.settings", "Settings")
 
 log = Logger()
+
+_PreparedUndo = Callable[[], Coroutine[Any, Any, RollbackReport]]
 
 ConnectionArgument: TypeAlias = "Connection | AbstractAsyncContextManager[Connection] | Settings | str | None"
 JournalArgument: TypeAlias = "Journal | str | os.PathLike[str] | None"
@@ -379,7 +381,7 @@ class Fence(LegacyRunMixin):
         """Blocking version of `undo`."""
         return self._bridge.run_blocking(self._prepare_undo(call_id), "fence.undo_blocking")
 
-    def _prepare_undo(self, call_id: str) -> Callable[[], Coroutine[Any, Any, RollbackReport]]:
+    def _prepare_undo(self, call_id: str) -> _PreparedUndo:
         requester_ids = list_enclosing_call_ids(self)  # in the caller's context, before the switch to the fence's loop
 
         async def undo() -> RollbackReport:
@@ -388,7 +390,19 @@ class Fence(LegacyRunMixin):
             fence_hints.warn_if_not_call_id(call_id, report)
             return report
 
-        return undo
+        return undo if is_call_of_current_tool(call_id) else self._unless_superseded(undo)
+
+    def _unless_superseded(self, undo: _PreparedUndo) -> _PreparedUndo:
+        """An undo changes the world like a call does, so a superseded run must not start one."""
+        scope = get_current_scope()
+        run = None if scope is None else scope.exclusive_run
+
+        async def check_and_undo() -> RollbackReport:
+            if run is not None and run.has_begun_in(self._bridge.runtime.log):
+                await run.check()
+            return await undo()
+
+        return check_and_undo
 
     @explain_arguments(
         'await fence.rollback("CONVERSATION"), optionally with after=CALL_ID', examples=fence_hints.ARGUMENT_EXAMPLES
@@ -407,8 +421,8 @@ class Fence(LegacyRunMixin):
         and Regenerate. Pass the id of the last turn to keep, or None to keep none; an unknown id raises UsageError.
         An agent running in the conversation with its adapter's `exclusive=True` option can then start no more tools.
 
-        A bookmark from another conversation, or from before this one expired, selects all calls. It is not refused,
-        because a copied history carries such a bookmark, and all calls of this conversation came after it.
+        Another conversation's bookmark selects all calls if they are all newer than its position, as in a fork of a
+        chat. Otherwise it raises UsageError.
 
         Waits like `undo`, and any replica can complete the rollback. A tool that requests a rollback is not undone
         itself. Raises UnknownConversationError.
@@ -433,15 +447,16 @@ class Fence(LegacyRunMixin):
 
     def _prepare_rollback(
         self, conversation: str, after: str | None, bookmark: str | None, after_turn: TurnId | EllipsisType | None
-    ) -> Callable[[], Coroutine[Any, Any, RollbackReport]]:
+    ) -> _PreparedUndo:
         requester_ids = list_enclosing_call_ids(self)
         runtime = self._bridge.runtime
         if isinstance(after_turn, EllipsisType):
             fence_hints.reject_invalid_bookmark(bookmark)
-            return partial(runtime.rollback, conversation, after=after, bookmark=bookmark, asking=requester_ids)
+            rollback = partial(runtime.rollback, conversation, after=after, bookmark=bookmark, asking=requester_ids)
+            return self._unless_superseded(rollback)
         if after is not None or bookmark is not None:
             raise UsageError("after_turn cannot be combined with after or bookmark. Nothing was undone")
-        return partial(runtime.rollback_after_turn, conversation, after_turn, requester_ids)
+        return self._unless_superseded(partial(runtime.rollback_after_turn, conversation, after_turn, requester_ids))
 
     @explain_arguments('await fence.calls_of("CONVERSATION")')
     async def calls_of(self, conversation: str) -> list[ListedCall]:

@@ -123,6 +123,10 @@ class FencedCall:
         warn_if_scope_ambiguous(bridge, tool, scope)
 
     @property
+    def call_id(self) -> str | None:
+        return self._waiter.call_id
+
+    @property
     def is_abandoned(self) -> bool:
         """Whether the caller has stopped waiting for the result."""
         return self._waiter.is_abandoned

@@ -6,6 +6,7 @@ from functools import partial
 import pytest
 
 from epochfence.agents import SupersededError
+from epochfence.agents.take_back import take_back_tool
 from epochfence.testing.adapter_scenes import Ask
 from tests.support.frameworks.conversation import Seats, books
 from tests.support.frameworks.slow_agents import Loop, Model
@@ -91,6 +92,16 @@ async def edit(chat, *, old_s, tool_s=0):
     assert chat.seats.taken == [1, 3]
 
 
+async def take_back_after_an_edit(chat, *, is_edited):
+    await chat.send(Model(books(1)))
+    model = Model(Ask("take_back", {"number": 1}, "call_back"), thinks_s=2)
+    run = await chat.start(model, exclusive("m2", "m1"), [take_back_tool(chat.fence)])
+    if is_edited:
+        await chat.roll_back("m1")
+    await (expect_superseded(run) if is_edited else run)
+    assert chat.seats.taken == ([1] if is_edited else [])
+
+
 async def supersede_a_sub_agent(chat, *, old_s, tool_s=0, is_hand_written=False):
     outer, inner = Model(HELP), Model(books(1, wait=tool_s), thinks_s=old_s)
     make_helper = partial(Loop.make_helper, chat.integration) if is_hand_written else chat.integration.make_helper
@@ -167,6 +178,8 @@ CASES = {
     "second tab": partial(write_again, after=None),
     "edit while the model thinks": partial(edit, old_s=2),
     "edit while the tool runs": partial(edit, old_s=0, tool_s=2),
+    "edit before a take_back": partial(take_back_after_an_edit, is_edited=True),
+    "take_back without an edit": partial(take_back_after_an_edit, is_edited=False),
     "a sub-agent thinks": partial(supersede_a_sub_agent, old_s=2),
     "a sub-agent's tool runs": partial(supersede_a_sub_agent, old_s=0, tool_s=2),
     "a tool hides its sub-agent's error": partial(supersede_a_sub_agent, old_s=2, is_hand_written=True),

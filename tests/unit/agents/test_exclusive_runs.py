@@ -105,6 +105,57 @@ async def test_a_step_of_another_conversation_within_a_tool_is_refused_too(shop)
     assert not chat.seats.starts
 
 
+@pytest.mark.parametrize("options", [{}, {"after_turn": None}])
+@scene
+async def test_a_superseded_tool_cannot_roll_back_the_newer_run(shop, options):
+    chat = await Chat.open(shop)
+
+    async def helper(request: str) -> str:
+        return str(await chat.fence.rollback("chat", **options))
+
+    run = await chat.start(Model(HELP, thinks_s=2), tools=[helper])
+    await chat.send(Model(books(1)))
+    await expect_superseded(run)
+    assert chat.seats.taken == [1]
+
+
+@scene
+async def test_a_superseded_tool_can_clean_up_its_own_call(shop):
+    chat = await Chat.open(shop)
+
+    async def helper(request: str) -> str:
+        await chat.book(1, wait=2)
+        (call,) = await chat.fence.calls_of("chat")
+        return str(await chat.fence.undo(call.call_id))
+
+    run = await chat.start(Model(HELP), tools=[helper])
+    await chat.send(Model())
+    await expect_superseded(run)
+    assert (chat.seats.starts, chat.seats.taken) == ([1], [])
+
+
+@pytest.mark.parametrize("is_resent", [False, True])
+@scene
+async def test_the_branches_of_one_runnable_are_one_run(shop, is_resent):
+    require("langchain")
+    from langchain_core.runnables import RunnableParallel
+
+    chat = await Chat.open(shop, LangChain())
+    config = {"configurable": {"thread_id": "chat", **exclusive()}}
+
+    def invoke(*seats):
+        models = {str(seat): Model(books(seat, wait=1), thinks_s=2) for seat in seats}
+        agents = {name: chat.integration.make_agent(chat.fence, [chat.book], models[name]) for name in models}
+        return asyncio.create_task(RunnableParallel(agents).ainvoke({"messages": ["Please"]}, config))
+
+    first = invoke(1, 2)
+    if is_resent:
+        await asyncio.sleep(1)
+        await invoke(3, 4)
+    await (expect_superseded(first) if is_resent else first)
+    assert chat.seats.taken == ([3, 4] if is_resent else [1, 2])
+
+
 @scene
 async def test_other_agents_and_other_rollbacks_supersede_nothing(shop):
     chat = await Chat.open(shop)

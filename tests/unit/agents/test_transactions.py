@@ -15,7 +15,7 @@ import pytest
 from epochfence.agents import Fence, NotDone, carry, fenced, this_call
 from epochfence.agents.adapter import CallIdentity, ModelCall
 from epochfence.errors import UsageError
-from epochfence.testing import MemoryCluster
+from epochfence.testing import MemoryCluster, MemoryFence
 from tests.support.logs.shop import scene
 from tests.support.waiting import until
 
@@ -564,3 +564,31 @@ def test_the_commit_names_a_call_whose_thread_the_block_has_left_running(caplog,
 def test_outside_of_any_place_there_is_nothing_to_carry():
     with pytest.raises(UsageError, match="nothing to carry"):
         carry(print)
+
+
+@pytest.mark.parametrize("is_callable_object", [False, True])
+def test_carry_covers_a_coroutine_that_a_plain_callable_returns(is_callable_object):
+    seats, runs = set(), []
+
+    @fenced(undo=lambda undo: seats.discard(undo.args["seat"]))
+    async def book(seat: int) -> None:
+        runs.append(seat)
+        seats.add(seat)
+
+    class Logged:
+        async def __call__(self, seat):
+            return await book(seat)
+
+    def logged(seat):
+        return book(seat)
+
+    with (
+        MemoryFence.start([book]) as fence,
+        suppress(KeyError),
+        fence.transaction("trip"),
+        ThreadPoolExecutor() as pool,
+    ):
+        carried = carry(Logged() if is_callable_object else logged)
+        pool.submit(lambda: asyncio.run(carried(1))).result()
+        raise KeyError
+    assert (runs, seats) == ([1], set())

@@ -3,6 +3,7 @@
 With `{"configurable": {"thread_id": "trip-7", "turn": "m8", "after": "m7", "exclusive": True}}`, the run that answers
 user message "m8" stops the older runs of conversation "trip-7". All its nodes must share one `ExclusiveRun`, or they
 would stop each other. LangGraph runs have no id, but a run shares one RunControl with its subgraphs, which is the key.
+Graphs within one outer runnable have separate RunControls, and share the run of their `Invocation`.
 """
 
 from collections import deque
@@ -11,6 +12,7 @@ from threading import Lock
 from typing import NamedTuple
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
+from epochfence.agents.history.langchain_invocations import Invocation, find_invocation
 from epochfence.agents.history.turns import is_exclusive
 from epochfence.agents.scope.accessors import current_model_call
 from epochfence.calls.exclusive_runs import ExclusiveRun
@@ -23,6 +25,7 @@ with extra("langchain"):
 
 _LOCK = Lock()
 _RUNS: WeakValueDictionary[object, ExclusiveRun] = WeakValueDictionary()
+_RUNS_BY_INVOCATION: WeakKeyDictionary[Invocation, dict[object, ExclusiveRun]] = WeakKeyDictionary()
 
 # RunControl cannot be weakly referenced, so these two keep the values of _RUNS alive. A run lives as long as the stream
 # writer of any graph that used it. The deque covers the gap between subgraphs with separate writers.
@@ -42,11 +45,13 @@ def get_or_create_run_if_exclusive(config: RunnableConfig) -> ExclusiveRun | Non
     control = getattr(runtime, "control", None)  # a plain Runnable has no runtime
     if control is None:
         return None
-    key = (control, get_thread_id(config), str(options["turn"]))
+    turn = get_thread_id(config), str(options["turn"])
     with _LOCK:
-        run = _RUNS.get(key)
+        run = _RUNS.get((control, turn))
         if run is None:
-            run = _RUNS[key] = ExclusiveRun()
+            invocation = find_invocation(config)
+            runs_by_turn = {} if invocation is None else _RUNS_BY_INVOCATION.setdefault(invocation, {})
+            run = _RUNS[control, turn] = runs_by_turn.setdefault(turn, ExclusiveRun())
             _RECENT_RUNS.append(run)
         _RUNS_BY_WRITER.setdefault(runtime.stream_writer, set()).add(run)
     return run

@@ -1,7 +1,7 @@
 """Give the running code access to the tool call and conversation that enclose it."""
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine
 from functools import wraps
 from typing import Any, TypeVar, cast
 
@@ -55,6 +55,14 @@ def list_enclosing_call_ids(fence: FenceInterface) -> list[str]:
     return [call.call_id for call in scope.parent_execution.chain if parse_call_kind(call.call_id) != TRANSACTION]
 
 
+def is_call_of_current_tool(call_id: str) -> bool:
+    """Return whether the innermost enclosing model tool call has itself made this call."""
+    scope = get_current_scope()
+    if scope is None or not scope.model_tool_calls:
+        return False
+    return any(call.call_id == call_id for call in scope.model_tool_calls[-1].fenced_calls)
+
+
 def record_fatal_error(error: FenceAwayError | SupersededError) -> None:
     """Make every enclosing model call fail with this error, even if a sub-agent swallows it."""
     scope = get_current_scope()
@@ -67,6 +75,7 @@ def carry(function: Function) -> Function:
     """Bind a function to the current step, transaction or fenced tool, so that another thread can run it there.
 
     A thread does not inherit the context of the code that starts it. Without this, its calls escape that scope.
+    For a generator, carry the function that iterates over it.
 
     Example:
 
@@ -101,9 +110,15 @@ def carry(function: Function) -> Function:
         with enter_scope(scope):
             return await function(*args, **kwargs)
 
+    async def await_in_scope(coroutine: Coroutine[Any, Any, Any]) -> Any:
+        with enter_scope(scope):
+            return await coroutine
+
     @wraps(function)
     def sync_wrapper(*args: Any, **kwargs: Any) -> Any:
         with enter_scope(scope):
-            return function(*args, **kwargs)
+            result = function(*args, **kwargs)
+        # A lambda or a plain decorator returns an async function's coroutine, whose body has not started yet.
+        return await_in_scope(result) if inspect.iscoroutine(result) else result
 
     return cast(Function, async_wrapper if inspect.iscoroutinefunction(function) else sync_wrapper)

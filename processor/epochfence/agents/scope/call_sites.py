@@ -113,6 +113,10 @@ class EnclosedCall(Protocol):
     has_ended: bool
 
     @property
+    def call_id(self) -> str | None:
+        """None until the call has an outcome."""
+
+    @property
     def is_abandoned(self) -> bool:
         """Whether the caller has stopped waiting for the result."""
 
