@@ -193,7 +193,11 @@ def only_what_was_long_not_seen_is_forgotten(engine: Engine) -> None:
     with engine.begin() as connection:
         for call_id in ("old", "new", "seen again"):
             guard.check(connection, call_id, FenceToken(7, 2))
-        connection.execute(guard.table.update().where(guard.table.c.call_id != b"new").values(seen_at_ms=1_000))
+        for call_id, age_minutes in ((b"old", 70), (b"new", 50), (b"seen again", 70)):
+            seen_at_ms = guard.table.c.seen_at_ms - age_minutes * 60_000
+            connection.execute(
+                guard.table.update().where(guard.table.c.call_id == call_id).values(seen_at_ms=seen_at_ms)
+            )
         guard.check(connection, "seen again", FenceToken(7, 2))
     with engine.begin() as connection:
         assert guard.forget(connection, older_than_ms=3_600_000) == 1
