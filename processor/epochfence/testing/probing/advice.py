@@ -20,7 +20,7 @@ FIX_BY_CHECK = {
     ),
     ProbeCheck.UNDO_WITH_ANSWER: (
         "If the result is known, a rollback runs the undo only once, and a search may not show the effect yet. Use "
-        "undo.result (JSON values) if it is not None, and search only without it. Remove all parts of the effect. "
+        "undo.result (JSON values) if it is not None, and also search by undo.uuid. Remove all parts of the effect. "
         "If the effect appears after the response, as after a 202, set settle above that delay."
     ),
     ProbeCheck.UNDO_TWICE: (
