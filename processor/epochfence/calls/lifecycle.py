@@ -18,6 +18,7 @@ If another tool, say `book_trip`, made the request, that parent must also learn 
 """
 
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import replace
 
 from epochfence.calls.admission import Admission
@@ -26,7 +27,7 @@ from epochfence.calls.advice.rules import AbortedState, AdviceInputs
 from epochfence.calls.call_states import CallState, OpenedState, parse_call_kind
 from epochfence.calls.finishing.retry_loop import RetryLoop
 from epochfence.calls.key_conflicts import KeyConflict, find_conflict, wait_for_free_key_or_raise
-from epochfence.calls.nested_calls import wait_for_nested_undo
+from epochfence.calls.nested_calls import LogWaitPause, wait_for_nested_undo
 from epochfence.calls.outcome_recorder import OutcomeRecorder
 from epochfence.calls.outcome_reuse import OutcomeReuse
 from epochfence.calls.prerequisites import Prerequisites
@@ -36,8 +37,9 @@ from epochfence.calls.request import CallResult, Request, Services
 from epochfence.calls.rollback.pointers import record_nested_outcome
 from epochfence.calls.run_opener import CancellableWait, OpenResponse, RunOpener
 from epochfence.calls.run_sequence import RunSequence
-from epochfence.calls.run_state import ToolExecution
+from epochfence.calls.run_state import ExecutionPhase, ToolExecution
 from epochfence.calls.single_attempt import SingleAttempt
+from epochfence.calls.start_limit import StartLimit
 from epochfence.clients.outcomes import Cancelled, Committed, Failed, Running
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions.finishing import uses_forward_recovery
@@ -66,9 +68,10 @@ class Call:
         # Lists the call under its conversation and its parent, for a rollback. The opener begins this write.
         self._registration = registration = Registration(services, request, runs)
         self._cancellable_wait = wait = CancellableWait(services, registration)
-        self._opener = RunOpener(services, request, runs, admission, registration, wait)  # step 1
+        self._start_limit = start_limit = StartLimit(services.call_log, request.tool)
+        self._opener = RunOpener(services, request, runs, admission, registration, wait, start_limit)  # step 1
         # The runner awaits these just before the tool: finish the registration, record the key, take the locks.
-        self._writes_before_start = Prerequisites(services, request, runs, admission, registration)
+        self._writes_before_start = Prerequisites(services, request, runs, admission, registration, start_limit)
         self._outcome_reuse = OutcomeReuse(services, request, runs, wait)  # step 3
 
         self.call_id: str | None = None
@@ -89,8 +92,21 @@ class Call:
         (OuterCallEndedError), its key is taken (KeyConflictError), the request is invalid or one of its callbacks
         fails. Raises ClusterError if the log does not respond.
         """
-        if self._parent is not None:
-            self._parent.has_nested_requests = True
+        if self._parent is None:
+            return await self._execute_runs()
+        self._parent.has_nested_requests = True
+        with closing(LogWaitPause(self._parent, self._is_waiting_for_log)):
+            return await self._execute_runs()
+
+    def _is_waiting_for_log(self) -> bool:
+        if self.call_id is None:
+            return not self.is_waiting
+        execution = self._services.open_calls.executions.get(self.call_id)
+        return execution is not None and (
+            execution.waits_for_log_until_s > 0 or execution.phase is ExecutionPhase.SUCCEEDED
+        )
+
+    async def _execute_runs(self) -> CallResult:
         for _ in range(_MAX_RUNS):
             try:
                 # 1. Open the run, and start the tool or join the request that did.
@@ -138,8 +154,7 @@ class Call:
     def _start_tool(self, response: OpenResponse) -> _Runner:
         """Start the tool in its own task.
 
-        Do not await between receiving `response` and calling this: unless the start is flagged as delayed, other
-        replicas assume that the tool started when the run opened.
+        Do not await between receiving `response` and calling this, or its `opened_ago_s` would be out of date.
         """
         state, event = response.state, response.accepted_event
         assert isinstance(state, Running), "only an open call starts"
@@ -147,6 +162,7 @@ class Call:
         runner = self._create_runner(state, event)
         if self._parent is not None:
             self._parent.nested_call_ids.append(state.call_id)
+        self._start_limit.begin(runner.execution, state.timeout_ms, response.opened_ago_s)
         runner.start_first_attempt(self._opener.admission.resources_to_lock, is_start_delayed=response.is_start_delayed)
         return runner
 
@@ -209,6 +225,9 @@ class Call:
         # Set in the tool's task if a write, such as taking a lock, raised. Raising sooner would leave the run open.
         if self._writes_before_start.error_for_caller is not None:
             raise self._writes_before_start.error_for_caller
+        if self._start_limit.is_missed and isinstance(state, Failed):
+            await self._registration.wait_after_missed_start()
+            self._start_limit.prepare_next_run()
         # A request that joined may have taken over from a dead process.
         has_own_execution = is_starter or (isinstance(runner, SingleAttempt) and runner.has_run_tool)
         return CallResult(state, runner.execution if runner is not None and has_own_execution else None)

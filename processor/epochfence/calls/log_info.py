@@ -24,6 +24,8 @@ class LogInfo:
         self._connection = connection
         self._no_ledgers_until_s = -math.inf
         self.clock = LogClock()
+        self.start_allowance_ms = 0
+        """Set while the log is so slow that a new call needs an allowance. See `start_limit.py`."""
         self.max_body_bytes: int | None = None
         self.retention_ms: int | None = None
         """How long finished calls and ledgers last, or RETAIN_UNTIL_ARCHIVED_MS. None before the first response."""

@@ -9,7 +9,7 @@ Say `book_trip` calls `book_flight`:
 """
 
 import asyncio
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import contextmanager
 from typing import TypeGuard
 
@@ -23,8 +23,12 @@ from epochfence.clients.outcomes import Compensating
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Logger
 from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
+from epochfence.system.lazy_timer import LazyTimer
 
 log = Logger()
+
+_MIN_SAMPLE_INTERVAL_S = 0.1
+_MAX_SAMPLE_INTERVAL_S = 1.0
 
 
 class InnerCallsStandError(EpochfenceError):
@@ -87,6 +91,28 @@ def pause_deadlines(parent: ToolExecution) -> Iterator[None]:
                 call_id=execution.call_id,
                 what_to_do="if it timed out, raise its max_timeout to cover the nested call's timeout + settle",
             )
+
+
+class LogWaitPause:
+    """Pauses the deadlines of `parent` and its ancestors whenever a sample finds a nested call waiting for the log."""
+
+    def __init__(self, parent: ToolExecution, is_waiting: Callable[[], bool]) -> None:
+        self._parent = parent
+        self._is_waiting = is_waiting
+        self._loop = asyncio.get_running_loop()
+        self._interval_s = min(max(parent.tool.timeout_ms / 1000 / 10, _MIN_SAMPLE_INTERVAL_S), _MAX_SAMPLE_INTERVAL_S)
+        self._timer: LazyTimer | None = LazyTimer(self._loop.time() + self._interval_s, self._sample)
+
+    def _sample(self) -> None:
+        if self._is_waiting():
+            for execution in self._parent.chain:
+                execution.pause(2 * self._interval_s)  # beyond the next sample
+        self._timer = LazyTimer(self._loop.time() + self._interval_s, self._sample)
+
+    def close(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = None
 
 
 async def _keep_deadlines_paused(executions: list[ToolExecution]) -> None:

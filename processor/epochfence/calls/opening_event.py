@@ -11,7 +11,7 @@ from epochfence.clients.start_rights import new_opening_id
 from epochfence.protocol.conventions import relations
 from epochfence.protocol.conventions.finishing import UndoAvailability
 from epochfence.protocol.conventions.ledgers import fit_into_label
-from epochfence.protocol.events import ToolCall
+from epochfence.protocol.events import MAX_TIMEOUT_MS, ToolCall
 from epochfence.protocol.vocabulary import Orphans, Policy
 
 _RANDOM_BYTES = 7
@@ -19,7 +19,7 @@ _DEFAULT_IDEMPOTENCY_KEY = ""
 
 
 def build_opening_event(
-    call_log: CallLog, request: Request, runs: RunSequence, idempotency_key: str | None
+    call_log: CallLog, request: Request, runs: RunSequence, idempotency_key: str | None, allowance_ms: int
 ) -> ToolCall:
     """Build the ToolCall for the current run of the call. `idempotency_key` overrides the default."""
     identity = runs.identity
@@ -32,7 +32,7 @@ def build_opening_event(
         tool=tool.name,
         arguments=request.arguments,
         idempotency_key=_choose_idempotency_key(call_id, identity) if idempotency_key is None else idempotency_key,
-        timeout_ms=tool.timeout_in_log_ms,
+        timeout_ms=min(tool.timeout_in_log_ms + allowance_ms, MAX_TIMEOUT_MS),
         policy=Policy.COMPENSATE,
         orphans=Orphans.COMPENSATE,
         max_epochs=tool.max_epochs,

@@ -20,9 +20,10 @@ from epochfence.calls.request import Request, Services
 from epochfence.calls.resources import FreeResource
 from epochfence.calls.run_sequence import RunSequence
 from epochfence.calls.run_state import ExecutionEvent, ExecutionPhase, ToolExecution, compute_retention_for_undo_ms
+from epochfence.calls.start_limit import StartLimit, StartMissedError
 from epochfence.clients.function_runner import NoEffect
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import EqualCall, StartEntry
+from epochfence.protocol.conventions.ledgers import ClaimPosition, EqualCall, StartEntry
 from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD
 
 
@@ -30,13 +31,20 @@ class Prerequisites:
     """Makes the writes for one request, after `admission` has waited for the calls that conflict with it."""
 
     def __init__(
-        self, services: Services, request: Request, runs: RunSequence, admission: Admission, registration: Registration
+        self,
+        services: Services,
+        request: Request,
+        runs: RunSequence,
+        admission: Admission,
+        registration: Registration,
+        start_limit: StartLimit,
     ) -> None:
         self._services = services
         self._call_log = services.call_log
         self._request = request
         self._tool = request.tool
         self._runs = runs
+        self._start_limit = start_limit
         self.admission = admission
         self.registration = registration
         self.error_for_caller: BaseException | None = None
@@ -49,8 +57,11 @@ class Prerequisites:
         start_entry = None
         try:
             start_entry = await self._write_all(execution, resources_to_lock)
+        except StartMissedError:
+            pass  # the request opens another run
         except Exception as error:  # noqa: BLE001 - `request.before` is user code
             self.error_for_caller = error
+        self._start_limit.end(execution)
         if execution.is_late:  # the writes outlasted the call
             execution.apply(ExecutionEvent.ABORTED)
         elif start_entry is None:
@@ -78,6 +89,14 @@ class Prerequisites:
 
     async def _write_all(self, execution: ToolExecution, resources_to_lock: list[FreeResource]) -> StartEntry | None:
         """Return the locks and the value before the change once stored, or None if the tool must not start."""
+        locks = await self._start_limit.wait(execution, self._register_and_lock(execution, resources_to_lock))
+        if locks is None:
+            return None
+        return await self._store_value_before(execution, locks) if locks else StartEntry(claims={})
+
+    async def _register_and_lock(
+        self, execution: ToolExecution, resources_to_lock: list[FreeResource]
+    ) -> dict[str, ClaimPosition] | None:
         if not await self.registration.register_before_tool_starts(execution.call_id):
             return None
         await self._runs.record_key_use(execution)
@@ -86,22 +105,20 @@ class Prerequisites:
         if not await try_block_undo_by_old_replicas(self._call_log, old_replicas, execution):
             return None
         if resources_to_lock:
-            return await self._lock_and_store_value_before(execution, resources_to_lock)
+            return await self._services.resources.claim(execution, resources_to_lock)
         await self._protect_from_late_undo(execution)  # only needed without locks, which reveal later writers
-        return StartEntry(claims={})
+        return {}
 
-    async def _lock_and_store_value_before(
-        self, execution: ToolExecution, resources_to_lock: list[FreeResource]
-    ) -> StartEntry | None:
-        """Return None if a lock is refused, or if an undo has closed the ledger to keep the tool from starting."""
-        locks = await self._services.resources.claim(execution, resources_to_lock)
-        if locks is None:
-            return None
+    async def _store_value_before(self, execution: ToolExecution, locks: dict[str, ClaimPosition]) -> StartEntry | None:
+        """Return None if an undo has closed the ledger to keep the tool from starting."""
         read_value = self._request.before
-        value_before = None if read_value is None else await read_value()
+        value_before = None if read_value is None else await read_value()  # this counts against the timeout
+        if execution.is_late:
+            return None
         start_entry = StartEntry(claims=locks, before=value_before)
         start_ledger = self._call_log.ledger(ledgers.tool_start(execution.ref))
-        response = await start_ledger.append(start_entry, keep_ms=compute_retention_for_undo_ms(execution))
+        keep_ms = compute_retention_for_undo_ms(execution)
+        response = await self._start_limit.wait(execution, start_ledger.append(start_entry, keep_ms=keep_ms))
         return start_entry if response is not None and response.accepted else None
 
     async def _protect_from_late_undo(self, execution: ToolExecution) -> None:

@@ -56,6 +56,7 @@ class Registration:
         """The current run's registration, if begun in the background. Later methods await it, and do not repeat it."""
         self._has_registered_while_opening = False  # never reset
         self._entry_sent_s = 0.0
+        self._entry_number: int | None = None
         self._wait_entry_number: int | None = None
 
     def register_while_opening(self, call_id: str) -> None:
@@ -71,7 +72,9 @@ class Registration:
 
     async def register_before_tool_starts(self, call_id: str) -> bool:
         """Return whether the tool may start. Raises OuterCallEndedError or SupersededError."""
-        may_start = await (self._registration_task or self._register_and_check(call_id))
+        task = self._registration_task or self._services.spawn(self._register_and_check(call_id))
+        self._registration_task = task
+        may_start = task.result() if task.done() else await asyncio.shield(task)  # it outlives a missed start
         if may_start and asyncio.get_running_loop().time() - self._entry_sent_s > CALL_OPEN_TIMEOUT_S / 2:
             # A newer turn that sees the entry waits only CALL_OPEN_TIMEOUT_S for the call to open. It may have gone on
             # without this call, so check again.
@@ -110,6 +113,13 @@ class Registration:
         self._wait_entry_number = None if head is None else head.count
         await self._raise_if_superseded(head)
 
+    async def wait_after_missed_start(self) -> None:
+        """Wait until the run is registered. A rollback from that entry on also applies to the next run."""
+        if self._registration_task is not None:
+            await self._registration_task
+        if self._wait_entry_number is None:
+            self._wait_entry_number = self._entry_number
+
     def reset_for_next_run(self) -> None:
         self._registration_task = None
         self.duplicate_of_id = None
@@ -144,6 +154,7 @@ class Registration:
         request_entry = self._build_request_entry(call_id)
         self._entry_sent_s = asyncio.get_running_loop().time()
         head = await conversation.append(request_entry, keep_ms=self._keep_entries_ms)
+        self._entry_number = None if head is None else head.count
         await self._raise_if_superseded(head)
         if self._wait_entry_number is not None:
             for record in await conversation.read_records(head, self._wait_entry_number):

@@ -26,6 +26,7 @@ from epochfence.calls.opening_event import build_opening_event
 from epochfence.calls.registration import Registration
 from epochfence.calls.request import OuterCallEndedError, Request, Services
 from epochfence.calls.run_sequence import RunSequence
+from epochfence.calls.start_limit import StartLimit
 from epochfence.clients.call_state import CallSubscription
 from epochfence.clients.outcomes import Cancelled, Escalated, Running
 from epochfence.clients.planner_call import CallDriver
@@ -40,6 +41,8 @@ class OpenResponse(NamedTuple):
     may_start_tool: bool = False
     is_start_delayed: bool = False
     """Whether the tool may be starting well after the call opened, so that other replicas cannot infer when."""
+    opened_ago_s: float = 0.0
+    """If the tool may start: an upper bound for the age of the decision that opened the call."""
 
     @property
     def is_identical_request(self) -> bool:
@@ -62,6 +65,7 @@ class RunOpener:
         admission: Admission,
         registration: Registration,
         wait: "CancellableWait",
+        start_limit: StartLimit,
     ) -> None:
         self._services = services
         self._call_log = services.call_log
@@ -71,6 +75,7 @@ class RunOpener:
         self.admission = admission
         self._registration = registration
         self._wait = wait
+        self._start_limit = start_limit
         self.subscription: CallSubscription | None = None
         self._timeout_enforced_for_id: str | None = None
 
@@ -131,7 +136,8 @@ class RunOpener:
         must_compare_arguments_first = self._runs.identity.refuses_conflicts
         if not must_compare_arguments_first:
             self._registration.register_while_opening(call_id)
-        event = build_opening_event(self._call_log, self._request, self._runs, idempotency_key)
+        allowance_ms = self._start_limit.allowance_ms
+        event = build_opening_event(self._call_log, self._request, self._runs, idempotency_key, allowance_ms)
         response = await self._compete_to_start(driver, event)
         may_differ_by_chance = not response.is_identical_request and not self._runs.has_deduplication_key
         if may_differ_by_chance and isinstance(response.state, Running):
@@ -140,7 +146,9 @@ class RunOpener:
             stored_event = await self._call_log.fetch_tool_call(call_id, response.state.incarnation)
             if stored_event.tool == event.tool and self._request.has_values_of(stored_event.arguments):
                 self._request.arguments = stored_event.arguments or b""  # their digests may differ
-                event = build_opening_event(self._call_log, self._request, self._runs, stored_event.idempotency_key)
+                event = build_opening_event(
+                    self._call_log, self._request, self._runs, stored_event.idempotency_key, allowance_ms
+                )
                 return await self._compete_to_start(driver, event)
         return response
 
@@ -157,8 +165,21 @@ class RunOpener:
         if not isinstance(state, Running) or not driver.has_started:
             return OpenResponse(state, event)
         was_opened_by_other_request = not state.opened_here
-        is_start_delayed = was_opened_by_other_request or (loop.time() - sent_s) * 1000 > MAX_START_DELAY_MS
-        return OpenResponse(state, event, may_start_tool=True, is_start_delayed=is_start_delayed)
+        elapsed_s = loop.time() - sent_s
+        if not was_opened_by_other_request and elapsed_s * 1000 <= MAX_START_DELAY_MS:
+            return OpenResponse(state, event, may_start_tool=True, opened_ago_s=elapsed_s)
+        opened_ago_s = await self._measure_age_s(event, sent_s)
+        return OpenResponse(state, event, may_start_tool=True, is_start_delayed=True, opened_ago_s=opened_ago_s)
+
+    async def _measure_age_s(self, event: ToolCall, sent_s: float) -> float:
+        """A call opens with its decision, so the time that `event` has waited for the processor does not count."""
+        assert self.subscription is not None
+        decisions = await self.subscription.fetch_decision_metadata()  # cached by the election
+        opening = decisions[0]
+        own = next((decision for decision in decisions if decision.event_id == event.event_id), decisions[-1])
+        appended_ms = own.decided_ms - max(own.decision_latency_ms, 0)
+        elapsed_s = asyncio.get_running_loop().time() - sent_s
+        return max(elapsed_s + (appended_ms - opening.decided_ms) / 1000, 0.0)
 
     async def _wait_for_admission(self, call_id: str) -> bool:
         """Wait for conflicting calls. Return False if admission must be tried again."""

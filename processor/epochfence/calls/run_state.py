@@ -21,6 +21,7 @@ from epochfence.system.bulkhead import ThreadSlot
 
 HEARTBEAT_INTERVAL_MS = 2_000
 """The minimum interval between a tool's heartbeats in the log."""
+_LOG_WAIT_POLL_S = 0.05
 
 
 class Deadline:
@@ -63,7 +64,7 @@ class Deadline:
 
     def pause(self, seconds: float) -> None:
         now_s = self._loop.time()
-        until_s = now_s + seconds
+        until_s = max(now_s + seconds, self._paused_until_s)
         added_s = until_s - max(now_s, self._paused_until_s)  # overlapping pauses count once
         self._paused_until_s = until_s
         self.paused_s += added_s
@@ -164,6 +165,13 @@ class ToolExecution:
         self.has_lost_caller = False  # nobody is waiting for the result
         self.has_final_outcome = False  # the caller has its outcome, so nothing more may start
 
+        # Set for the first attempt. See `start_limit.py`.
+        self.max_start_delay_ms = 0
+        self.start_delay_s: float | None = None
+        """How long after the opening the tool's clock started."""
+        self.waits_for_log_until_s = 0.0
+        """Set while the tool's task only waits for the log. The deadline does not pass before this time."""
+
         self.deadline = Deadline(tool)
         self._last_heartbeat_s = 0.0
         self._loop = asyncio.get_running_loop()
@@ -185,7 +193,18 @@ class ToolExecution:
 
     @property
     def deadline_s(self) -> float:
-        return self.deadline.at_s
+        """Read it again when it passes, because it may have moved."""
+        return self.postpone_for_log(self.deadline.at_s) if self.waits_for_log_until_s else self.deadline.at_s
+
+    def postpone_for_log(self, deadline_s: float) -> float:
+        if not self.is_running:
+            return deadline_s
+        return max(deadline_s, min(self._loop.time() + _LOG_WAIT_POLL_S, self.waits_for_log_until_s))
+
+    def resume_clock(self, start_delay_s: float) -> None:
+        self.deadline.extend(start_delay_s - (self.start_delay_s or 0.0))
+        self.start_delay_s = start_delay_s
+        self.waits_for_log_until_s = 0.0
 
     @property
     def is_late(self) -> bool:
@@ -227,11 +246,11 @@ class ToolExecution:
         self._last_heartbeat_s = self._loop.time()
         self.deadline.restart(max_timeout_s=self.tool.longest_ms / 1000)
 
-    def pause(self) -> None:
-        """Stop the clock for one heartbeat interval. Called repeatedly while the tool waits for a nested undo."""
+    def pause(self, seconds: float = HEARTBEAT_INTERVAL_MS / 1000) -> None:
+        """Stop the clock. Called repeatedly while a nested call waits for its undo, or for the log."""
         if self.is_aborted or (self.is_late and not self.tool.finishes):  # forward recovery retries past the deadline
             return
-        self.deadline.pause(HEARTBEAT_INTERVAL_MS / 1000)
+        self.deadline.pause(seconds)
         self._record_heartbeat(self)
 
     def heartbeat(self) -> None:

@@ -14,7 +14,7 @@ from contextlib import nullcontext
 from functools import partial
 
 from epochfence.calls.call_states import CallState, require_known, to_call_ref
-from epochfence.calls.finishing.attempt_ledger import AttemptLedger
+from epochfence.calls.finishing.attempt_ledger import MAX_START_DELAY_MS, AttemptLedger
 from epochfence.calls.finishing.lease import AttemptLease
 from epochfence.calls.large_results import replace_if_oversized
 from epochfence.calls.lost_results import complete_by_lookup, execute_with_lookup
@@ -61,6 +61,7 @@ class SingleAttempt:
         self._open_state = open_state
 
         self._has_own_attempt = False
+        self._remaining_start_delay_s = 0.0  # when this request joined
         self._takeover: Takeover | None = None
         self._attempt_ledger: AttemptLedger | None = None
         """The attempt count and the lease, which all processes share through the log. None rules out a takeover."""
@@ -99,6 +100,8 @@ class SingleAttempt:
     async def join(self) -> RunOutcome:
         """Wait for a call started by another request, and try to complete it in case that process has died."""
         self._prerequisites.admission.release_slot()
+        age_ms = max(self._call_log.now_ms() - self._services.get_opened_ms(self.execution.call_id), 0)
+        self._remaining_start_delay_s = max(MAX_START_DELAY_MS - age_ms, 0) / 1000
         query = build_state_query(self.execution.call_id, self._call_log.source, self._call_log.connection.now_ms())
         state = require_known(await self._subscription.submit(query, self._call_log.answer_timeout_ms))
         if isinstance(state, Running) and state.token != self._open_state.token:
@@ -133,7 +136,8 @@ class SingleAttempt:
         # Another request's attempt has extra time if its timeout was paused, or if it took over and so began later.
         local_execution = self._services.open_calls.executions.get(self.execution.call_id, self.execution)
         takeover_deadline_s = 0.0 if self._takeover is None else self._takeover.deadline_s
-        return max(self._open_state.deadline_s + local_execution.deadline.paused_s, takeover_deadline_s)
+        first_deadline_s = self._open_state.deadline_s + self._remaining_start_delay_s
+        return max(first_deadline_s + local_execution.deadline.paused_s, takeover_deadline_s)
 
     async def _take_over(self, ledger: AttemptLedger) -> None:
         self._takeover = Takeover(
@@ -176,10 +180,12 @@ class SingleAttempt:
                 # Another process has taken over. A refused execution never starts its tool: `_execute` gets NoEffect.
                 execution.apply(ExecutionEvent.REFUSED)
             async with lease or nullcontext():
-                result = await self._execute(ExecutionContext.of(attempt_info, execution), resources_to_lock)
+                result = await self._execute(attempt_info, resources_to_lock)
             if execution.is_late:  # the empty span marks in the trace when the late result arrived
                 with tracing.span("late answer", execution.tool.name, call_id=execution.call_id):
                     return result
+            # The result is in time, so the Timeout must not overtake it on the way to the log.
+            execution.waits_for_log_until_s = execution.deadline.at_s + self._call_log.answer_timeout_ms / 1000
             return result
         finally:
             execution.release_slot()
@@ -187,7 +193,7 @@ class SingleAttempt:
                 # The caller has cancelled. The first event in the log wins, so the result must not overtake that.
                 await asyncio.shield(execution.cancel_task)
 
-    async def _execute(self, context: ExecutionContext, resources_to_lock: list[FreeResource]) -> bytes:
+    async def _execute(self, attempt_info: ToolRun, resources_to_lock: list[FreeResource]) -> bytes:
         """Store what an undo would need, run the tool, and return its result.
 
         NoEffect means that this attempt certainly did nothing. Passing it on closes the call without an undo,
@@ -196,9 +202,10 @@ class SingleAttempt:
         try:
             # A takeover passes here too, with nothing to lock.
             old_value = await self._prerequisites.prepare_first_attempt(self.execution, resources_to_lock)
+            context = ExecutionContext.of(attempt_info, self.execution)
             result = await execute_with_lookup(self._request, context, old_value)
         except NoEffect as no_effect:
-            is_only_attempt = context.attempt <= 1 and await try_rule_out_second_attempt(self._attempt_ledger)
+            is_only_attempt = attempt_info.attempt <= 1 and await try_rule_out_second_attempt(self._attempt_ledger)
             if not is_only_attempt:
                 self.execution.apply(ExecutionEvent.RAISED)
                 raise OtherTryInDoubtError from no_effect

@@ -116,7 +116,13 @@ class CallSweeper:
 
     async def _time_out_unless_alive(self, call: UnfinishedCall) -> None:
         # Fetching also syncs the log's clock, so local clock skew cannot abort another process's call.
-        call.next_check_ms = await fetch_alive_until_ms(self._call_log, call) + OVERDUE_GRACE_MS
+        asked_s = asyncio.get_running_loop().time()
+        alive_until_ms = await fetch_alive_until_ms(self._call_log, call)
+        if asyncio.get_running_loop().time() - asked_s > _SWEEP_INTERVAL_S and not call.had_grace_for_stall:
+            # The call's own process may have waited for the same ledger, so its grace period starts only now.
+            call.had_grace_for_stall = True
+            alive_until_ms = max(alive_until_ms, self._call_log.now_ms())
+        call.next_check_ms = alive_until_ms + OVERDUE_GRACE_MS
         # Check again: the deadline may have moved, and decisions may have arrived during the fetch.
         if not call.has_late_result_but_no_epoch and self._is_overdue(call):
             await self._send_timeout(call, Cause.WATCHDOG)

@@ -43,6 +43,7 @@ class UnfinishedCall(CallProgress):
     """Set by this process's undo when it finds that a retry cannot help."""
     next_check_ms: int = 0
     """Set by the sweeper from the call's latest sign of life. The call is not overdue before this time."""
+    had_grace_for_stall: bool = False
     lease: UndoLeaseEntry = field(default_factory=UndoLeaseEntry)
     """The lease on the undo. Normally it is stored in the log; this is the fallback for older protocol versions."""
     changed: asyncio.Event = field(default_factory=asyncio.Event)

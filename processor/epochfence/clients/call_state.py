@@ -46,11 +46,14 @@ class DecisionMetadata(NamedTuple):
     event_id: str
     decision_latency_ms: int  # from the event's append to its decision, by the brokers' clocks
     dispatch: Dispatch | None
+    decided_ms: int = 0
 
 
 def to_decision_metadata(record: CommittedDecision) -> DecisionMetadata:
     event = record.decision.input
-    return DecisionMetadata(event.event_id, record.timestamp_ms - event.timestamp_ms, record.decision.dispatch)
+    return DecisionMetadata(
+        event.event_id, record.timestamp_ms - event.timestamp_ms, record.decision.dispatch, record.timestamp_ms
+    )
 
 
 class CallSubscription:

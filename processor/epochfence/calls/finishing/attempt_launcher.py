@@ -76,6 +76,7 @@ class AttemptLauncher:
         # After a delay, the assumed lease would expire too early, so write a real one.
         if is_start_delayed and not await self._new_lease().acquire_first():
             self._execution.apply(ExecutionEvent.ABORTED)  # marks the tool as never started, so it needs no undo
+            self._execution.waits_for_log_until_s = 0.0
             return
         try:
             # This takes the locks, and returns the backend's old value, which a lookup or an undo may need.

@@ -16,7 +16,7 @@ from epochfence.protocol.conventions.attempts import IMPLICIT_FIRST_LEASE, Attem
 from epochfence.protocol.conventions.ledgers import UNDO_KEEP_MS, CallRef
 
 MAX_START_DELAY_MS = 1_000
-"""A first attempt that starts within this time of its ToolCall has an implicit lease and writes no entry."""
+"""Every replica allows for a first attempt whose clock starts this long after its call opened."""
 
 
 class AttemptSnapshot(NamedTuple):

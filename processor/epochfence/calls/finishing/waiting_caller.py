@@ -70,8 +70,11 @@ class WaitingCaller:
 
     @property
     def deadline_s(self) -> float:
-        """On the event loop's clock. Time that the tool spends waiting for a nested call's undo does not count."""
-        return self._base_deadline_s + self.execution.deadline.paused_s
+        """On the event loop's clock. Time spent waiting for the log or for a nested call's undo does not count."""
+        execution = self.execution
+        deadline_s = self._base_deadline_s + execution.deadline.paused_s + (execution.start_delay_s or 0.0)
+        is_postponed = execution.waits_for_log_until_s and deadline_s > -math.inf
+        return execution.postpone_for_log(deadline_s) if is_postponed else deadline_s
 
     def mark_call_ended(self) -> None:
         """Called when the log has the final outcome. An attempt that is still taking its locks then skips the tool."""

@@ -132,7 +132,7 @@ def _is_closed_early(call: UnfinishedCall, execution: ToolExecution, closed_at_m
     """Whether 0.2.0, or a replica with a shorter `settle`, closed the call while its request could still land."""
     if execution.phase is not ExecutionPhase.IN_DOUBT or not _must_wait_for_final_undo(call):
         return False
-    return closed_at_ms + _CLOCK_SKEW_MS < _final_undo_due_ms(call)
+    return closed_at_ms + _CLOCK_SKEW_MS < _final_undo_due_ms(call, execution)
 
 
 async def _request_another_undo(
@@ -147,7 +147,7 @@ async def _request_another_undo(
     if (undo := _get_undo_dispatch(call)) is not None:
         # Make new calls that target the same data wait, or the second undo could remove their effect.
         open_calls.targets.add(call.call_id, call.tool, undo.arguments)
-    await asyncio.sleep((_final_undo_due_ms(call) - call_log.now_ms()) / 1000)
+    await asyncio.sleep((_final_undo_due_ms(call, execution) - call_log.now_ms()) / 1000)
     now_ms = call_log.connection.now_ms()
     epoch = 1  # a call's tool runs in its first epoch, and its undos in later ones
     event = Result(
@@ -173,9 +173,10 @@ def _must_wait_for_final_undo(call: UnfinishedCall) -> bool:
     return call.tool.undo is not None and not call.tool.finishes  # with forward recovery, each attempt has a deadline
 
 
-def _final_undo_due_ms(call: UnfinishedCall) -> int:
+def _final_undo_due_ms(call: UnfinishedCall, execution: ToolExecution) -> int:
     """Return the settle time after the tool's latest possible deadline, or after its last result if that is later."""
     # Until the abort, each heartbeat could restart the timeout, up to `max_duration_ms` in total.
-    timeout_ms, max_duration_ms = call.timeout_limits_ms
-    deadline_ms = min((call.opened_at_ms or 0) + max_duration_ms, (call.aborted_at_ms or 0) + timeout_ms)
+    timeout_ms, max_duration_ms = execution.tool.timeout_ms, execution.tool.longest_ms
+    started_ms = (call.opened_at_ms or 0) + round((execution.start_delay_s or 0.0) * 1000)
+    deadline_ms = min(started_ms + max_duration_ms, (call.aborted_at_ms or 0) + timeout_ms)
     return max(deadline_ms, call.last_result_at_ms or 0) + call.tool.settle_ms

@@ -13,6 +13,7 @@ timeout. An *attempt* here is one such start. Times use the log's clock.
 
 from dataclasses import replace
 
+from epochfence.calls.finishing.attempt_ledger import MAX_START_DELAY_MS
 from epochfence.calls.finishing.attempt_state import settled_at_ms
 from epochfence.calls.run_state import ExecutionPhase
 from epochfence.calls.tools import Tool
@@ -56,11 +57,7 @@ class ToolProgress:
         call = self._guard.get_call_or_raise_if_obsolete()
         tool = self._tool
         aborted_ms = call.aborted_at_ms or 0
-        timeout_ms, max_timeout_ms = call.timeout_limits_ms
-        # Until the abort, each heartbeat restarted the timeout, up to `max_timeout_ms` in total.
-        opened_ms = self._target.estimate_opened_ms(call)  # errs on the late side if this replica missed the opening
-        hard_deadline_ms = opened_ms + max_timeout_ms + self.deadline_extension_ms
-        deadline_ms = min(hard_deadline_ms, aborted_ms + timeout_ms)
+        deadline_ms = self._get_deadline_ms(call)
         inputs = UndoInputs(
             now_ms=self._call_log.now_ms(),
             has_undo=tool.undo is not None,
@@ -80,6 +77,21 @@ class ToolProgress:
             head_start_ms=self._get_head_start_ms(call),
         )
         return inputs if self.attempts is None else self._adjust_for_attempts(inputs, self.attempts)
+
+    def _get_deadline_ms(self, call: UnfinishedCall) -> int:
+        """Count from the tool's start. Only its own process knows that, and the others assume the latest one."""
+        execution = self._open_calls.executions.get(call.call_id)
+        if execution is not None and execution.start_delay_s is not None:
+            start_delay_ms = round(execution.start_delay_s * 1000)
+            timeout_ms, max_timeout_ms = execution.tool.timeout_ms, execution.tool.longest_ms
+        else:
+            start_delay_ms = MAX_START_DELAY_MS
+            timeout_ms, max_timeout_ms = call.timeout_limits_ms
+        # This errs on the late side if this replica missed the opening.
+        started_ms = self._target.estimate_opened_ms(call) + start_delay_ms
+        hard_deadline_ms = started_ms + max_timeout_ms + self.deadline_extension_ms
+        # Until the abort, each heartbeat restarted the timeout, up to `max_timeout_ms` in total.
+        return min(hard_deadline_ms, max(call.aborted_at_ms or 0, started_ms) + timeout_ms)
 
     def _get_head_start_ms(self, call: UnfinishedCall) -> int:
         """Return how long to delay the undo, so that the call's own process gets to run it first."""
