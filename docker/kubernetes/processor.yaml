@@ -54,12 +54,13 @@ spec:
             httpGet: {path: /live, port: metrics}
             timeoutSeconds: 5
             failureThreshold: 6
+          # /ready waits for the standbys, and so does a rolling restart.
           readinessProbe:
             httpGet: {path: /ready, port: metrics}
             periodSeconds: 5
             timeoutSeconds: 5
           resources:
-            # After a failover, one pod holds all calls. See "Capacity planning" in docs/guides/deploy.md.
+            # With standbys, each of two pods holds all calls. See "Capacity planning" in docs/guides/deploy.md.
             requests: {cpu: 500m, memory: 1Gi}
             limits: {memory: 2Gi}
           securityContext:

@@ -59,6 +59,8 @@ class Settings(BaseSettings):
     """Time after which Kafka aborts a stalled processor's transaction."""
     session_timeout_ms: int = Field(default=10_000, ge=6_000, le=1_800_000)
     """Time after which an unresponsive processor's partitions are rebalanced to others."""
+    standby: bool = False
+    """Keep copies of the tables that a worker may inherit, so that a failover or a rolling restart loads nothing."""
     watchdog: bool = True
     """Time out overdue epochs, so that calls end even if their planner has crashed."""
     watchdog_grace_ms: int = Field(default=30_000, ge=100)

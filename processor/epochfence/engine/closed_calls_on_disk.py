@@ -149,8 +149,7 @@ class StoredTable:
         closed_rows = self._store.scan(self._closed_prefix + b"\1", _get_prefix_end(self._closed_prefix))
         self._closed_count = sum(1 for _ in closed_rows)
         if checkpoint_bytes is not None:
-            self._stage_state(self._closed_count, checkpoint_bytes)
-            self._flush()
+            self.write_checkpoint(checkpoint_bytes)
 
     def _stage_row(self, key: bytes, value: bytes) -> None:
         try:
@@ -158,6 +157,33 @@ class StoredTable:
         except DecodeError:
             # A later row may replace this one. If none does, `iter_open_calls` raises the error.
             self._staged += ((self._open_prefix + key, value), (self._closed_prefix + key, None))
+
+    def put(self, record: CallRecord, value: bytes) -> None:
+        """Stage a row that a standby has read. Each call may be put or removed once before `write_copied_rows`."""
+        self._unindex(record.call_id)
+        self._stage_record(record, record.call_id.encode(), value)
+        self._closed_delta += record.closed_at_ms is not None and not is_ledger_key(record.call_id)
+
+    def remove(self, call_id: str) -> None:
+        """Like `put`, for a tombstone."""
+        self._unindex(call_id)
+        self._stage_delete(call_id.encode())
+
+    def _unindex(self, call_id: str) -> None:
+        old = self.get_record(call_id)
+        if old is not None:
+            expiry_key = self._expiry_prefix + _encode_sortable_time(old.closed_at_ms or 0) + call_id.encode()
+            self._staged.append((expiry_key, None))
+            self._closed_delta -= not is_ledger_key(call_id)
+
+    def write_copied_rows(self) -> None:
+        """The rows may end within a transaction, so a restart does not trust the store until `write_checkpoint`."""
+        self._staged.append((self._state_key, None))
+        self.commit()
+
+    def write_checkpoint(self, checkpoint: bytes) -> None:
+        self._stage_state(self._closed_count, checkpoint)
+        self._flush()
 
     def get_record(self, call_id: str) -> CallRecord | None:
         value = self._store.get(self._closed_prefix + call_id.encode())

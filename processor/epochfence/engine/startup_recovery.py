@@ -6,7 +6,7 @@ input offsets and hash reached so far. After a crash, `decisions` may be at seq 
 `Recovery.run` then works as follows:
 
 1. `DecisionsTopic.scan_tail` finds the checkpoint to resume from, at seq 1000.
-2. The table is loaded, from its topic or from an optional copy on local disk (`_restore_from_disk`).
+2. The table is loaded from its topic or from local disk (`_restore_from_disk`), unless a standby has it already.
 3. `_validate_and_restore` checks for lost records and recreated topics. Clients may have acted on a lost decision,
    so deciding its input again would be unsafe.
 4. `_advance_table` replays 901 to 1000, and returns the state and the table rows that the caller must write.
@@ -23,7 +23,7 @@ from epochfence.engine.closed_calls_in_memory import MemoryCallStore
 from epochfence.engine.closed_calls_on_disk import TableStore, write_to_store
 from epochfence.engine.decisions_topic import RESTORE_HINT, DecisionsTopic
 from epochfence.engine.table_catch_up import TableReplayer
-from epochfence.engine.table_topic import LoadedTable, ProgressCallback, TableTopic, startup_error
+from epochfence.engine.table_topic import LoadedTable, ProgressCallback, TableTopic, UnusableCopyError, startup_error
 from epochfence.engine.task import TaskState
 from epochfence.errors import LogError
 from epochfence.log.archive_marks import TIMEOUTS_INDEX, read_cut_checkpoints
@@ -70,6 +70,8 @@ class Recovery:
     - `group_seq`: the seq that was already sealed when those offsets were committed, from their metadata. Kafka stores
       it outside `decisions`, so it reveals a loss there. None if there are no offsets, or a legacy release wrote them.
     - `store`: the table's copy on local disk, which also serves closed calls. None keeps them in memory.
+    - `promoted`: the whole table as a standby has read it. If it would have to be rebuilt or loaded after all, which
+      can take minutes, `run` raises UnusableCopyError.
     - `trust_table=False` ignores the table's records, and `accept_gaps` tolerates inputs that were deleted before being
       decided. Both are for `epochfence repair`.
 
@@ -91,6 +93,7 @@ class Recovery:
         accept_gaps: bool = False,
         store: TableStore | None = None,
         group_seq: int | None = None,
+        promoted: LoadedTable | None = None,
     ) -> None:
         self._partition_id = partition_id
         self._history = history
@@ -102,6 +105,7 @@ class Recovery:
         self._decisions = DecisionsTopic(partition_id, history, self._decisions_topic, output_decoder, on_progress)
         self._table_topic = TableTopic(partition_id, history, topic_metadata, output_decoder, on_progress)
         self._store = store
+        self._promoted = promoted
         self._trust_table = trust_table
         self._accept_gaps = accept_gaps
 
@@ -121,7 +125,9 @@ class Recovery:
             self._require_known_rules(last_sealed)
         self._require_no_lost_tail(last_sealed)
         target = None if last_sealed is None else last_sealed.checkpoint
-        if self._store is None:
+        if self._promoted is not None:
+            recovered = self._restore_promoted(self._promoted, bounds, target)
+        elif self._store is None:
             table = self._table_topic.load(trust_records=self._trust_table)
             recovered = self._validate_and_restore(bounds, target, table)
         else:
@@ -138,6 +144,13 @@ class Recovery:
         self._require_same_topics(target)
         self._require_inputs([position.next_offset for position in target.inputs])
         return self._advance_table(table, target, bounds)
+
+    def _restore_promoted(self, table: LoadedTable, bounds: Bounds, target: Checkpoint | None) -> RecoveryResult:
+        if self._store is not None and target is None:
+            return self._restore_then_fill_store(self._store, bounds, target)
+        if self._store is not None and table.checkpoint != target:
+            raise UnusableCopyError("epoch-table needs a replay, and a store on disk must not get ahead of it")
+        return self._validate_and_restore(bounds, target, table)
 
     def _restore_from_disk(self, store: TableStore, bounds: Bounds, target: Checkpoint | None) -> RecoveryResult:
         """Restore with the table's copy on local disk, which saves reading most of `epoch-table`.
@@ -236,6 +249,8 @@ class Recovery:
         Archiving deletes the oldest decisions and records the checkpoint where it stopped, the *cut*. The replay starts
         there if there is one, and otherwise at seq 1.
         """
+        if table is self._promoted:
+            raise UnusableCopyError("epoch-table has no sealed checkpoint")
         cut = self._find_archive_cut(bounds, target)
         if cut is not None and (runs := self._decisions.find_runs_after(cut, bounds)) is not None:
             state_at_cut = self._build_state(cut, LoadedTable(cut, {}, MemoryCallStore()))

@@ -10,7 +10,7 @@ from itertools import chain
 from typing import Final
 
 from epochfence.engine.closed_calls_in_memory import MemoryCallStore
-from epochfence.engine.closed_calls_on_disk import TableStore, TransactionalCallStore
+from epochfence.engine.closed_calls_on_disk import StoredTable, TableStore, TransactionalCallStore
 from epochfence.engine.fused.reading import AvroReader
 from epochfence.engine.fused.rows import peek_closed_at_ms
 from epochfence.engine.hot_path import is_compiled
@@ -46,6 +46,70 @@ class LoadedTable:
         return {**{record.call_id: record for record in closed}, **self.open_records}
 
 
+class UnusableCopyError(LogError):
+    """A standby's copy cannot replace a load of the table."""
+
+
+class TableLoader:
+    """Applies the topic's rows, in order, to a store and to `open_records`."""
+
+    def __init__(
+        self, decoder: OutputDecoder, store: TransactionalCallStore, open_records: dict[str, CallRecord]
+    ) -> None:
+        self.open_records = open_records
+        self.checkpoint_bytes: bytes | None = None
+        self.errors_by_key: dict[bytes, Exception] = {}
+        """The invalid rows. A later row may replace them."""
+        assert isinstance(store, (MemoryCallStore, StoredTable))
+        self._store: MemoryCallStore | StoredTable = store
+        self._decoder = decoder
+        self._reader = AvroReader()
+        self._is_compiled = is_compiled()
+
+    def apply(self, rows: list[KeyValueRow]) -> None:
+        store = self._store
+        if isinstance(store, StoredTable):
+            self._apply_rows(list(dict(rows).items()))
+            store.write_copied_rows()
+        else:
+            self._apply_rows(rows)
+
+    def _apply_rows(self, rows: list[KeyValueRow]) -> None:
+        for key, value in rows:
+            if key == CHECKPOINT_KEY:
+                self.checkpoint_bytes = value
+                continue
+            if self.errors_by_key:
+                self.errors_by_key.pop(key, None)
+            try:
+                self._apply_row(key, value)
+            except (DecodeError, UnicodeDecodeError) as error:
+                if value is not None:
+                    self.errors_by_key[key] = error.with_traceback(None)
+
+    def _apply_row(self, key: bytes, value: bytes | None) -> None:
+        store, open_records = self._store, self.open_records
+        call_id = key.decode()
+        if open_records:
+            open_records.pop(call_id, None)
+        if value is None:
+            store.remove(call_id)
+            return
+        # Fast path: compiled code recognizes closed calls with no lingering side effect, and builds no CallRecord.
+        closed_at_ms = peek_closed_at_ms(self._reader, key, value) if self._is_compiled else None
+        if closed_at_ms is not None and isinstance(store, MemoryCallStore):
+            store.put_closed(call_id, value[FRAME_BYTES:], closed_at_ms, is_lingering=False)
+            return
+        record = self._decoder.decode_record(value)
+        if record.call_id != call_id:
+            # No processor writes such a row. Keep it under its key, so that a rebuild deletes it.
+            open_records[call_id] = record
+            return
+        store.put(record, value)
+        if record.closed_at_ms is None:
+            open_records[record.call_id] = record
+
+
 class TableTopic:
     def __init__(
         self,
@@ -60,29 +124,17 @@ class TableTopic:
         self._topic = topic_metadata.table_topic
         self._output_decoder = output_decoder
         self._on_progress = on_progress
-        self._reader = AvroReader()
-        self._is_compiled = is_compiled()
 
     def load(self, *, trust_records: bool) -> LoadedTable:
         """Load the table into memory, or only its checkpoint if not `trust_records`. Raises TableFaultError."""
         open_records: dict[str, CallRecord] = {}
         store = MemoryCallStore()
-        checkpoint_bytes: bytes | None = None
-        errors_by_key: dict[bytes, Exception] = {}  # a later row of the topic may replace these
+        loader = TableLoader(self._output_decoder, store, open_records)
         for batch in self._read_batches():
-            for key, value in batch:
-                if key == CHECKPOINT_KEY:
-                    checkpoint_bytes = value
-                elif trust_records:
-                    if errors_by_key:
-                        errors_by_key.pop(key, None)
-                    try:
-                        self._apply_row(key, value, open_records, store)
-                    except (DecodeError, UnicodeDecodeError) as error:
-                        if value is not None:
-                            errors_by_key[key] = error.with_traceback(None)
-        if errors_by_key:
-            raise self._invalid_record_error(next(iter(errors_by_key.values())))
+            loader.apply(batch if trust_records else [row for row in batch if row[0] == CHECKPOINT_KEY])
+        if loader.errors_by_key:
+            raise self._invalid_record_error(next(iter(loader.errors_by_key.values())))
+        checkpoint_bytes = loader.checkpoint_bytes
         try:
             checkpoint = None if checkpoint_bytes is None else self._output_decoder.decode_checkpoint(checkpoint_bytes)
             return LoadedTable(checkpoint, open_records, store)
@@ -91,33 +143,10 @@ class TableTopic:
                 return LoadedTable(None, open_records, store)
             raise self._invalid_record_error(error) from None
 
-    def _apply_row(
-        self, key: bytes, value: bytes | None, open_records: dict[str, CallRecord], store: MemoryCallStore
-    ) -> None:
-        call_id = key.decode()
-        if open_records:
-            open_records.pop(call_id, None)
-        if value is None:
-            store.remove(call_id)
-            return
-        # Fast path: compiled code recognizes closed calls with no lingering side effect, and builds no CallRecord.
-        closed_at_ms = peek_closed_at_ms(self._reader, key, value) if self._is_compiled else None
-        if closed_at_ms is not None:
-            store.put_closed(call_id, value[FRAME_BYTES:], closed_at_ms, is_lingering=False)
-            return
-        record = self._output_decoder.decode_record(value)
-        if record.call_id != call_id:
-            # No processor writes such a row. Keep it under its key, so that a rebuild deletes it.
-            open_records[call_id] = record
-            return
-        store.put(record, value)
-        if record.closed_at_ms is None:
-            open_records[record.call_id] = record
-
     def _read_batches(self) -> Iterator[list[KeyValueRow]]:
         start, end = self._history.bounds(self._topic)
         unreported = PROGRESS_EVERY
-        for rows in _read_rows(self._history, self._topic, start, end):
+        for rows in read_table_rows(self._history, self._topic, start, end):
             if unreported >= PROGRESS_EVERY:
                 self._on_progress(self._topic, rows.first_offset - start, end - start)
                 unreported = 0
@@ -162,7 +191,7 @@ class TableTopic:
             raise self._invalid_record_error(error) from None
 
 
-def _read_rows(history: PartitionHistory, topic: str, start: int, end: int) -> Iterator[KeyValueBatch]:
+def read_table_rows(history: PartitionHistory, topic: str, start: int, end: int) -> Iterator[KeyValueBatch]:
     """Read rows in batches if the history supports that (only Kafka's does), otherwise one at a time."""
     read_rows: Callable[[str, int, int], Iterator[KeyValueBatch]] | None = getattr(history, "read_rows", None)
     if read_rows is not None:

@@ -187,6 +187,15 @@ class PartitionTask:
         return chain(in_memory, self._closed_store.iter_lingering_calls())
 
     @property
+    def open_calls(self) -> dict[str, CallRecord]:
+        """Between transactions, this and `closed_store` are the table. A standby takes them over from an old task."""
+        return self._partition.calls
+
+    @property
+    def closed_store(self) -> TransactionalCallStore:
+        return self._closed_store
+
+    @property
     def stream_time_ms(self) -> int:
         return self._partition.stream_time_ms
 

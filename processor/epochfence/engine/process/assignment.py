@@ -14,13 +14,14 @@ Say a worker had partitions 0 and 1, and a rebalance assigns it 0, 1 and 2. It c
 
 That callback polls the consumer, so another rebalance can run step 1 *inside* step 3, on the same thread. `restore`
 then decides whether the interrupted restore may continue.
+
+If a standby has a current copy of partition 2, step 1 promotes it, and nothing is gained.
 """
 
-import ctypes
-import sys
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent import futures
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
@@ -32,12 +33,14 @@ from epochfence.engine.closed_calls_on_disk import StoredTable
 from epochfence.engine.kafka.ownership import get_owned_partitions
 from epochfence.engine.kafka.transactions import TransactionAbortedError, Transactions
 from epochfence.engine.process.metrics import Metrics
+from epochfence.engine.process.standby.service import Standby
 from epochfence.engine.snapshots import BackgroundRestores, SnapshotWriter
-from epochfence.engine.startup_recovery import Recovery, TableRewrite
+from epochfence.engine.startup_recovery import Recovery, RecoveryResult, TableRewrite
+from epochfence.engine.table_topic import LoadedTable
 from epochfence.engine.table_writing import KeyValueRow, encode_table_row
 from epochfence.engine.task import PartitionTask
-from epochfence.errors import ClusterError, UsageError
-from epochfence.log.interface import CommittedRecord, LogRecord, Sink, TopicLayout
+from epochfence.errors import ClusterError, LogError, UsageError
+from epochfence.log.interface import CommittedRecord, LogRecord, PartitionHistory, Sink, TopicLayout
 from epochfence.log.kafka.errors import TRANSIENT_CODES, RecordTooLargeError
 from epochfence.log.kafka.extra_partitions import find_extra_partitions
 from epochfence.log.kafka.group_requests import fetch_committed_offsets
@@ -45,6 +48,7 @@ from epochfence.log.kafka.reader import KafkaHistory, Stopped, fetch_high_waterm
 from epochfence.logger import Logger
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.seal import SealHead, parse_metadata_seq
+from epochfence.system.heap import trim_heap
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder, SchemaLookup, build_event_decoders, encode_checkpoint
 from epochfence.wire.errors import DecodeError
 
@@ -52,6 +56,8 @@ log = Logger()
 
 _PROGRESS_INTERVAL_S = 2.0
 _COMMITTED_TIMEOUT_S = 10.0
+_PROMOTION_WAIT_S = 0.5
+"""How long kept partitions wait for the end of a dead worker's transaction, so that a copy can be promoted at once."""
 _SERVE_INTERVAL_S = 0.01
 _METADATA_PROPAGATION_S = 2.0
 _STOP_GRACE_S = 5.0
@@ -150,6 +156,7 @@ class Restorer:
         metrics: Metrics,
         open_store: Callable[[int], StoredTable | None],
         snapshot_restores: BackgroundRestores,
+        standby: Standby | None = None,
     ) -> None:
         self._topics = topic_metadata
         self._output_topics = (topic_metadata.decisions_topic, topic_metadata.table_topic)
@@ -158,6 +165,7 @@ class Restorer:
         self._output_decoder = OutputDecoder(schema_lookup)
         self._open_store = open_store
         self._snapshot_restores = snapshot_restores
+        self._standby = standby
 
         self._consumer = consumer
         self._transactions = transactions
@@ -181,16 +189,46 @@ class Restorer:
         partitions = get_owned_partitions(self._topics, assigned)
         self._metrics.on_assigned(partitions)
         tasks = self._find_reusable({key: previous_tasks[key] for key in partitions if key in previous_tasks})
+        reused = set(tasks)
+        if self._standby is not None:
+            self._standby.follower.set_owned(partitions, previous_tasks)
         previous_tasks.clear()  # free the other tasks before restoring new ones
         self._snapshot_restores.stop(exclude=tasks)
+        if not tasks or not self._can_resume_restore(partitions):
+            self._cancel_gained_restore()
+        if self._standby is not None:
+            tasks |= self._promote_current_copies(self._standby, partitions)
+        elif tasks:
+            trim_heap()
         if not tasks:
-            self._cancel_gained_restore()
             return self._restore_all(partitions)
-        if not self._can_resume_restore(partitions):
-            self._cancel_gained_restore()
-        _trim_heap()
         gained = [partition for partition in partitions if partition not in tasks]
-        return Assignment(tasks, reused=set(tasks), gained=gained)
+        return Assignment(tasks, reused, gained)
+
+    def _promote_current_copies(self, standby: Standby, partitions: list[int]) -> dict[int, PartitionTask]:
+        """Restore the partitions that take only a moment, since all others wait meanwhile."""
+        positions = self._fetch_settled_offsets(list(filter(standby.follower.has_copy, partitions)))
+        histories = standby.readers.open_histories(list(positions), self._should_stop)
+        tasks = {}
+        for partition, history in standby.readers.select_stable(histories, _PROMOTION_WAIT_S).items():
+            started_at = time.monotonic()
+            if not standby.follower.is_nearly_current(partition, history):
+                continue
+            if (recovered := self._recover_from_copy(partition, positions[partition], history)) is not None:
+                with suppress(TransactionAbortedError):  # the usual restore tries again
+                    tasks[partition] = self._create_task(partition, recovered, started_at, is_promoted=True)
+        return tasks
+
+    def _fetch_settled_offsets(self, partitions: list[int]) -> dict[int, GroupPosition]:
+        """Like `_wait_for_group_offsets`, but soon give up and return nothing."""
+        inputs = [TopicPartition(topic, partition) for partition in partitions for topic in self._topics.input_topics]
+        try:
+            committed = self._consumer.committed(inputs, _PROMOTION_WAIT_S) if inputs else []
+        except KafkaException:
+            return {}
+        if any(position.error for position in committed):
+            return {}
+        return {partition: parse_group_position(self._topics, partition, committed) for partition in partitions}
 
     def _cancel_gained_restore(self) -> None:
         if self._gained_restore is not None:
@@ -201,7 +239,7 @@ class Restorer:
         positions = self._wait_for_group_offsets(partitions)
         for partition in partitions:
             tasks[partition] = self._restore_with_quota_retry(partition, positions[partition], self._should_stop)
-        _trim_heap()
+        trim_heap()
         return Assignment(tasks, reused=set(), gained=[])
 
     def _find_reusable(self, tasks: dict[int, PartitionTask]) -> dict[int, PartitionTask]:
@@ -222,7 +260,10 @@ class Restorer:
 
     def _fetch_last_outputs(
         self, partitions: list[int], should_stop: Callable[[], bool]
-    ) -> list[dict[int, CommittedRecord]]:
+    ) -> list[Mapping[int, CommittedRecord | LogRecord | None]]:
+        if self._standby is not None:
+            histories = self._standby.readers.open_histories(partitions, should_stop)
+            return [{key: histories[key].read_last(topic) for key in partitions} for topic in self._output_topics]
         return [
             fetch_last_records(self._admin, self._reader_config, topic, partitions, should_stop)
             for topic in self._output_topics
@@ -263,7 +304,7 @@ class Restorer:
             return self._restore_with_quota_retry(partition, position, serve_and_check_stop)
         finally:
             self._gained_restore = None
-            _trim_heap()
+            trim_heap()
 
     def _wait_for_offsets_in_thread(
         self, partition: int, config: dict[str, Any], should_stop: Callable[[], bool]
@@ -366,9 +407,29 @@ class Restorer:
         self, partition: int, position: GroupPosition, should_stop: Callable[[], bool]
     ) -> PartitionTask:
         started_at = time.monotonic()
-        recovered = Recovery(
+        history = KafkaHistory(partition, self._admin, self._reader_config, should_stop)
+        promoted = self._recover_from_copy(partition, position, history)
+        recovered = promoted or self._recover(partition, position, history)
+        return self._create_task(partition, recovered, started_at, is_promoted=promoted is not None)
+
+    def _recover_from_copy(
+        self, partition: int, position: GroupPosition, history: PartitionHistory
+    ) -> RecoveryResult | None:
+        """Return None without a usable copy. Only a load from the topic may declare the log faulty."""
+        if self._standby is None or not self._standby.follower.has_copy(partition):
+            return None
+        try:
+            return self._recover(partition, position, history, self._standby.follower.promote(partition, history))
+        except LogError as error:
+            log.warning("a standby's copy is loaded again", partition=partition, why=str(error))
+            return None
+
+    def _recover(
+        self, partition: int, position: GroupPosition, history: PartitionHistory, promoted: LoadedTable | None = None
+    ) -> RecoveryResult:
+        return Recovery(
             partition,
-            KafkaHistory(partition, self._admin, self._reader_config, should_stop),
+            history,
             self._topics,
             self._parameters,
             self._decoders,
@@ -377,7 +438,12 @@ class Restorer:
             lambda topic, done, total: self._report_progress(partition, topic, done, total),
             store=self._open_store(partition),
             group_seq=position.checkpoint_seq,
+            promoted=promoted,
         ).run()
+
+    def _create_task(
+        self, partition: int, recovered: RecoveryResult, started_at: float, *, is_promoted: bool
+    ) -> PartitionTask:
         snapshots = SnapshotWriter(partial(self._snapshot_restores.start, partition))
         task = PartitionTask(
             partition, self._topics, self._parameters, self._decoders, recovered.state, snapshots=snapshots
@@ -390,6 +456,7 @@ class Restorer:
             partition=partition,
             seq=task.seq,
             calls=task.call_count,
+            promoted=is_promoted,
             rolled_forward=recovered.rewrite is not None,
             seconds=round(time.monotonic() - started_at, 3),
         )
@@ -424,13 +491,6 @@ class Restorer:
     def _get_rewrite_max_bytes(self) -> int:
         rate = self._transactions.pacer.quota_rate
         return REWRITE_MAX_BYTES if rate is None else min(REWRITE_MAX_BYTES, int(rate * _THROTTLED_REWRITE_S))
-
-
-def _trim_heap() -> None:
-    """Return librdkafka's freed prefetch buffers to the OS. After a large table, glibc would hold on to 100 MB."""
-    trim = getattr(ctypes.CDLL(None), "malloc_trim", None) if sys.platform == "linux" else None
-    if trim is not None:
-        trim(0)
 
 
 def split_table_rewrite(

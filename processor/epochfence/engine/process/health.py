@@ -2,7 +2,7 @@
 
 - Live: the main loop or a restore is making progress, and transactions are not aborting persistently.
 - Ready: the worker is live and has its assignment (possibly empty), all partitions are restored, none is halted by an
-  error, and the last transaction committed.
+  error, the last transaction committed, and its standby copies are loaded.
 
 The worker's thread calls the `on_*` methods, and the HTTP server's threads read the state.
 """
@@ -53,6 +53,7 @@ class WorkerHealth:
         self.missing_acls = ""
         """A description of the missing ACLs, or ""."""
         self.was_ever_ready = False
+        self.loading_standbys: list[int] = []
         self._abort_streak: _AbortStreak | None = None
         self._throttled_at_s: dict[str, float] = {}
         """When a broker last throttled the `producer` or the `consumer`."""
@@ -148,6 +149,7 @@ class WorkerHealth:
             reasons = [reason for reason in (self.missing_acls, self._waiting_for) if reason]
             unrestored = sorted(set(self._partitions) - self._restored)
             reasons += [f"partition {partition} is not restored yet" for partition in unrestored]
+            reasons += [f"the standby of partition {partition} is loading" for partition in self.loading_standbys]
             halted = sorted(self._halted.items())
             reasons += [f"partition {partition} is halted: {reason}" for partition, reason in halted]
             streak = self._get_abort_streak()

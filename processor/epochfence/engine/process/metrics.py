@@ -62,6 +62,13 @@ class BlockingProducer(NamedTuple):
     since_s: float
 
 
+class StandbyLag(NamedTuple):
+    records: int
+    current_at_s: float
+    """The monotonic time up to which the copy has all rows, or at which it began to load."""
+    is_warm: bool
+
+
 class Metrics(Collector):
     """The metrics of one worker. Lifecycle events are forwarded to `health`. Any thread may call `render`."""
 
@@ -87,6 +94,7 @@ class Metrics(Collector):
         self._stable_offsets: dict[TopicPartitionKey, tuple[int, float]] = {}
         self._lags: dict[TopicPartitionKey, InputLag] = {}
         self._restore_progress: dict[int, float] = {}
+        self._standby_lags: Mapping[int, StandbyLag] = {}
         self._next_sample_at_s = 0.0
         self._registry = CollectorRegistry()
         self._registry.register(self)
@@ -214,6 +222,12 @@ class Metrics(Collector):
             for key, offset in offsets.items():
                 self._lags[key].add_sample(offset, self._decided_offsets.get(key, 0), now_s)
 
+    # ---- called by the standby's thread ------------------------------------------------------------------------------
+
+    def set_standby_lags(self, lags: Mapping[int, StandbyLag]) -> None:
+        self._standby_lags = lags
+        self.health.loading_standbys = sorted(partition for partition, lag in lags.items() if not lag.is_warm)
+
     # ---- called by the HTTP server -----------------------------------------------------------------------------------
 
     def render(self, accept: str) -> tuple[bytes, str]:
@@ -231,6 +245,7 @@ class Metrics(Collector):
             yield from self._collect_counters()
             yield from self._collect_partition_gauges()
             yield from self._collect_lag()
+            yield from self._collect_standby_lag()
             yield from self._collect_open_transactions()
         yield GaugeMetricFamily("epochfence_ready", "1 if /ready returns 200, otherwise 0.", self.health.ready().ok)
         halted = self.health.halted_by_partition
@@ -319,6 +334,13 @@ class Metrics(Collector):
         yield blocking
         text = "How long the oldest Timeout event has waited for an open transaction or a partition leader, or 0."
         yield self._sampled_gauge("timeout_wait_seconds", text, lambda s: now_s - (s.timeout_held_since_s or now_s))
+
+    def _collect_standby_lag(self) -> Iterator[Metric]:
+        lags, now_s = self._standby_lags.items(), time.monotonic()
+        text = "Records (counted in offsets) of the epoch table that a standby copy has not read yet."
+        yield _make_partition_gauge("standby_lag_records", text, {key: lag.records for key, lag in lags})
+        text = "Time since a standby copy was last known to be current, or since it began to load."
+        yield _make_partition_gauge("standby_lag_seconds", text, {key: now_s - lag.current_at_s for key, lag in lags})
 
     def _collect_lag(self) -> Iterator[Metric]:
         text = "Consumer lag, excluding records behind an open transaction. Absent if Kafka is unreachable."

@@ -41,7 +41,7 @@ class DiskStore:
     Raises FencedError if another process has it open, and StoreError if RocksDB fails.
     """
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, *, wait_for_lock: bool = True) -> None:
         self._directory = directory
         self._has_failed = False
         table_options = BlockBasedOptions()
@@ -55,7 +55,7 @@ class DiskStore:
         self._options = options
         try:
             directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-            self._database = self._open()
+            self._database = self._open(_LOCK_TIMEOUT_S if wait_for_lock else 0.0)
             if self._was_open_during_reboot():
                 self._database.close()
                 self._database = self._recreate("the machine rebooted while it was open")
@@ -63,8 +63,8 @@ class DiskStore:
         except OSError as error:
             raise UsageError(f"store_directory: {error.strerror}: {directory}") from None
 
-    def _open(self) -> Rdict:
-        deadline = time.monotonic() + _LOCK_TIMEOUT_S
+    def _open(self, lock_timeout_s: float) -> Rdict:
+        deadline = time.monotonic() + lock_timeout_s
         while True:
             try:
                 return Rdict(str(self._directory), self._options)

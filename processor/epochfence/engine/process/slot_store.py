@@ -1,12 +1,14 @@
 """Opens the optional disk store for the closed calls of a slot (a worker's fixed name in the consumer group)."""
 
+import threading
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from epochfence.engine.closed_calls_on_disk import StoredTable
-from epochfence.errors import UsageError
+from epochfence.errors import FencedError, UsageError
 from epochfence.settings import Settings
-from epochfence.wire.codec import OutputDecoder, SchemaLookup
+from epochfence.wire.codec import OutputDecoder
 
 if TYPE_CHECKING:  # needs an extra that most users do not install
     from epochfence.engine.process.rocksdb_store import DiskStore
@@ -15,8 +17,9 @@ if TYPE_CHECKING:  # needs an extra that most users do not install
 class SlotStore:
     """Does nothing unless `store_directory` is set. Raises UsageError if it is, and `epochfence[store]` is missing."""
 
-    def __init__(self, settings: Settings, slot: str, schema_lookup: SchemaLookup) -> None:
-        self._decoder = OutputDecoder(schema_lookup)
+    def __init__(self, settings: Settings, slot: str, make_decoder: Callable[[], OutputDecoder]) -> None:
+        self._make_decoder = make_decoder  # one for each table, because a standby's are used in another thread
+        self._lock = threading.Lock()
         self._store: DiskStore | None = None
         self._directory: Path | None = None
         if settings.store_directory is not None:
@@ -27,9 +30,19 @@ class SlotStore:
         """Return a partition's table. The store opens only now, when the slot's previous process is fenced."""
         if self._directory is None:
             return None
-        if self._store is None:
-            self._store = _import_disk_store()(self._directory)
-        return StoredTable(partition, self._store, self._decoder)
+        with self._lock:
+            if self._store is None:
+                self._store = _import_disk_store()(self._directory)
+        return StoredTable(partition, self._store, self._make_decoder())
+
+    def try_open(self) -> bool:
+        """Open the store early, to warm up. Return False if another process has it open."""
+        if self._directory is not None:
+            try:
+                self._store = _import_disk_store()(self._directory, wait_for_lock=False)
+            except FencedError:
+                return False
+        return True
 
     def close(self) -> None:
         if self._store is not None:

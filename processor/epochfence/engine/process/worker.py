@@ -15,7 +15,8 @@ and the transaction then aborts, the task must forget the result and read it aga
 A rebalance happens inside the poll of step 1:
 
 1. `_on_revoke` commits, or `_on_lost` aborts. Both set the tasks aside with `_suspend_tasks`.
-2. `_on_assign` reuses those that are still up to date. If there are none, it restores all partitions from the log.
+2. `_on_assign` reuses those that are still up to date, and promotes a standby's copies. If there are neither, it
+   restores all partitions from the log.
 3. `_finish_rebalance` runs when the poll has returned.
 4. If tasks were reused, the other partitions are still without one. `_run_loop` restores these *gained* partitions with
    `_restore_gained`, which keeps the reused tasks running meanwhile.
@@ -44,6 +45,7 @@ from epochfence.engine.process.metrics import Metrics
 from epochfence.engine.process.owned_partitions import OwnedPartitions
 from epochfence.engine.process.slot_reporter import SlotReporter
 from epochfence.engine.process.slot_store import SlotStore
+from epochfence.engine.process.standby.service import Standby
 from epochfence.engine.process.supervisor import WorkerStatus
 from epochfence.engine.process.task_observers import TaskObservers
 from epochfence.engine.process.task_scheduler import TaskScheduler
@@ -70,6 +72,7 @@ _MAX_IDLE_PARTITIONS = 8
 """How many idle partitions may join a transaction late. Each costs a record in `__consumer_offsets`."""
 _IDLE_POLL_S = 0.2
 _WAITING_POLL_S = 0.005
+_WAKE_INTERVAL_S = options.STANDBY_HEARTBEAT_MS / 2_000
 _TIME_SLICE_S = 0.1
 """Restoring a gained partition and serving the others alternate in slices of this length."""
 _LEAVE_TIMEOUT_S = 10.0
@@ -84,7 +87,10 @@ def _on_consumer_throttle(metrics: Metrics, event: ThrottleEvent) -> None:
 
 
 class Worker:
-    """Runs one slot until `should_stop` returns True. Raises Stopped if that happens while it waits for the topics."""
+    """Runs one slot until `should_stop` returns True.
+
+    The constructor waits for the topics and warms a standby up. It raises Stopped if it is stopped meanwhile.
+    """
 
     _callback_error: BaseException | None = None
     """An error saved for later, because it must not propagate through librdkafka or a restore."""
@@ -92,6 +98,8 @@ class Worker:
     _just_assigned = False
     """Whether the current poll delivered an assignment. Its partitions stay paused until the poll returns."""
     _is_closing = False
+    _standby: Standby | None = None
+    _wake_at_s = 0.0
 
     def __init__(
         self,
@@ -114,6 +122,21 @@ class Worker:
         topics = fetch_topic_metadata(admin, read_config, settings.topic_prefix, _TOPIC_WAIT_S, self._should_stop)
         self._topics = topics
         self._offsets_config = options.group_offsets_config(settings, bootstrap, stable=True)
+        self._make_decoder = lambda: OutputDecoder(TopicSchemaLookup(settings, bootstrap, admin))
+        self._store = SlotStore(settings, slot, self._make_decoder)
+        try:
+            if settings.standby:
+                # First, because a warm-up can take minutes, and the clients below do not survive long idle times.
+                self._standby = Standby(settings, bootstrap, slot, admin, topics, self._store, metrics)
+                self._standby.start(self._should_stop)
+            self._open_clients(settings, bootstrap, admin)
+        except BaseException:
+            self._close_standby_and_store()
+            raise
+
+    def _open_clients(self, settings: Settings, bootstrap: str, admin: AdminClient) -> None:
+        slot, topics, metrics = self._reporter.slot, self._topics, self._metrics
+        read_config = options.reader_config(settings, bootstrap)
 
         # Consuming.
         consumer_config = options.processor_consumer_config(settings, bootstrap, slot)
@@ -138,11 +161,10 @@ class Worker:
 
         # Restoring tasks.
         self._schema_lookup = TopicSchemaLookup(settings, bootstrap, admin)
-        self._store = SlotStore(settings, slot, self._schema_lookup)
         self._snapshot_restores = BackgroundRestores(
             open_history=lambda partition, stop: KafkaHistory(partition, admin, read_config, stop),
             topic=topics.decisions_topic,
-            make_decoder=lambda: OutputDecoder(TopicSchemaLookup(settings, bootstrap, admin)),
+            make_decoder=self._make_decoder,
         )
         self._restorer = Restorer(
             topic_metadata=topics,
@@ -157,6 +179,7 @@ class Worker:
             metrics=metrics,
             open_store=self._store.open_table,
             snapshot_restores=self._snapshot_restores,
+            standby=self._standby,
         )
 
     def _open_transactions(self, settings: Settings, bootstrap: str, admin: AdminClient) -> Transactions:
@@ -243,8 +266,13 @@ class Worker:
         self._transactions.close()
         with self._hang_guard.limit("leave the group", self._release_timeout_s + _LEAVE_TIMEOUT_S):
             close_member(self._consumer, keep_partitions=True)
-        self._store.close()
+        self._close_standby_and_store()
         self._hang_guard.stop()
+
+    def _close_standby_and_store(self) -> None:
+        if self._standby is not None:
+            self._standby.stop()
+        self._store.close()
 
     # ---- the main loop -----------------------------------------------------------------------------------------------
 
@@ -298,6 +326,9 @@ class Worker:
 
     def _fetch(self, *, may_block: bool = True) -> int:
         timeout_s = self._get_poll_timeout_s()
+        if self._standby is not None:
+            timeout_s = min(timeout_s, _WAKE_INTERVAL_S)
+            self._wake_heartbeat()
         try:
             fetched = self._fetcher.fetch(self._partitions.tasks, timeout_s, self._finish_rebalance, may_block)
         except PartitionFaultError as fault:
@@ -305,6 +336,12 @@ class Worker:
         if fetched:
             self._schema_lookup.records_arrived()  # clears its cached misses
         return fetched
+
+    def _wake_heartbeat(self) -> None:
+        """librdkafka sends a due heartbeat only when its main thread wakes, which asking for the member id causes."""
+        if time.monotonic() >= self._wake_at_s:
+            self._wake_at_s = time.monotonic() + _WAKE_INTERVAL_S / 2
+            self._consumer.memberid()
 
     def _decide(self, tasks: list[PartitionTask]) -> int:
         decided = self._scheduler.run_round(tasks, has_uncommitted=self._committer.has_uncommitted)
@@ -399,6 +436,10 @@ class Worker:
             return False
         self._just_assigned = False
         self._consumer.resume(self._consumer.assignment())
+        # A resume does not wake librdkafka's broker threads, which sleep for up to a second. A seek does.
+        for position in self._committer.build_offsets(self._partitions.tasks.values()):
+            with suppress(KafkaException):  # the consumer is at this position already
+                self._consumer.seek(position)
         self._announce_if_ready()
         return True
 
@@ -445,6 +486,7 @@ class Worker:
             if self._is_closing:
                 consumer.assign([])
                 return
+            self._notify_standby()
             if partitions:
                 self._reporter.set_status(WorkerStatus.ACTIVE)  # now, because a restore may take minutes
             tasks, reused, gained = self._restorer.restore(partitions, self._partitions.pop_suspended())
@@ -465,6 +507,10 @@ class Worker:
         except Exception as error:  # noqa: BLE001 - re-raised by `_finish_rebalance`
             self._callback_error = error
 
+    def _notify_standby(self) -> None:
+        if self._standby is not None:
+            self._standby.on_rebalance()
+
     def _on_revoke(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
         self._release_partitions("revoked", end_transaction=self._commit_or_suspend)
 
@@ -473,6 +519,7 @@ class Worker:
 
     def _release_partitions(self, cause: str, end_transaction: Callable[[], None]) -> None:
         self._transactions.set_deadline(self._release_timeout_s)  # the whole group waits for this worker
+        self._notify_standby()
         try:
             end_transaction()
         except Exception as error:  # noqa: BLE001 - re-raised by `_finish_rebalance`

@@ -1,4 +1,4 @@
-"""Inspect a cluster's open transactions, quotas and API versions, for diagnostics.
+"""Inspect a cluster's open transactions, quotas and API versions, and abort a dead worker's transaction.
 
 librdkafka's admin client lacks these requests, so this module uses kafka-python with translated security settings.
 Kafka hides transactional ids that the client may not describe, so their transactions appear to have no owner.
@@ -6,7 +6,7 @@ Kafka hides transactional ids that the client may not describe, so their transac
 
 import logging
 import uuid
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -169,6 +169,37 @@ class TransactionInspector:
             return {}
         by_broker = self._admin.list_transactions(producer_id_filters=sorted(producer_ids))
         return {entry.producer_id: entry.transactional_id for entries in by_broker.values() for entry in entries}
+
+    def abort_transaction(self, transactional_id: str, is_owner_gone: Callable[[], bool]) -> bool:
+        """Have the coordinator abort this id's open transaction, and return whether it had one. Needs WRITE on the id.
+
+        A worker that is just restarting must not be fenced. So `is_owner_gone` is asked after the transaction was seen,
+        and InitProducerId names that transaction's epoch and is sent once. `init_transactions` would repeat it.
+        """
+        from kafka.protocol.producer import InitProducerIdRequest
+
+        errors = self._kafka.errors
+        try:
+            transaction = self._admin.describe_transactions([transactional_id])[transactional_id]
+            if transaction.state.value != "Ongoing" or not is_owner_gone():
+                return False
+            request = InitProducerIdRequest(
+                transactional_id=transactional_id,
+                transaction_timeout_ms=transaction.transaction_timeout_ms,
+                producer_id=transaction.producer_id,
+                producer_epoch=transaction.producer_epoch,
+                max_version=4,
+            )
+            manager = self._admin._manager
+            outcome = errors.for_code(manager.run(manager.send, request, transaction.coordinator_id).error_code)
+        except errors.TransactionalIdNotFoundError:
+            return False
+        except (self._kafka_error, OSError, AttributeError) as error:
+            raise CannotAskError(_summarize_error(error)) from None
+        # The first means that the abort has begun, and the others that the transaction had just ended.
+        if outcome not in (errors.ConcurrentTransactionsError, errors.ProducerFencedError, errors.NoError):
+            raise CannotAskError(outcome.__name__)
+        return True
 
     def fetch_max_api_versions(self, broker: int) -> dict[int, int]:
         try:

@@ -38,6 +38,7 @@ MAX_IDLE_MS = 20_000
 CONNECT_TIMEOUT_MS = 5_000
 REQUEST_TIMEOUT_MS = 10_000
 """A frozen broker keeps its connections open, so clients look for the new leader only after this timeout."""
+STANDBY_HEARTBEAT_MS = 90
 RACK = "client.rack"
 
 _USE_SETTING_HINT = "remove it, and set {} above [kafka]"
@@ -149,8 +150,8 @@ def processor_consumer_config(settings: Settings, bootstrap: str, slot: str) -> 
         "partition.assignment.strategy": "range",
         "session.timeout.ms": settings.session_timeout_ms,
         # Workers learn of a rebalance only through heartbeats, so this bounds failover time. An idle librdkafka sends
-        # at most one every 500 ms.
-        "heartbeat.interval.ms": 250,
+        # at most one every 500 ms, unless the worker wakes it, as one with standbys does.
+        "heartbeat.interval.ms": STANDBY_HEARTBEAT_MS if settings.standby else 250,
         # Between two polls, recovery may load a large table or wait for a dead process's open transaction. A long
         # interval is safe: heartbeats continue without polls, and a hung transaction times out.
         "max.poll.interval.ms": max(900_000, settings.session_timeout_ms, 2 * settings.transaction_timeout_ms),
@@ -265,6 +266,16 @@ def low_latency_sender_config(settings: Settings, bootstrap: str) -> dict[str, A
 def lookup_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
     """Configure a reader with minimal prefetch, for single records."""
     return {**reader_config(settings, bootstrap), "queued.min.messages": 1, "fetch.message.max.bytes": 65_536}
+
+
+def tail_reader_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
+    """Configure a reader that is reused for short reads. Each waits until the last fetch of the previous one ends."""
+    return {**lookup_config(settings, bootstrap), "queued.min.messages": 500, "fetch.wait.max.ms": 3}
+
+
+def standby_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
+    """Configure the reader that follows other workers' tables."""
+    return {**reader_config(settings, bootstrap), "queued.min.messages": 20_000}
 
 
 _working_config_hashes: set[int] = set()

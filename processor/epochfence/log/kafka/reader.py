@@ -4,6 +4,7 @@ CommittedReader polls several partitions of one topic. KafkaHistory reads offset
 """
 
 import time
+from collections import defaultdict
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import closing
 from typing import Any, Final, NamedTuple
@@ -116,6 +117,20 @@ class CommittedReader:
         next_offsets |= {partition: self.eof_offsets[partition] for partition in at_end}
         return FetchedBatch(records, next_offsets, at_end)
 
+    def fetch_rows(
+        self, max_records: int, timeout_s: float
+    ) -> tuple[dict[int, list[tuple[bytes, bytes | None]]], dict[int, int]]:
+        """Like `fetch`, but faster. Return the keys and values by partition, and the partitions' next offsets."""
+        by_partition: dict[int, list[Message]] = defaultdict(list)
+        for message in self.poll_batch(max_records, timeout_s):
+            by_partition[message.partition() or 0].append(message)
+        rows = {}
+        next_offsets = dict(self.eof_offsets)
+        for partition, messages in by_partition.items():
+            rows[partition] = [(message.key() or b"", message.value()) for message in messages]
+            next_offsets[partition] = max(next_offsets.get(partition, 0), _get_offset(messages[-1]) + 1)
+        return rows, next_offsets
+
 
 def to_committed_record(message: Message) -> CommittedRecord:
     partition = message.partition()
@@ -141,11 +156,26 @@ def fetch_high_watermarks(
     return _fetch_offsets(admin, topics, partitions, LATEST)
 
 
+def fetch_stable_offsets(
+    admin: AdminClient, topics: Iterable[str], partitions: list[int]
+) -> dict[tuple[str, int], int]:
+    return _fetch_offsets(admin, topics, partitions, LATEST, IsolationLevel.READ_COMMITTED)
+
+
+def fetch_bounds(admin: AdminClient, topics: tuple[str, ...], partitions: list[int]) -> dict[tuple[str, int], Bounds]:
+    earliest = _fetch_offsets(admin, topics, partitions, EARLIEST)
+    return {key: Bounds(earliest[key], end) for key, end in fetch_high_watermarks(admin, topics, partitions).items()}
+
+
 def _fetch_offsets(
-    admin: AdminClient, topics: Iterable[str], partitions: list[int], spec: OffsetSpec
+    admin: AdminClient,
+    topics: Iterable[str],
+    partitions: list[int],
+    spec: OffsetSpec,
+    level: IsolationLevel = IsolationLevel.READ_UNCOMMITTED,
 ) -> dict[tuple[str, int], int]:
     specs = {TopicPartition(topic, partition): spec for topic in topics for partition in partitions}
-    offsets = list_offsets(f"ask for the offsets of the partitions {partitions}", admin, specs) if specs else {}
+    offsets = list_offsets(f"ask for the offsets of the partitions {partitions}", admin, specs, level) if specs else {}
     return {(topic_partition.topic, topic_partition.partition): offset for topic_partition, offset in offsets.items()}
 
 

@@ -1,0 +1,101 @@
+"""Runs a worker's standby, and delays its join until it can take over partitions without loading them."""
+
+import time
+from collections.abc import Callable
+
+from confluent_kafka.admin import AdminClient
+
+from epochfence.engine.process.metrics import Metrics, StandbyLag
+from epochfence.engine.process.slot_store import SlotStore
+from epochfence.engine.process.standby import placement
+from epochfence.engine.process.standby.follower import Follower
+from epochfence.engine.process.standby.peers import Peers
+from epochfence.engine.process.standby.readers import ReaderPool
+from epochfence.log.interface import TopicLayout
+from epochfence.log.kafka import options
+from epochfence.log.kafka.reader import Stopped
+from epochfence.log.kafka.schemas import TopicSchemaLookup
+from epochfence.logger import Logger
+from epochfence.settings import Settings
+from epochfence.wire.codec import OutputDecoder
+
+log = Logger()
+
+_WARM_UP_POLL_S = 0.25
+_STOP_TIMEOUT_S = 2.0
+
+
+class Standby:
+    def __init__(
+        self,
+        settings: Settings,
+        bootstrap: str,
+        slot: str,
+        admin: AdminClient,
+        topics: TopicLayout,
+        store: SlotStore,
+        metrics: Metrics,
+    ) -> None:
+        self._slot = slot
+        self._store = store
+        self._metrics = metrics
+        self._is_warming_up = False
+        self._is_warm = False
+        self._peers = Peers(settings, bootstrap, slot)
+        self.readers = ReaderPool(admin, options.tail_reader_config(settings, bootstrap), topics)
+        self.follower = Follower(
+            topics=topics,
+            admin=admin,
+            reader_config=options.standby_config(settings, bootstrap),
+            readers=self.readers,
+            make_decoder=lambda: OutputDecoder(TopicSchemaLookup(settings, bootstrap, admin)),
+            open_store=store.open_table,
+            select=self._select_partitions,
+            report=self._on_lags,
+        )
+
+    def start(self, should_stop: Callable[[], bool]) -> None:
+        """Return when the copies are warm, nobody else serves the partitions, or loading fails. Raises Stopped."""
+        self._peers.members = self._peers.fetch_members()
+        # A store that is locked belongs to a process with this slot, which gives it up only when it is fenced.
+        self._is_warming_up = self._has_peers() and self._store.try_open()
+        if self._is_warming_up:
+            log.info("warming up", slot=self._slot, members=sorted(self._peers.members))
+            self.follower.set_owned([], {})
+        self._peers.start()
+        self.follower.start()
+        while self._is_warming_up and self._has_peers() and not self._is_warm and not self.follower.failure_count:
+            if should_stop():
+                raise Stopped
+            self._peers.refresh_soon()
+            time.sleep(_WARM_UP_POLL_S)
+        self._is_warming_up = False
+        self.follower.postpone_maintenance()
+
+    def on_rebalance(self) -> None:
+        self.follower.postpone_maintenance()
+        self._peers.refresh_soon()
+
+    def stop(self) -> None:
+        self.follower.stop()
+        self._peers.stop()
+        for thread in (self.follower, self._peers):
+            if thread.is_alive():
+                thread.join(_STOP_TIMEOUT_S)
+        self._metrics.set_standby_lags({})
+
+    def _has_peers(self) -> bool:
+        return bool(self._peers.members - {self._slot})
+
+    def _select_partitions(self, partition_count: int) -> set[int]:
+        members = self._peers.members
+        if self._is_warming_up and self._slot in members:
+            # After a crash, the slot's partitions are stalled until it rejoins or its session ends. They come first.
+            return placement.predict_share(self._slot, members, partition_count)
+        # A rolling restart stops the next worker as soon as the last one is back, which leaves no time to load.
+        for_next_restart = placement.predict_after_departure(self._slot, self._peers.expected_members, partition_count)
+        return placement.select_partitions(self._slot, members, partition_count) | for_next_restart
+
+    def _on_lags(self, lags: dict[int, StandbyLag]) -> None:
+        self._metrics.set_standby_lags(lags)
+        self._is_warm = all(lag.is_warm for lag in lags.values())
