@@ -2,6 +2,9 @@
 
 import asyncio
 import json
+import shutil
+import subprocess
+import sys
 from dataclasses import replace
 from itertools import count
 
@@ -14,6 +17,7 @@ from epochfence.audit.live_sources import ClusterSource, FileSource
 from epochfence.audit.verification.verifier import prove
 from epochfence.clients import Compensator, MemoryJournal, Planner, connect
 from epochfence.clients.ledgers import Ledgers
+from epochfence.errors import UsageError
 from epochfence.operations.archiving.cluster import ClusterArchiver
 from epochfence.operations.importing.source import ImportSource
 from epochfence.operations.importing.to_cluster import ClusterImport
@@ -26,6 +30,7 @@ from tests.support.logs.file_clock import DAY_MS, FastLog, records_of
 from tests.support.logs.file_log import PATIENCE_S
 from tests.support.logs.personal_data import SECRET, give_up, personal_calls
 from tests.support.processes.verbs import run_verb
+from tests.support.releases.earlier_version import VERSION_0_7_1, environment_of, unpack_commit
 from tests.support.servers.sandbox import Sandbox
 
 RETENTION_MS = 10 * DAY_MS
@@ -57,8 +62,8 @@ def start(sandbox):
     processor.wait_ready()
 
 
-def archiver(sandbox, days):
-    return ClusterArchiver(sandbox.settings, sandbox.bootstrap, sandbox.folder, days * DAY_MS)
+def archiver(sandbox, days, name="archive"):
+    return ClusterArchiver(sandbox.settings, sandbox.bootstrap, sandbox.folder.with_name(name), days * DAY_MS)
 
 
 def with_planner(sandbox, scene):
@@ -248,3 +253,95 @@ def test_an_idle_conversation_with_an_open_call_keeps_its_entries(sandbox):
     move_and_start(sandbox)
     assert sorted(archiver(sandbox, 14).run(wall_clock_ms()).blocked_by) == ["owed", "~ledger/conversation/trip"]
     assert with_planner(sandbox, lambda log, planner: newest(log, "conversation/trip")) == [request]
+
+
+@pytest.fixture
+def aged(sandbox):
+    """Each partition has a call from 100, 80, 60 and 40 days ago."""
+    with past_of(sandbox) as log:
+        for age in (100, 80, 60, 40):
+            log.calls([sandbox.call_id_in(number, f"day-{age}") for number in range(4)])
+            log.now_ms += 20 * DAY_MS
+    move_and_start(sandbox)
+    return sandbox
+
+
+def assert_nothing_is_lost(sandbox):
+    proof = prove(open_cluster(sandbox.settings), at_rest=False)
+    assert (proof.findings, proof.unverified, proof.counts["calls"]) == ([], [], 16)
+
+
+def read_schemas(sandbox):
+    history, topic = ClusterSource(sandbox.settings, sandbox.bootstrap).partition(0), f"{sandbox.prefix}schemas"
+    return {record.key: record.value for record in history.read(topic, *history.bounds(topic))}
+
+
+def test_an_archive_of_0_7_1_is_protected_moved_and_still_open_to_that_release(aged, tmp_path):
+    environment = environment_of(unpack_commit(VERSION_0_7_1, tmp_path / "release"))
+
+    def archive_with_0_7_1(folder, age):
+        command = sys.executable, "-m", "epochfence", "archive", folder, "--older-than", age, "--apply", *aged.where
+        subprocess.run(command, env=environment, check=True, timeout=120)
+
+    archive_with_0_7_1(aged.folder, "90d")
+    moved = aged.folder.rename(tmp_path / "moved")
+    with pytest.raises(UsageError, match="mount the archive's volume"):
+        archiver(aged, 70)
+    archiver(aged, 70, "moved").run(wall_clock_ms())
+    archive_with_0_7_1(moved, "50d")
+    assert archiver(aged, 30, "moved").run(wall_clock_ms()).segments == [moved / "000004"]
+    assert_nothing_is_lost(aged)
+    assert sum(key.startswith(b"archive claim") for key, value in read_schemas(aged).items() if value) == 1
+
+
+def stop_before_deleting(message):
+    if "deleting" in message:
+        raise KeyboardInterrupt
+
+
+@pytest.mark.parametrize("step", ["reading the table", "of tool-calls"])
+def test_a_first_run_that_another_overtakes_leaves_no_segment(aged, step):
+    def overtake(message):
+        if step in message and not aged.folder.exists():
+            archiver(aged, 90).run(wall_clock_ms())
+
+    with pytest.raises(UsageError, match="another run has archived"):
+        archiver(aged, 50, "slow").run(wall_clock_ms(), overtake)
+    assert not list(aged.folder.with_name("slow").iterdir())
+    assert_nothing_is_lost(aged)
+
+
+def test_of_two_runs_with_verified_segments_only_the_first_claim_deletes(aged):
+    def claim_first(message):
+        if "verifying" in message:
+            with pytest.raises(KeyboardInterrupt):
+                archiver(aged, 50).run(wall_clock_ms(), stop_before_deleting)
+
+    with pytest.raises(UsageError, match="another run has archived"):
+        archiver(aged, 90, "slow").run(wall_clock_ms(), claim_first)
+    assert ClusterSource(aged.settings, aged.bootstrap).archive_directory is None  # nothing is deleted yet
+    with pytest.raises(UsageError, match="does not end where"):  # the winner could be frozen, and delete later
+        archiver(aged, 90, "slow")
+    archiver(aged, 30).run(wall_clock_ms())
+    assert_nothing_is_lost(aged)
+
+
+def test_a_lost_archive_is_given_up_only_on_request(aged):
+    archiver(aged, 90).run(wall_clock_ms())
+    shutil.rmtree(aged.folder)
+    words = "archive", str(aged.folder), "--older-than", "90d", "--apply", *aged.where
+    refused = run_verb(*words)
+    assert (refused.returncode, b"--start-over" in refused.stderr, aged.folder.exists()) == (2, True, False)
+    assert run_verb(*words, "--start-over").returncode == 0
+    assert archiver(aged, 70).run(wall_clock_ms()).decision_count == 8
+    shutil.rmtree(aged.folder / "000001-without-bodies")
+    assert archiver(aged, 50).run(wall_clock_ms()).decision_count == 8
+    assert prove(open_cluster(aged.settings), at_rest=False).findings == []
+    assert b"12 calls" in run_verb("audit", "find", "--json", "--since", "200d", *aged.where).stderr
+
+    for key in read_schemas(aged):  # as if the topic had been created again
+        if key.startswith(b"archive "):
+            aged._sender.produce(f"{aged.prefix}schemas", None, key, 0)
+    assert aged._sender.flush(30) == 0
+    with pytest.raises(UsageError, match="first decisions of this log"):
+        archiver(aged, 30, "new")

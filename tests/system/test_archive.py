@@ -246,6 +246,99 @@ def test_a_wrong_folder_or_age_is_refused(path, tmp_path):
         other.archive(tmp_path / "moved", 5)
 
 
+def archive_more(log, folder, name, **options):
+    log.calls([f"{name}/{number}" for number in range(8)])
+    log.now_ms += 10 * DAY_MS
+    return log.archive(folder, 5, **options)
+
+
+@pytest.mark.parametrize("has_mount_point", [False, True])
+def test_an_unmounted_archive_is_not_started_again(path, tmp_path, has_mount_point):
+    folder = tmp_path / "archive"
+    with FastLog(path, 100) as log:
+        archive_more(log, folder, "first")
+        folder.rename(tmp_path / "unmounted")
+        if has_mount_point:
+            folder.mkdir()
+        with pytest.raises(UsageError, match="mount the archive's volume"):
+            archive_more(log, folder, "second")
+        assert (folder.exists(), is_remembered(log, "second/0")) == (has_mount_point, True)
+        (tmp_path / "unmounted").rename(folder)
+        assert log.archive(folder, 5).segments == [folder / "000002"]
+    assert_verified(whole(path))
+
+
+def test_a_volume_that_is_unmounted_during_a_run_gets_no_segment(path, tmp_path, monkeypatch):
+    folder, export = tmp_path / "archive", segments.export
+
+    def unmount_and_export(*arguments):
+        folder.rename(tmp_path / "unmounted")
+        export(*arguments)
+
+    with FastLog(path, 100) as log:
+        archive_more(log, folder, "first")
+        monkeypatch.setattr(segments, "export", unmount_and_export)
+        with pytest.raises(UsageError, match="has disappeared"):
+            archive_more(log, folder, "second")
+    (tmp_path / "unmounted").rename(folder)
+    assert_verified(whole(path))
+
+
+def test_of_two_first_runs_only_one_archives(path, tmp_path):
+    def run_another(message):
+        if "verifying" in message:
+            with pytest.raises(UsageError, match="another `epochfence archive`"):
+                log.archive(tmp_path / "other", 5)
+
+    with FastLog(path, 100) as log:
+        assert archive_more(log, tmp_path / "archive", "first", progress=run_another).segments
+    assert_verified(whole(path))
+    assert not list(tmp_path.glob("*-archiving"))
+
+
+@pytest.mark.parametrize(("lost", "why"), [(1, "lacks older"), (2, "segment before"), (3, "does not end")])
+def test_a_partial_copy_does_not_replace_the_archive(path, tmp_path, lost, why):
+    with FastLog(path, 100) as log:
+        for name in "abc":
+            archive_more(log, tmp_path / "archive", name)
+        shutil.copytree(tmp_path / "archive", tmp_path / "copy", ignore=shutil.ignore_patterns(f"00000{lost}"))
+        with pytest.raises(UsageError, match=why):
+            archive_more(log, tmp_path / "copy", "d")
+        shutil.rmtree(tmp_path / "archive" / "000001")
+        assert log.archive(tmp_path / "archive", 5).segments == [tmp_path / "archive" / "000004"]
+
+
+def test_the_archive_of_a_copied_log_is_refused(path, tmp_path):
+    with FastLog(path, 100):
+        pass
+    shutil.copy(path, tmp_path / "copy")
+    with FastLog(tmp_path / "copy", 90) as copy:
+        archive_more(copy, tmp_path / "other", "first")
+    with FastLog(path, 100) as log:
+        archive_more(log, tmp_path / "archive", "first")
+        with pytest.raises(UsageError, match="another copy of this log"):
+            log.archive(tmp_path / "other", 5)
+
+
+@pytest.mark.parametrize("days", [5, 50], ids=["with old calls", "without"])
+def test_starting_over_is_needed_and_accepted_once(path, tmp_path, days):
+    folder = tmp_path / "archive"
+    with FastLog(path, 100) as log:
+        archive_more(log, folder, "lost")
+        with pytest.raises(UsageError, match="move that directory aside"):
+            log.archive(tmp_path / "new", days, start_over=True)
+        shutil.rmtree(folder)
+        with pytest.raises(UsageError, match="--start-over"):
+            archive_more(log, folder, "second")
+        log.archive(folder, days, start_over=True)
+        with pytest.raises(UsageError, match="omit --start-over"):
+            log.archive(folder, days, start_over=True)
+        archive_more(log, folder, "third", without_bodies=True)
+    assert sorted(one.name for one in folder.iterdir()) == ["000001-without-bodies", "000002-without-bodies"]
+    proof = prove(whole(path))
+    assert (proof.findings, proof.counts["calls"]) == ([], 16)
+
+
 def test_a_resource_in_use_keeps_only_its_newest_entry(path, tmp_path):
     with FastLog(path, 100) as log:
         for day in range(10):

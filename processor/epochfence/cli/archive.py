@@ -54,6 +54,9 @@ def archive(
     ] = False,
     bootstrap_servers: BootstrapServers = None,
     prefix: Prefix = None,
+    start_over: Annotated[
+        bool, typer.Option("--start-over", help="Give up a lost archive, and start a new one in an empty DIR.")
+    ] = False,
 ) -> None:
     """Move old calls to an archive directory to shrink the log. Their keys no longer deduplicate.
 
@@ -62,6 +65,7 @@ def archive(
     Exit codes:
 
     - 1: old calls stay in the log. The output says why.
+    - 2: DIR does not continue this log's archive, or another run is under way.
     - 4: the log or the archive is damaged. Nothing unverified was deleted.
     """
     try:
@@ -84,7 +88,9 @@ def archive(
         progress = stack.enter_context(show_progress())
         if is_file_address(address):
             path = resolve_log_path(address)
-            file_archiver = FileArchiver(path, settings.topic_prefix, directory, older_than_ms, trust_clock=trust_clock)
+            file_archiver = FileArchiver(
+                path, settings.topic_prefix, directory, older_than_ms, trust_clock=trust_clock, start_over=start_over
+            )
             stack.enter_context(closing(file_archiver))
             send_command = make_command_sender(path, settings, file_archiver.read_parameters())
             if apply:
@@ -92,7 +98,7 @@ def archive(
             else:
                 result = file_archiver.plan(now_ms)
         else:
-            cluster_archiver = ClusterArchiver(settings, address, directory, older_than_ms)
+            cluster_archiver = ClusterArchiver(settings, address, directory, older_than_ms, start_over=start_over)
             if apply:
                 result = cluster_archiver.run(now_ms, progress, without_bodies=without_bodies)
             else:

@@ -49,8 +49,9 @@ class FastLog:
     def order(self, word, value):
         return self.decider.run_archive_command(word, value)[0]
 
-    def archive(self, folder, days, order=None, **options):
-        with closing(FileArchiver(self.path, self.prefix, folder, int(days * DAY_MS))) as archiver:
+    def archive(self, folder, days, order=None, start_over=False, **options):
+        archiver = FileArchiver(self.path, self.prefix, folder, int(days * DAY_MS), start_over=start_over)
+        with closing(archiver):
             return archiver.run(order or self.order, self.now_ms, **options)
 
     def new_id(self):

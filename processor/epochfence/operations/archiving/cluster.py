@@ -13,14 +13,15 @@ days ago still awaits its undo. Kafka can only delete a prefix, so the booking's
    that partition's table (cuts.py). Calls that open meanwhile come after the cut anyway.
 4. Record each cut in another no-op event, which tells a rebuild of the table where to start.
 5. Copy the records from before the cuts into a segment of the archive, and verify it.
-6. Compare the segment with Kafka and delete the originals. Decisions go first, because a decision cannot be verified
-   without its event.
+6. Compare the segment with Kafka, claim it (claims.py), and delete the originals. Decisions go first, because a
+   decision cannot be verified without its event.
 
 A crash at any step leaves a valid log. The next run repeats step 6 for the last segment.
 """
 
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
@@ -29,6 +30,7 @@ from confluent_kafka import KafkaError, Message, Producer, TopicPartition
 from epochfence.audit.archive import Extent
 from epochfence.audit.export_source import ExportSource
 from epochfence.audit.live_sources import ClusterSource
+from epochfence.errors import LogError
 from epochfence.log.archive_marks import build_noop_timeout
 from epochfence.log.kafka.acls_by_role import TOPIC, find_missing_acls, raise_for_missing_acls
 from epochfence.log.kafka.admin_requests import (
@@ -38,17 +40,21 @@ from epochfence.log.kafka.admin_requests import (
     translate_kafka_error,
     wait_for_response,
 )
-from epochfence.log.kafka.archive_location import archive_location_key
+from epochfence.log.kafka.archive_location import archive_location_key, fetch_archive_directory
 from epochfence.log.kafka.first_connection import open_admin
-from epochfence.log.kafka.options import open_client, sender_config
+from epochfence.log.kafka.options import open_client, reader_config, sender_config
+from epochfence.log.kafka.schemas import read_schemas
 from epochfence.log.retention_needs import RetentionNeed
 from epochfence.log.topics import SCHEMAS
 from epochfence.logger import Logger
+from epochfence.operations.archiving.claims import Claim, build_next_claim, find_winner, parse_claims
+from epochfence.operations.archiving.continuity import RecordedArchive, read_end_offsets
 from epochfence.operations.archiving.cuts import Cut, CutFinder
 from epochfence.operations.archiving.segments import (
     ArchiveResult,
     ProgressCallback,
     SegmentWriter,
+    concurrent_run_error,
     read_checkpoints,
     validate_age,
 )
@@ -77,7 +83,9 @@ class ClusterArchiver:
 
     _producer: Producer  # opened by `run`, since `plan` writes nothing
 
-    def __init__(self, settings: Settings, bootstrap: str, directory: Path, older_than_ms: int) -> None:
+    def __init__(
+        self, settings: Settings, bootstrap: str, directory: Path, older_than_ms: int, *, start_over: bool = False
+    ) -> None:
         validate_age(older_than_ms)
         self._settings, self._bootstrap, self._older_than_ms = settings, bootstrap, older_than_ms
         self._admin = open_admin(settings, bootstrap)
@@ -86,9 +94,28 @@ class ClusterArchiver:
         decoder = OutputDecoder(self._log.lookup)
         self._table = TableReader(self._log, decoder)
         self._cuts = CutFinder(self._log, decoder, self._table)
-        self._segments = SegmentWriter(self._log, directory)
-        self._recorded_directory = self._log.archive_directory
-        self._segments.validate_directory(self._recorded_directory)
+        self._reader_config = reader_config(settings, bootstrap)
+        self._segments = SegmentWriter(self._log, directory, start_over=start_over)
+        self._validate_directory()
+
+    def _validate_directory(self) -> None:
+        self._claim = find_winner(self._fetch_claims())
+        self._recorded_directory = fetch_archive_directory(self._admin, self._reader_config, self._topic_layout)
+        self._segments.validate_directory(RecordedArchive(self._recorded_directory, self._claim.end_offsets))
+
+    def _fetch_claims(self) -> list[Claim]:
+        schemas = read_schemas(self._admin, self._reader_config, self._log.prefix + SCHEMAS)
+        return parse_claims(self._topic_layout, schemas)
+
+    @contextmanager
+    def _explain_concurrent_run(self) -> Iterator[None]:
+        """Records that another run deletes during a read look like damage."""
+        try:
+            yield
+        except LogError as error:
+            if find_winner(self._fetch_claims()) != self._claim:
+                raise concurrent_run_error(self._segments.directory) from error
+            raise
 
     def plan(self, now_ms: int) -> ArchiveResult:
         """Estimate what `run` would archive, without writing anything."""
@@ -105,9 +132,9 @@ class ClusterArchiver:
         """Archive the old records. `without_bodies` also erases call arguments and results from the segments."""
         raise_for_missing_acls("archiver", find_missing_acls(self._admin, "archiver", self._log.prefix, [TOPIC]))
         self._producer = open_client(Producer, sender_config(self._settings, self._bootstrap))
-        with self._segments.locked():
+        with self._segments.locked(), self._explain_concurrent_run():
             # Check again under the lock: another run may have added segments to this directory.
-            self._segments.validate_directory(self._recorded_directory)
+            self._validate_directory()
             progress("reading the table")
             count = self._topic_layout.partition_count
             noop_events = [build_noop_timeout(partition, count, now_ms) for partition in range(count)]
@@ -168,7 +195,7 @@ class ClusterArchiver:
             (TOPIC_BY_EVENT_CLASS[type(event)], event.call_id.encode(), encode_event(event)) for event in events
         )
 
-    def _send(self, records: Iterable[tuple[str, bytes, bytes]]) -> list[Message]:
+    def _send(self, records: Iterable[tuple[str, bytes, bytes | None]]) -> list[Message]:
         """Produce (unprefixed topic, key, value) records and return their delivery reports."""
         reports: list[tuple[KafkaError | None, Message]] = []
         for topic, key, value in records:
@@ -197,15 +224,30 @@ class ClusterArchiver:
             extents[partition] = Extent(final[-1] if final else extent.begins_after)
         return extents
 
+    def _claim_segment(self, segment: ExportSource) -> None:
+        """Record where the archive is, and how far it reaches. Raises UsageError if another run was first."""
+        directory, end_offsets = self._segments.directory, read_end_offsets(segment)
+        if (directory, end_offsets) == (self._recorded_directory, self._claim.end_offsets):
+            return
+        claim = build_next_claim(self._topic_layout, self._claim, end_offsets)
+        self._send([(SCHEMAS, claim.key.encode(), claim.encode())])
+        claims = self._fetch_claims()
+        if find_winner(claims) != claim:
+            raise concurrent_run_error(directory)
+        # This topic is never archived, so readers can always find the location there.
+        location = SCHEMAS, archive_location_key(self._topic_layout).encode(), bytes(directory)
+        tombstones = [(SCHEMAS, other.key.encode(), None) for other in claims if other != claim]
+        self._send([location, *tombstones])
+        self._claim, self._recorded_directory = claim, directory
+
     def _delete_archived_records(self, path: Path, progress: ProgressCallback) -> None:
-        """Record the archive's location in the log, then delete the records that the segment at `path` holds."""
-        if self._recorded_directory != self._segments.directory:
-            # This topic is never archived, so readers can always find the location there.
-            self._send([(SCHEMAS, archive_location_key(self._topic_layout).encode(), bytes(self._segments.directory))])
-            self._recorded_directory = self._segments.directory
+        """Delete the records that the segment at `path` holds."""
         segment = ExportSource(path)
-        for partition in self._log.partitions:
-            for topic, end in self._segments.compare_with_log(path, segment, partition).items():
+        compare = partial(self._segments.compare_with_log, path, segment)
+        verified_ends = {partition: compare(partition) for partition in self._log.partitions}
+        self._claim_segment(segment)
+        for partition, ends in verified_ends.items():
+            for topic, end in ends.items():
                 progress(f"segment {path.name}, partition {partition}: deleting from {topic}")
                 if end > self._log.partition(partition).bounds(topic).earliest:
                     delete_before = [TopicPartition(topic, partition, end)]

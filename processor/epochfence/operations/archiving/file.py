@@ -17,9 +17,10 @@ Only the log's processor may write to the file, so `FileArchiver.run` sends it a
 A crash at any step leaves a valid log, and the next run completes the work.
 """
 
+import os
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -29,12 +30,13 @@ from epochfence.engine.file.decider import discount_clock_jump
 from epochfence.engine.file.expiry_cutoff import find_open_call_dependencies, find_safe_cutoff_ms
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.file import archive_commands, messages
-from epochfence.log.file.archive_commands import ArchiveCommandResult, encode_command_arguments
+from epochfence.log.file.archive_commands import ARCHIVE_DIRECTORY_KEY, ArchiveCommandResult, encode_command_arguments
 from epochfence.log.file.database import FORMAT, LogFile
 from epochfence.log.file.options import ProcessorOptions
-from epochfence.log.file.paths import to_file_address
+from epochfence.log.file.paths import is_same_file, to_file_address
 from epochfence.log.file.processor_launcher import connect_to_processor
 from epochfence.log.file.records import PACKED_TOPICS
+from epochfence.operations.archiving.continuity import RecordedArchive
 from epochfence.operations.archiving.segments import (
     ArchiveResult,
     ProgressCallback,
@@ -44,6 +46,7 @@ from epochfence.operations.archiving.segments import (
 )
 from epochfence.protocol.admission import RETAIN_UNTIL_ARCHIVED_MS, Parameters
 from epochfence.settings import Settings
+from epochfence.system.locks import try_lock
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder
 
 CommandSender = Callable[[bytes, bytes], ArchiveCommandResult]
@@ -63,7 +66,14 @@ class FileArchiver:
     """
 
     def __init__(
-        self, path: Path, prefix: str, directory: Path, older_than_ms: int, *, trust_clock: bool = False
+        self,
+        path: Path,
+        prefix: str,
+        directory: Path,
+        older_than_ms: int,
+        *,
+        trust_clock: bool = False,
+        start_over: bool = False,
     ) -> None:
         validate_age(older_than_ms)
         self._trust_clock = trust_clock
@@ -75,8 +85,12 @@ class FileArchiver:
         self._partitions = range(self._log.topic_metadata.partition_count)
         self._source_log = FileSource(path)
         self._decoder = OutputDecoder(self._source_log.lookup)
-        self._segments = SegmentWriter(self._source_log, directory)
-        self._segments.validate_directory(self._source_log.archive_directory)
+        self._segments = SegmentWriter(self._source_log, directory, start_over=start_over)
+        self._validate_directory()
+
+    def _validate_directory(self) -> None:
+        recorded = self._log.get_metadata(ARCHIVE_DIRECTORY_KEY)
+        self._segments.validate_directory(RecordedArchive(Path(recorded) if recorded else None, end_offsets={}))
 
     def close(self) -> None:
         self._log.close()
@@ -158,9 +172,9 @@ class FileArchiver:
     ) -> ArchiveResult:
         """Archive the old records. Raises LogError for a corrupt log or segment; only verified records are deleted."""
         size_before, segments = self._log.size_bytes, self._segments
-        with segments.locked():
+        with segments.locked(), _exclude_other_archivers(self._path):
             # Check again under the lock: another run may have finished in the meantime.
-            segments.validate_directory(self._source_log.archive_directory)
+            self._validate_directory()
             progress("forgetting old calls")
             arguments = encode_command_arguments(older_than_ms=self._older_than_ms, trust_clock=self._trust_clock)
             while send_command(archive_commands.EXPIRE, arguments).has_more:
@@ -238,6 +252,23 @@ class FileArchiver:
             if batch_end == end or batch_end - begin >= _DELETE_BATCH_SIZE:
                 begin = batch_end
                 yield batch_end, checkpoint.chain.decisions.hex()
+
+
+@contextmanager
+def _exclude_other_archivers(path: Path) -> Iterator[None]:
+    """Lock the log against runs with other directories. Raises UsageError if one is under way, or OSError."""
+    lock_path = path.with_name(f"{path.name}-archiving")
+    descriptor = os.open(lock_path, os.O_RDONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
+    try:
+        # The holder removes the file, so a lock on a removed one excludes nobody.
+        if not try_lock(descriptor) or not is_same_file(lock_path, descriptor):
+            raise UsageError(f"another `epochfence archive` is archiving {path}: wait for it to finish")
+        try:
+            yield
+        finally:
+            lock_path.unlink(missing_ok=True)
+    finally:
+        os.close(descriptor)
 
 
 def make_command_sender(path: Path, settings: Settings, last_parameters: Parameters | None) -> CommandSender:

@@ -29,6 +29,7 @@ from epochfence.audit.time_ranges import format_duration
 from epochfence.audit.verification.verifier import prove
 from epochfence.errors import LogError, UsageError
 from epochfence.log.interface import Bounds, LogRecord, PartitionHistory
+from epochfence.operations.archiving.continuity import TEMP_NAME, RecordedArchive, read_end_offsets, require_continuity
 from epochfence.protocol.admission import MIN_ARCHIVE_AGE_MS
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.system.files import sync_to_disk
@@ -40,7 +41,6 @@ ProgressCallback = Callable[[str], None]
 
 SEGMENT_DECISIONS = 25_000
 """Soft limit on a segment's decisions per partition, because verification holds their calls in memory."""
-_TEMP_NAME = ".unfinished"
 
 
 @dataclass(slots=True)
@@ -66,6 +66,13 @@ def validate_age(older_than_ms: int) -> None:
         )
 
 
+def concurrent_run_error(directory: Path) -> UsageError:
+    return UsageError(
+        f"another run has archived this log meanwhile, so this one deleted no more for {directory}: run one "
+        "`epochfence archive` at a time, always with the same directory"
+    )
+
+
 def read_checkpoints(log: LogSource, partition: int, start: int, end: int) -> Iterator[tuple[int, Checkpoint]]:
     """Yield (next offset, checkpoint) for the end of each processor transaction in a range of `decisions`."""
     decoder = OutputDecoder(log.lookup)
@@ -84,47 +91,25 @@ def read_checkpoints(log: LogSource, partition: int, start: int, end: int) -> It
 class SegmentWriter:
     """Writes segments of `log`. Raises UsageError for an unusable directory, and LogError for corrupt data."""
 
-    def __init__(self, log: LogSource, directory: Path) -> None:
+    def __init__(self, log: LogSource, directory: Path, *, start_over: bool = False) -> None:
         self._log, self.directory = log, directory.absolute()
         self._decisions_topic = log.facts.decisions_topic
+        self._start_over = start_over
+        self.last_segment: Path | None = None  # as validated or written. The volume may be unmounted at any time
+        self._next_offsets: dict[int, int] = {}  # where the next segment must begin in `decisions`
 
-    @property
-    def last_segment(self) -> Path | None:
-        return next(reversed(list_segments(self.directory)), None)
+    def _read_start_offsets(self) -> dict[int, int]:
+        log, topic = self._log, self._decisions_topic
+        return {partition: log.partition(partition).bounds(topic).earliest for partition in log.partitions}
 
-    def read_start_offset(self, partition: int) -> int:
-        return self._log.partition(partition).bounds(self._decisions_topic).earliest
+    def validate_directory(self, recorded: RecordedArchive) -> None:
+        """Find where the archive ends. Raises UsageError unless the directory continues it, or may start one."""
+        self._continue_after(next(reversed(list_segments(self.directory)), None))
+        require_continuity(self._log, self.directory, recorded, start_over=self._start_over)
 
-    def validate_directory(self, recorded_directory: Path | None) -> None:
-        """Raise UsageError unless the directory holds this log's archive or can start one.
-
-        `recorded_directory` is the archive location that an earlier run stored in the log.
-        """
-        directory, path = self.directory, self.last_segment
-        if directory.exists() and not directory.is_dir():
-            raise UsageError(f"{directory} is not a directory: specify a new or empty directory for the archive")
-        if directory.exists() and not os.access(directory, os.R_OK | os.X_OK):
-            raise UsageError(f"{directory} cannot be read: run the command as the owner of this directory")
-        if path is None:
-            ignored_names = _TEMP_NAME, "lost+found"
-            if directory.exists() and any(entry.name not in ignored_names for entry in directory.iterdir()):
-                raise UsageError(f"{directory} is not empty and is not an archive: specify a new or empty directory")
-            if recorded_directory is not None and list_segments(recorded_directory):
-                raise UsageError(
-                    f"the archive of this log is in {recorded_directory}: specify that directory, or move it to "
-                    f"{directory}"
-                )
-            return
-        last_segment = ExportSource(path)
-        if last_segment.facts != self._log.facts:
-            raise UsageError(f"{directory} has the archive of another log: specify a new or empty directory")
-        for partition in self._log.partitions:
-            first, end = last_segment.partition(partition).bounds(self._decisions_topic)
-            if not first <= self.read_start_offset(partition) <= end:
-                raise UsageError(
-                    f"{path} does not end where the log begins: a segment is missing, or the log is an older copy. "
-                    "Restore what is missing, or move the directory aside to start a new archive"
-                )
+    def _continue_after(self, path: Path | None) -> None:
+        self.last_segment = path
+        self._next_offsets = self._read_start_offsets() if path is None else read_end_offsets(ExportSource(path))
 
     @contextmanager
     def locked(self) -> Iterator[None]:
@@ -143,7 +128,7 @@ class SegmentWriter:
                     yield
                 finally:
                     # If the disk filled up, a partial segment would keep it full.
-                    shutil.rmtree(self.directory / _TEMP_NAME, ignore_errors=True)
+                    shutil.rmtree(self.directory / TEMP_NAME, ignore_errors=True)
             finally:
                 os.close(descriptor)
         except OSError as error:
@@ -151,7 +136,7 @@ class SegmentWriter:
 
     def _remove_leftovers(self) -> None:
         """Delete the partial and superseded segments. Their records are in the log or in a replacement."""
-        for path in (self.directory / _TEMP_NAME, *list_superseded_segments(self.directory)):
+        for path in (self.directory / TEMP_NAME, *list_superseded_segments(self.directory)):
             if path.exists():
                 shutil.rmtree(path)
 
@@ -165,30 +150,39 @@ class SegmentWriter:
         ends: dict[int, int] = {}
         has_transactions = False
         for partition, limit in max_offsets.items():
-            ends[partition] = begin = self.read_start_offset(partition)
+            ends[partition] = begin = self._next_offsets[partition]
             for end, _ in read_checkpoints(self._log, partition, begin, limit):
                 ends[partition] = end
                 has_transactions = True
                 if end - begin >= SEGMENT_DECISIONS:
                     break
-        if not has_transactions:
-            return None
         previous = self.last_segment
-        name = format_segment_name(1 if previous is None else parse_segment_number(previous) + 1)
-        return self._write_segment(_TruncatedLog(self._log, extents, ends), name, progress)
+        # Starting over needs a segment, even an empty one, or the next run would refuse the directory.
+        if not has_transactions and not (self._start_over and previous is None):
+            return None
+        number = 1 if previous is None else parse_segment_number(previous) + 1
+        name = format_segment_name(number, is_all_erased=not has_transactions)  # or erasure would stop at this one
+        self._export_and_verify(_TruncatedLog(self._log, extents, ends), name, progress)
+        if self._read_start_offsets() != self._next_offsets:  # the export may lack what was deleted meanwhile
+            raise concurrent_run_error(self.directory)
+        if previous is not None and not previous.exists():
+            raise UsageError(f"{previous} has disappeared: mount the archive's volume, and run the command again")
+        self._continue_after(self._rename_export(name))
+        return self.last_segment
 
-    def _write_segment(self, log: LogSource, name: str, progress: ProgressCallback) -> Path:
+    def _export_and_verify(self, log: LogSource, name: str, progress: ProgressCallback) -> None:
         def on_progress(partition: int, topic: str, count: int) -> None:
             progress(f"segment {name}, partition {partition}: {count:,} of {topic}")
 
-        temp_path, path = self.directory / _TEMP_NAME, self.directory / name
-        ends = (log.partition(partition).bounds(self._decisions_topic).high_watermark for partition in log.partitions)
-        export(log, temp_path, RequestedRange(to_offset=max(ends)), on_progress)
+        temp_path = self.directory / TEMP_NAME
+        export(log, temp_path, RequestedRange(to_offset=max(read_end_offsets(log).values())), on_progress)
         progress(f"segment {name}: verifying")
         contradiction = prove(ExportSource(temp_path)).contradiction
         if contradiction is not None:
             raise LogError(f"the old records failed verification and were not archived: {contradiction}")
-        temp_path.rename(path)
+
+    def _rename_export(self, name: str) -> Path:
+        path = (self.directory / TEMP_NAME).rename(self.directory / name)
         sync_to_disk(self.directory)
         return path
 
@@ -222,7 +216,8 @@ class SegmentWriter:
             name = format_segment_name(parse_segment_number(path), cutoff_ms, is_all_erased=erased.erases_all)
             # Names sort by how much is erased, so this skips segments already erased at least as far.
             if name > path.name:
-                self._write_segment(erased, name, progress)
+                self._export_and_verify(erased, name, progress)
+                self._rename_export(name)
                 self._remove_leftovers()
 
 
