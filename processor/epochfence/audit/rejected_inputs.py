@@ -70,7 +70,7 @@ def limit_to_newest(ranges: OffsetRanges, max_offsets: int) -> OffsetRanges:
 
 
 def read_rejected(log: LogSource, ranges: OffsetRanges) -> Iterator[RejectedInput]:
-    """Yield the rejected inputs in `ranges`. Corrupt decisions are left to `audit verify`. Raises ClusterError."""
+    """Yield the rejected inputs in `ranges`. Raises ClusterError, or LogError if decisions are missing."""
     for (topic, partition), bounds in ranges.items():
         if topic != log.facts.decisions_topic:
             yield from _read_strays(get_live_log(log), topic, partition, bounds)
@@ -82,7 +82,7 @@ def read_rejected(log: LogSource, ranges: OffsetRanges) -> Iterator[RejectedInpu
 
 def _read_sender_faults(log: LogSource, partition: int, bounds: Bounds) -> Iterator[Decision]:
     decoder = OutputDecoder(log.lookup)
-    for record in read_checkpointed_records(log, partition, bounds):
+    for record in read_checkpointed_records(log, partition, bounds).read_or_raise(partition):
         try:
             if _may_be_rejection(record) and is_sender_fault(decision := decoder.decode_decision(record.value)):
                 yield decision

@@ -45,7 +45,7 @@ def read_summaries(
 
     `since_ms` selects only calls with a decision since then, but their full history is still read. `last_seqs` cuts the
     history off at the given seq of each partition. Raises ClusterError if the cluster is unreachable, and LogError if a
-    decision is corrupt.
+    decision is corrupt, or a missing one hides later ones.
     """
     undo_ids = (to_undo_id(call_id) for call_id in call_ids if not is_undo(call_id))
     summaries = _read_unmerged(log, {*call_ids, *undo_ids}, since_ms, last_seqs)
@@ -210,7 +210,7 @@ def read_decisions_by_key(log: LogSource, partition: int, keys: set[bytes], sinc
     if isinstance(history, SearchableHistory):
         records = history.read_by_keys(topic, *bounds, keys)
     else:
-        records = iter(read_checkpointed_records(log, partition, bounds))  # only complete transactions
+        records = read_checkpointed_records(log, partition, bounds).read_or_raise(partition)
     for record in records:
         if record.key in keys:
             yield require_decision(decode_logged_decision(record, decoder), topic, partition)

@@ -31,6 +31,7 @@ from epochfence.audit.render.messages import explain_decision, format_dispatch
 from epochfence.audit.successors import read_successors
 from epochfence.audit.summaries import build_summaries, refresh_rollback_status, without_bodies
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange
+from epochfence.errors import LogError
 from epochfence.protocol.conventions.reason_codes import parse_event_reason
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, ToolCall
@@ -252,8 +253,12 @@ def read_timelines(
     if within.until_ms is None:
         # A rollback is logged under another call_id, so the call's own decisions do not show it.
         summaries = [timeline.story for timeline in timelines.values() if timeline.story]
-        for summary in refresh_rollback_status(archive, summaries):
-            timelines[summary.call_id] = replace(timelines[summary.call_id], story=summary)
+        try:
+            for summary in refresh_rollback_status(archive, summaries):
+                timelines[summary.call_id] = replace(timelines[summary.call_id], story=summary)
+        except LogError:
+            if gap is None:  # otherwise the timelines say that later decisions are missing
+                raise
     return timelines
 
 

@@ -29,6 +29,7 @@ from epochfence.clients.option_rules import check_options
 from epochfence.errors import LogError
 from epochfence.log.committed_decision import CommittedDecision, decode_committed
 from epochfence.log.discovery import find_cluster
+from epochfence.log.gap_watch import lost_decisions_error
 from epochfence.log.interface import CommittedRecord, get_lookback_offset
 from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S
 from epochfence.log.kafka.first_connection import open_admin
@@ -53,6 +54,7 @@ from epochfence.wire.jsonl import LineError, parse_event_line
 from epochfence.wire.routing import key_of, partition_for_key
 from epochfence.wire.schemas import EVENT_SCHEMAS, INPUT_TOPICS, TOPIC_BY_EVENT_CLASS
 
+_GAP_POLL_S = 1.0
 _REBALANCE_ERRORS = (
     KafkaError.REBALANCE_IN_PROGRESS,
     KafkaError.ILLEGAL_GENERATION,
@@ -281,6 +283,7 @@ class SealedConsumer:
         self._filters: dict[int, SealFilter] = {}
         self._offsets_to_commit: dict[int, int] = {}
         self._first_polled_offsets: dict[int, int] = {}
+        self._has_just_raised = False
         self._synced_partitions: set[int] = set()
         """Partitions whose filter has seen every polled record. Elsewhere, `_skip_markers` could skip a decision."""
         consumer.subscribe([self._topic], on_assign=self._on_assign, on_revoke=self._reset_partitions)
@@ -297,21 +300,41 @@ class SealedConsumer:
             return self._poll(timeout)
         except BaseException:
             self._synced_partitions.clear()  # an interrupt may have dropped a message
+            self._has_just_raised = True
             raise
 
     def _poll(self, timeout: float) -> list[CommittedDecision]:
         deadline_s = time.monotonic() + timeout
         # Do this up front too, or one busy partition would keep the idle ones from reaching zero lag.
         self._skip_markers()
+        if not self._has_just_raised:  # a caller that polls on must stay in its group, and see a repair
+            self._raise_if_stuck()
+        self._has_just_raised = False
         while True:
             remaining_s = -1 if timeout < 0 else max(0.0, deadline_s - time.monotonic())
-            message = self._consumer.poll(remaining_s)
+            has_gap = any(seal_filter.gap_watches for seal_filter in self._filters.values())
+            wait_s = _GAP_POLL_S if has_gap and not 0 <= remaining_s <= _GAP_POLL_S else remaining_s
+            message = self._consumer.poll(wait_s)
             if message is None:
                 self._skip_markers()
-                return []
-            decisions = self._handle_message(message)
-            if decisions or remaining_s == 0:
+            elif decisions := self._handle_message(message):
                 return decisions
+            if has_gap:
+                self._raise_if_stuck()
+            if remaining_s == 0 or (message is None and wait_s == remaining_s):
+                return []
+
+    def _raise_if_stuck(self) -> None:
+        """Raise LogError if a partition was read to its end, and a gap still makes its decisions void."""
+        for partition, seal_filter in self._filters.items():
+            watch = seal_filter.gap_watches.get(partition)
+            if watch is None or not watch.is_cut_off():
+                continue
+            tp = TopicPartition(self._topic, partition)
+            if watch.end_offset is None:
+                _, watch.end_offset = self._consumer.get_watermark_offsets(tp, RESPONSE_TIMEOUT_S)
+            if self._consumer.position([tp])[0].offset >= watch.end_offset:
+                raise lost_decisions_error(self._topic, partition, watch.seq)
 
     if not TYPE_CHECKING:
 
@@ -415,7 +438,9 @@ class SealedConsumer:
         """
         start, low_watermark = self._fetch_start(partition, self._first_polled_offsets[partition])
         self._filters[partition] = SealFilter(self._topic, self._decoder, {partition: start})
-        return get_lookback_offset(max(start, low_watermark), low_watermark)
+        read_offset = get_lookback_offset(max(start, low_watermark), low_watermark)
+        self._filters[partition].begin_at({partition: read_offset})
+        return read_offset
 
     def _fetch_start(self, partition: int, default_start: int) -> tuple[int, int]:
         """Return (the group's next offset, the low watermark). Raises LogError if that offset is out of range."""

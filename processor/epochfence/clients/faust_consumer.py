@@ -24,9 +24,9 @@ from typing import Any, Protocol, cast
 from epochfence.clients.faust_batches import OpenBatches
 from epochfence.clients.faust_progress import PartitionProgress
 from epochfence.errors import UsageError, extra
+from epochfence.log.gap_watch import lost_decisions_error
 from epochfence.log.interface import get_lookback_offset
 from epochfence.log.kafka.options import CONNECT_TIMEOUT_MS, REQUEST_TIMEOUT_MS
-from epochfence.log.sealed_records import lost_decisions_error
 from epochfence.wire.codec import SealFields
 from epochfence.wire.errors import DecodeError
 
@@ -238,7 +238,7 @@ class _CommittedConsumer(driver.Consumer):
             else:
                 start = await self.position(tp) or 0
             progress = self._progress[tp] = PartitionProgress(start)
-        progress.rewind()
+        progress.rewind(is_log_whole=earliest == 0)
         await super().seek_wait({tp: get_lookback_offset(progress.position, earliest)})
 
     async def seek(self, partition: Any, offset: int) -> None:
@@ -287,6 +287,12 @@ class _CommittedConsumer(driver.Consumer):
             progress.add(record, seal_fields)
             if progress.lost_seq is not None:
                 raise lost_decisions_error(tp.topic, tp.partition, progress.lost_seq)
+        watch = progress.gap_watch
+        if watch is not None and watch.is_cut_off():
+            if watch.end_offset is None:
+                watch.end_offset = (await self.highwaters(tp))[tp]
+            if self._thread.fetch_positions.get(tp, 0) >= watch.end_offset:
+                raise lost_decisions_error(tp.topic, tp.partition, watch.seq)
 
     def _to_message(self, tp: Any, record: Any) -> Any:
         if tp in self._progress:

@@ -12,16 +12,20 @@ from collections import deque
 from collections.abc import Iterable
 from typing import Generic, Protocol, TypeVar
 
-from epochfence.protocol.seal import Seal
+from epochfence.log.gap_watch import GapWatch, update_gap_watch
+from epochfence.protocol.seal import LOG_START, Seal
 from epochfence.wire.codec import SealFields
 
 
-class _HasOffset(Protocol):
+class _KafkaRecord(Protocol):
     @property
     def offset(self) -> int: ...
 
+    @property
+    def timestamp(self) -> int: ...
 
-Record = TypeVar("Record", bound=_HasOffset)
+
+Record = TypeVar("Record", bound=_KafkaRecord)
 
 
 class PartitionProgress(Generic[Record]):
@@ -34,6 +38,7 @@ class PartitionProgress(Generic[Record]):
         self._unfinished: deque[int] = deque()
         self._acknowledged: set[int] = set()
         self._seal: Seal[Record] = Seal()
+        self.gap_watch: GapWatch | None = None
         self._ends_with_void = False
 
     @property
@@ -41,21 +46,27 @@ class PartitionProgress(Generic[Record]):
         """The first sequence number missing from the log, or None."""
         return self._seal.lost_seq
 
-    def rewind(self) -> None:
-        """Prepare to refetch from `position`. Running handlers may still acknowledge their records."""
+    def rewind(self, *, is_log_whole: bool = False) -> None:
+        """Prepare to refetch from `position`. Running handlers may still acknowledge their records.
+
+        `is_log_whole` means that nothing is archived, so the first decision must have seq 1.
+        """
         self.undelivered.clear()
-        self._seal = Seal()
+        self._seal = Seal(LOG_START if is_log_whole and self.position == 0 else None)
+        self.gap_watch = None
         self._ends_with_void = False
 
     def add(self, record: Record, seal_fields: SealFields | None) -> None:
         """`seal_fields` is None for an undecodable record. It is delivered, so that its error stops the worker."""
-        if record.offset < self.position:
+        if record.offset < self.position or record.offset == 0:
             # Earlier records only prime the seal. The last of them is a valid decision, which the next must follow.
             self._seal = Seal()
         sealed = [record] if seal_fields is None else self._seal.add(record, seal_fields.seq, seal_fields.checkpoint)
         if self._seal.drain_void():
             self._ends_with_void = True
+            self.gap_watch = update_gap_watch(self.gap_watch, self._seal, record.timestamp)
         if sealed:
+            self.gap_watch = None
             self._ends_with_void = False
         for sealed_record in sealed:
             if sealed_record.offset >= self.position:

@@ -9,6 +9,7 @@ Used by the audit, the archiver and client lookups. Readers that tail the log us
 from collections.abc import Iterable, Iterator
 from typing import TypeVar
 
+from epochfence.log.gap_watch import lost_decisions_error
 from epochfence.log.interface import Bounds, CommittedRecord, LogRecord, PartitionHistory, get_lookback_offset
 from epochfence.protocol.seal import Seal
 from epochfence.wire.codec import OutputDecoder
@@ -47,6 +48,12 @@ class SealedRange:
     def trailing_gap_seq(self) -> int | None:
         """After iteration: the missing sequence number that made all later decisions void, if any."""
         return self._seal.trailing_gap_seq
+
+    def read_or_raise(self, partition: int) -> Iterator[LogRecord]:
+        """Iterate, and then raise LogError if a missing decision has hidden all later ones."""
+        yield from self
+        if self._seal.broken_run_count and self._seal.trailing_gap_seq is not None:
+            raise lost_decisions_error(self._topic, partition, self._seal.trailing_gap_seq)
 
     def __iter__(self) -> Iterator[LogRecord]:
         start, end = self._bounds

@@ -3,16 +3,18 @@
 A delayed Kafka commit can expose decisions 4 and 5 of a processor that then crashes, and whose successor decides them
 differently. So decisions are buffered until they are *sealed*: a checkpoint ends their transaction, and continues the
 previous checkpoint. That normally happens in the same fetch. Those that are never sealed are *void*, and dropped.
+
+A lost decision makes all later ones void. So every reader must also call `raise_if_stuck` or `raise_if_cut_off`.
 """
 
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from epochfence.errors import LogError
+from epochfence.log.gap_watch import GapWatch, lost_decisions_error, update_gap_watch
 from epochfence.log.interface import CommittedRecord
 from epochfence.log.kafka.reader import FetchedBatch
 from epochfence.logger import Logger
-from epochfence.protocol.seal import Seal
+from epochfence.protocol.seal import LOG_START, Seal
 from epochfence.wire.codec import OutputDecoder
 from epochfence.wire.errors import DecodeError
 
@@ -28,13 +30,7 @@ class SealedBatch(NamedTuple):
     resume_offsets: dict[int, int]
     """Where a new reader can start: before that half."""
     delivered_offsets: dict[int, int]
-    """How far this reader has caught up: past that half, since its checkpoint may never come."""
-
-
-def lost_decisions_error(topic: str, partition: int, seq: int) -> LogError:
-    return LogError(
-        f"{topic}[{partition}]: seq {seq} is missing: decisions were lost. `epochfence audit verify` lists all faults"
-    )
+    """How far this reader has caught up: past that half, since its checkpoint may never come. Never past a gap."""
 
 
 class SealFilter:
@@ -44,9 +40,16 @@ class SealFilter:
         self._topic = topic
         self._decoder = decoder
         self._start_offsets = start_offsets or {}
+        self._read_offsets: Mapping[int, int] = {}
         self._seals: dict[int, Seal[CommittedRecord]] = {}
         self._buffered_bytes: dict[int, int] = {}
         self._partitions_with_void_tail: set[int] = set()  # nothing was sealed since their last void decision
+        self._partitions_at_end: set[int] = set()
+        self.gap_watches: dict[int, GapWatch] = {}
+
+    def begin_at(self, read_offsets: Mapping[int, int]) -> None:
+        """Say where reading begins. From offset 0 nothing is archived, so the first decision must have seq 1."""
+        self._read_offsets = read_offsets
 
     def add(self, record: CommittedRecord) -> list[CommittedRecord]:
         """Add a partition's next record and return the records that it seals.
@@ -56,7 +59,8 @@ class SealFilter:
         partition = record.partition
         seal = self._seals.get(partition)
         if seal is None:
-            seal = self._seals[partition] = Seal()
+            is_start_missing = self._read_offsets.get(partition) == 0 and record.offset > 0
+            seal = self._seals[partition] = Seal(LOG_START if is_start_missing else None)
         try:
             seq, checkpoint = self._decoder.peek(record.value)
         except DecodeError:
@@ -65,6 +69,8 @@ class SealFilter:
         void = seal.drain_void()
         if void:
             self._record_void(partition, void)
+        if checkpoint is not None:
+            self._watch_gap(record, seal)
         if sealed:
             if seal.lost_seq is not None:
                 raise lost_decisions_error(self._topic, partition, seal.lost_seq)
@@ -74,6 +80,11 @@ class SealFilter:
         if sealed and sealed[0].offset < start:
             return [sealed_record for sealed_record in sealed if sealed_record.offset >= start]
         return sealed
+
+    def _watch_gap(self, record: CommittedRecord, seal: Seal[CommittedRecord]) -> None:
+        watch = update_gap_watch(self.gap_watches.pop(record.partition, None), seal, record.timestamp_ms)
+        if watch is not None:
+            self.gap_watches[record.partition] = watch
 
     def add_batch(self, batch: FetchedBatch) -> SealedBatch:
         records: list[CommittedRecord] = []
@@ -89,7 +100,8 @@ class SealFilter:
                 # There is nothing more to fetch here, so `select_partitions_to_pause` must not favor this partition.
                 self._buffered_bytes.pop(partition, None)
             is_checkpoint_expected = partition not in batch.at_end and bool(self.get_unsealed(partition))
-            if not is_checkpoint_expected:
+            watch = self.gap_watches.get(partition)
+            if not is_checkpoint_expected and not (watch and watch.is_gap()):
                 delivered_offsets[partition] = offset
             if self._can_resume_at(partition, offset):
                 resume_offsets[partition] = offset
@@ -118,8 +130,23 @@ class SealFilter:
             decisions=len(void),
         )
 
+    def find_stuck(self, batch: FetchedBatch) -> dict[int, int]:
+        """Return the missing seq of each partition that cannot go on. Call it after each fetch, even if empty."""
+        self._partitions_at_end.difference_update(batch.next_offsets)
+        self._partitions_at_end.update(batch.at_end)
+        return {
+            partition: watch.seq
+            for partition, watch in self.gap_watches.items()
+            if partition in self._partitions_at_end and watch.is_cut_off()
+        }
+
+    def raise_if_stuck(self, batch: FetchedBatch) -> None:
+        """Like `find_stuck`, but raise LogError."""
+        for partition, seq in self.find_stuck(batch).items():
+            raise lost_decisions_error(self._topic, partition, seq)
+
     def raise_if_cut_off(self, partition: int) -> None:
-        """After a read, raise LogError if a missing decision has made all later ones void."""
+        """At the end of a finite read, raise LogError if a missing decision has made all later ones void."""
         seal = self._seals.get(partition)
         if seal is not None and seal.trailing_gap_seq is not None:
             raise lost_decisions_error(self._topic, partition, seal.trailing_gap_seq)

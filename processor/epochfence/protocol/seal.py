@@ -28,6 +28,10 @@ class SealHead(NamedTuple):
         return f"{_METADATA_PREFIX}{self.seq} {(self.chain or b'').hex()}"
 
 
+LOG_START: Final = SealHead(0, bytes(32))
+"""The head of a reader that begins at offset 0."""
+
+
 def parse_metadata_seq(metadata: str | None) -> int | None:
     """Return the seq from offset metadata written by `SealHead.__str__`, or None."""
     if not metadata or not metadata.startswith(_METADATA_PREFIX):
@@ -50,6 +54,8 @@ class Seal(Generic[Item]):
         """The start of a permanent gap, in or before the newest sealed run. The reader should fail at once."""
         self.trailing_gap_seq: int | None = None
         """The start of a gap that only void runs follow. The processor may yet fill it, so the reader can read on."""
+        self.broken_run_count = 0
+        """Void runs that are no zombie's: one that continues the head but has a gap, and its successors."""
         self._first_seq = 0
         self._last_seq = 0
         self._first_skipped_seq: int | None = None
@@ -73,11 +79,11 @@ class Seal(Generic[Item]):
         if self.head is not None and self._first_seq > self.head.seq + 1:
             missing_seq = self.head.seq + 1  # the first gap is before the run
         if self._is_void_run(checkpoint):
-            self._void_chain = checkpoint.chain.decisions
-            self.trailing_gap_seq = missing_seq if self.trailing_gap_seq is None else self.trailing_gap_seq
+            self._record_void_checkpoint(checkpoint, missing_seq)
             self._void_current_run()
             return []
         self.lost_seq, self.trailing_gap_seq = missing_seq, None
+        self.broken_run_count = 0
         self.head = SealHead(seq, checkpoint.chain.decisions)
         sealed, self.unsealed = self.unsealed, []
         return sealed
@@ -85,6 +91,18 @@ class Seal(Generic[Item]):
     def drain_void(self) -> list[Item]:
         void, self._void = self._void, []
         return void
+
+    def _record_void_checkpoint(self, checkpoint: Checkpoint, missing_seq: int | None) -> None:
+        head = self.head
+        assert head is not None
+        if self._first_seq > head.seq:  # a repetition hides nothing, even if it is incomplete
+            if self.trailing_gap_seq is None:
+                self.trailing_gap_seq = missing_seq
+            if checkpoint.continues == head.chain:
+                self.broken_run_count = 1
+            elif self.broken_run_count and checkpoint.continues == self._void_chain:
+                self.broken_run_count += 1
+        self._void_chain = checkpoint.chain.decisions
 
     def _void_current_run(self) -> None:
         self._void += self.unsealed

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from types import SimpleNamespace
 
 import pytest
 
 from epochfence.errors import LogError
+from epochfence.log import gap_watch
 from epochfence.log.interface import CommittedRecord
 from epochfence.log.kafka.reader import FetchedBatch
 from epochfence.log.sealed_records import SealFilter
@@ -160,3 +162,50 @@ def test_a_reader_is_not_given_what_follows_upon_lost_decisions() -> None:
         reader.add(record)
     with pytest.raises(LogError, match=r"decisions\[0\]: seq \d+ is missing"):
         reader.add(last)
+
+
+TORN = after(4, continues="2")
+ZOMBIE = (2, after(3, "z", continues="1"), after(4, "z", continues="3z"))
+
+
+@pytest.mark.parametrize(
+    ("told", "step_ms", "at_once", "later"),
+    [
+        ((TORN,), 0, {}, {0: 3}),
+        ((TORN, TORN), 0, {}, {0: 3}),
+        ((TORN, after(5, continues="4")), 0, {0: 3}, {0: 3}),
+        ((TORN, after(5, continues="4"), after(3, continues="2")), 0, {}, {}),
+        ((3, 4), 0, {}, {}),
+        ((2, after(4, "z", continues="1"), 2, after(4, "y", continues="1")), 60_000, {}, {}),
+        ((*ZOMBIE, after(5, "z", continues="4z")), 20_000, {}, {}),
+        ((*ZOMBIE, after(5, "z", continues="4z")), 20_001, {0: 3}, {0: 3}),
+    ],
+)
+def test_a_reader_is_stuck_behind_a_gap_and_not_behind_a_zombie(monkeypatch, told, step_ms, at_once, later) -> None:
+    monkeypatch.setattr(gap_watch, "time", SimpleNamespace(monotonic=lambda: 0))
+    seals = filter_of_checkpoints()
+    records = [CommittedRecord(0, n, n * step_ms, b"", [one]) for n, one in enumerate((1, after(2), *told))]
+    batch = FetchedBatch(records, {0: len(records)}, set())
+    seals.add_batch(batch)
+    assert seals.find_stuck(batch) == {}
+    end = FetchedBatch([], batch.next_offsets, {0})
+    assert (bool(seals.add_batch(end).delivered_offsets), seals.find_stuck(end)) == (not later, at_once)
+    gap_watch.time.monotonic = lambda: 21
+    assert seals.find_stuck(FetchedBatch([], {}, set())) == later
+
+
+@pytest.mark.parametrize(("earliest", "is_trusted"), [(0, False), (1, True)])
+def test_the_first_decision_may_be_missing_only_from_an_archived_log(earliest, is_trusted) -> None:
+    seals = filter_of_checkpoints()
+    seals.begin_at({0: earliest})
+    assert bool(seals.add(CommittedRecord(0, 1, 0, b"", [after(2, continues="\0" * 32)]))) == is_trusted
+
+
+def filter_of_checkpoints() -> SealFilter:
+    """For records whose value is a list with a seq or a checkpoint."""
+
+    def peek(value):
+        (one,) = value
+        return (one, None) if isinstance(one, int) else (one.seq, one)
+
+    return SealFilter("decisions", SimpleNamespace(peek=peek))

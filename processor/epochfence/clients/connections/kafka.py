@@ -369,6 +369,7 @@ class KafkaConnection(LogConnection):
                             self._watches.deliver(sealed.key, decode_committed(self._topic, sealed, self._decoder))
                     positions[record.partition] = record.offset + 1
                     self._undecided_since_s.pop(record.partition, None)
+                self._seal_filter.raise_if_stuck(fetched)
                 positions |= fetched.next_offsets
                 if fetched.next_offsets:
                     self._is_following = True
@@ -394,6 +395,7 @@ class KafkaConnection(LogConnection):
             partition: get_lookback_offset(offset, first_offsets[partition])
             for partition, offset in start_offsets.items()
         }
+        seal_filter.begin_at(lookback_offsets)
         fetches = self._stream_fetches(lookback_offsets, lambda: seal_filter.select_partitions_to_pause(start_offsets))
         async with aclosing(fetches):
             async for fetched in fetches:
@@ -403,6 +405,7 @@ class KafkaConnection(LogConnection):
                 lagging -= {partition for partition, offset in delivered.items() if offset >= end_offsets[partition]}
                 decisions = await map_items(decode, filter_by_tool(sealed.records, tool_prefix))
                 yield build_batch(decisions, sealed, caught_up=not lagging)
+                seal_filter.raise_if_stuck(fetched)
 
     async def _stream_fetches(
         self, start: dict[int, int], get_partitions_to_pause: Callable[[], set[int]]

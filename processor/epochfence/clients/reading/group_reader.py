@@ -68,6 +68,7 @@ class KafkaGroupReader(AsyncCommittedReader):
             self._seal_filter = SealFilter(self._topic, self._decoder, offsets)
             self._paused = set()
             starts = [self._find_start(consumer, partition, offsets.get(partition, 0)) for partition in partition_ids]
+            self._seal_filter.begin_at({start.partition: start.offset for start in starts})
             consumer.assign(starts)
         except Exception as error:  # noqa: BLE001 - librdkafka calls this, and cannot pass an exception on
             self._assign_error = error
@@ -76,11 +77,11 @@ class KafkaGroupReader(AsyncCommittedReader):
 
     def _find_start(self, consumer: ReconnectingConsumer, partition_id: int, offset: int) -> TopicPartition:
         """Return a position early enough to include the checkpoint before `offset`."""
-        if offset <= 0:
-            return TopicPartition(self._topic, partition_id, OFFSET_BEGINNING)
         first_offset = self._fetch_first_offset(consumer, partition_id)
+        if offset <= 0 < first_offset:
+            return TopicPartition(self._topic, partition_id, OFFSET_BEGINNING)
         # A deleted offset is still requested, so that the caller gets an error instead of a silent gap.
-        return TopicPartition(self._topic, partition_id, get_lookback_offset(offset, first_offset))
+        return TopicPartition(self._topic, partition_id, get_lookback_offset(max(offset, 0), first_offset))
 
     def _fetch_first_offset(self, consumer: ReconnectingConsumer, partition_id: int) -> int:
         deadline = time.monotonic() + RESPONSE_TIMEOUT_S
@@ -94,6 +95,7 @@ class KafkaGroupReader(AsyncCommittedReader):
                 time.sleep(_RETRY_DELAY_S)  # for example, during a leader election
 
     def _on_revoke(self, consumer: ReconnectingConsumer, _partitions: list[TopicPartition]) -> None:
+        self._seal_filter.gap_watches.clear()
         consumer.unassign()
 
     def _fetch(self) -> FetchedBatch:
@@ -102,6 +104,7 @@ class KafkaGroupReader(AsyncCommittedReader):
             raise self._assign_error
         # Filter here instead of in `next`: by then, a prefetch may have changed the assignment.
         sealed = self._seal_filter.add_batch(fetched)
+        self._seal_filter.raise_if_stuck(fetched)
         assigned = (partition.partition for partition in self._consumer.assignment())
         self.pause(self._seal_filter.select_partitions_to_pause(assigned))
         return FetchedBatch(sealed.records, sealed.resume_offsets, fetched.at_end)

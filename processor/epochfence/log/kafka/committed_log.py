@@ -17,7 +17,7 @@ from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, failed_with,
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.partition_count import PartitionCountResolver
-from epochfence.log.kafka.reader import CommittedReader, to_committed_record
+from epochfence.log.kafka.reader import CommittedReader, FetchedBatch
 from epochfence.log.kafka.reconnect import close_admin
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.sealed_records import SealFilter
@@ -108,26 +108,34 @@ class CommittedLog:
         nonempty = {partition: span for partition, span in spans.items() if span.start < span.end}
         merge = TimeMerge(nonempty)
         assigned = spans if follow else nonempty
-        self._reader.assign({partition: span.start for partition, span in assigned.items()})
+        self._assign({partition: span.start for partition, span in assigned.items()})
         paused: set[int] = set()
         last_activity_s = time.monotonic()
         while (follow or merge.unfinished or merge.has_buffered) and not self._stop():
-            messages = self._reader.poll_batch(_BATCH_SIZE, _POLL_TIMEOUT_S) if follow or merge.unfinished else []
-            for message in messages:
-                self._add_record(to_committed_record(message), spans, follow, merge)
+            is_reading = follow or merge.unfinished
+            batch = self._reader.fetch(_BATCH_SIZE, _POLL_TIMEOUT_S) if is_reading else FetchedBatch([], {}, set())
+            for record in batch.records:
+                self._add_record(record, spans, follow, merge)
             for partition, end in self._reader.eof_offsets.items():
                 # An EOF before the span's end only means that a transaction is still open.
                 if end >= spans[partition].end and partition in merge.unfinished:
                     self._report_unsealed(partition)
                     merge.mark_finished(partition)
             yield from merge.drain_ready()
+            if self._seal_filter is not None:
+                self._seal_filter.raise_if_stuck(batch)
             self._apply_backpressure(merge, paused)
-            if messages:
+            if batch.records:
                 last_activity_s = time.monotonic()
             elif merge.unfinished and time.monotonic() - last_activity_s > _STALL_TIMEOUT_S:
                 self._report_stall(merge.unfinished)
                 last_activity_s = time.monotonic()
         self._consumer.unassign()
+
+    def _assign(self, offsets: Mapping[int, int]) -> None:
+        self._reader.assign(offsets)
+        if self._seal_filter is not None:
+            self._seal_filter.begin_at(offsets)
 
     def _add_record(self, record: CommittedRecord, spans: Mapping[int, Span], follow: bool, merge: TimeMerge) -> None:
         partition = record.partition
@@ -138,7 +146,8 @@ class CommittedLog:
             else:
                 for sealed in self._seal_filter.add(record):
                     merge.add(sealed)
-        awaits_checkpoint = self._seal_filter is not None and self._seal_filter.get_unsealed(partition)
+        seals = self._seal_filter
+        awaits_checkpoint = seals is not None and (seals.get_unsealed(partition) or partition in seals.gap_watches)
         if record.offset + 1 >= end and not awaits_checkpoint:
             merge.mark_finished(partition)
 

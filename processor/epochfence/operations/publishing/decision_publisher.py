@@ -99,13 +99,16 @@ class DecisionPublisher:
         with closing(writer), closing(reader.consumer):
             reader.assign(offsets)
             while (lagging or self._options.follow) and not self._should_stop():
-                batch = seal_filter.add_batch(reader.fetch())
+                batch = seal_filter.add_batch(fetched := reader.fetch())
                 if time.monotonic() >= next_save_s:
                     self._topics.check_not_recreated(state)
                     self._position_file.save(state.ids, state.positions)
                     next_save_s = time.monotonic() + _SAVE_INTERVAL_S
                 self._publish_batch(batch.records, state, encoder, writer)
                 delivered = batch.delivered_offsets
+                if not self._options.follow:
+                    for partition in fetched.at_end:
+                        seal_filter.raise_if_cut_off(partition)
                 lagging -= {partition for partition, offset in delivered.items() if offset >= end_offsets[partition]}
                 self._status.record_published(delivered, is_caught_up=not lagging)
         self._position_file.save(state.ids, state.positions)

@@ -238,7 +238,8 @@ class _OutcomePublisher:
         ):
             reader.assign(start_offsets)
             while not self._should_stop():
-                batch = seal_filter.add_batch(reader.fetch())
+                batch = seal_filter.add_batch(fetched := reader.fetch())
+                seal_filter.raise_if_stuck(fetched)
                 if batch.resume_offsets:
                     decisions = list(self._pair_with_events(batch.records, decoder))
                     self._store.apply_decisions(decisions, batch.resume_offsets)
