@@ -81,7 +81,7 @@ def test_the_judge_notices_a_check_before_the_wait(function):
 @pytest.mark.parametrize("seed", [204, 550])
 def test_a_call_must_wait_for_the_running_undo_of_a_resolved_one(seed):
     assert play(seed, has_operator=True).faults == []
-    with mock.patch("epochfence.calls.resources.Resources._is_undo_running", return_value=False):
+    with mock.patch("epochfence.calls.resources.Resources._is_undo_in_flight", return_value=False):
         assert play(seed, has_operator=True).faults
 
 

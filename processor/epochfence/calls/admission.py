@@ -2,7 +2,7 @@
 
 If `book(12)` times out and the model repeats it at once, the first call's undo could cancel the second booking. The two
 are duplicates: they have the same *target*, by default the tool and its arguments. So the second waits until the
-first has *settled*: neither its tool nor its undo has work left.
+first has *settled*: neither its tool nor its undo has work left, and no request of theirs can still land.
 
 A request may instead declare its conflicts: resources to lock, or exclusive targets, on which no other call may be
 unfinished. The thread is reserved last, so that blocked requests cannot use up the pool.
@@ -14,14 +14,14 @@ log. In between, it stops if another replica has made this very call, since reus
 import asyncio
 from contextlib import aclosing
 
-from epochfence.calls import undo_refusals
+from epochfence.calls import undo_refusals, undos_in_flight
 from epochfence.calls.call_states import is_settled
 from epochfence.calls.open_calls import Target, hash_target, list_targets
 from epochfence.calls.request import Request, Services
 from epochfence.calls.resources import NO_WAIT, BusyError, FreeResource, ResourceWait
 from epochfence.clients.outcomes import Escalated
 from epochfence.logger import Logger
-from epochfence.protocol.conventions.ledgers import fit_into_label
+from epochfence.protocol.conventions.ledgers import CallRef, fit_into_label
 from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
 from epochfence.system.bulkhead import ThreadSlot
 
@@ -131,10 +131,12 @@ class Admission:
         return True
 
     async def _wait_for_duplicates(self, call_id: str, deadline_s: float | None) -> bool:
-        while (blocker_id := await self._find_blocking_duplicate(call_id)) is not None:
+        request = self._request
+        targets = list_targets(request.tool, request.arguments, request.target)
+        while blocker := await self._find_blocking_duplicate(call_id, targets) or await self._find_late_undo(targets):
             if deadline_s is NO_WAIT:
                 return False
-            await self._wait_until_settled(blocker_id, deadline_s)
+            await self._wait_for_blocker(blocker, deadline_s)
         return True
 
     async def _wait_for_exclusive_targets(self, call_id: str, deadline_s: float | None) -> bool:
@@ -151,16 +153,28 @@ class Admission:
                 other_id for target in targets for other_id in self._open_calls.targets.find_possible_blockers(target)
             ]
             blocker_ids = [other_id for other_id in unfinished_ids if other_id != call_id]
-            if not blocker_ids:
+            blocker = blocker_ids[0] if blocker_ids else await self._find_late_undo(targets)
+            if blocker is None:
                 return True
             if deadline_s is NO_WAIT:
                 return False
-            await self._wait_until_settled(blocker_ids[0], deadline_s)
+            await self._wait_for_blocker(blocker, deadline_s)
 
-    async def _find_blocking_duplicate(self, call_id: str) -> str | None:
+    async def _find_late_undo(self, targets: list[Target]) -> CallRef | None:
+        if not targets:
+            return None
+        return await self._services.recent_undos.find_in_flight(self._request.tool, targets, self._request.comparable)
+
+    async def _wait_for_blocker(self, blocker: str | CallRef, deadline_s: float) -> None:
+        """`blocker` is the id of an unfinished call, or a closed call whose undo may still land."""
+        if isinstance(blocker, str):
+            await self._wait_until_settled(blocker, deadline_s)
+        elif not await undos_in_flight.wait_until_landed(self._call_log, blocker, deadline_s):
+            raise BusyError(blocker.call_id)
+
+    async def _find_blocking_duplicate(self, call_id: str, targets: list[Target]) -> str | None:
         """Return a duplicate that may be undone. A tool without an undo has no target, and so no duplicates."""
         request, index = self._request, self._open_calls.targets
-        targets = list_targets(request.tool, request.arguments, request.target)
         if targets or request.tool.finishes:  # an earlier call may be undone or retried
             await self._services.wait_until_current()
         for target in dict.fromkeys(targets + index.list_rehashed_targets(request.tool, request.comparable)):

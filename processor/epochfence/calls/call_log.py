@@ -71,6 +71,10 @@ class CallLog:
         """Estimate the log's clock from ledger responses. The estimate lags by the fastest response's latency."""
         return self.connection.now_ms() + self.info.clock.wall_offset_ms
 
+    def latest_now_ms(self) -> int:
+        """Return an upper bound for the log's clock, for a time that others must not take as passed too early."""
+        return self.now_ms() + self.info.clock.max_lag_ms
+
     def is_within_retention(self, at_ms: int | None) -> bool:
         """Return whether everything logged at or after `at_ms` is certainly still retained."""
         return at_ms is not None and self.now_ms() - at_ms < self.info.guaranteed_retention_ms

@@ -51,7 +51,7 @@ class OpenCalls:
     def __init__(self, tools: Mapping[str, Tool]) -> None:
         self.tools = tools
         self.calls: dict[str, UnfinishedCall] = {}
-        self.targets = _TargetIndex()
+        self.targets = TargetIndex()
         self.missing_tools: set[str] = set()
         """A rollback adds each tool that it needs but this process lacks, so that alerts cover it. Never emptied."""
         self.older_replicas = LegacyReplicaActivity()
@@ -226,7 +226,7 @@ def hash_target(tool: Tool, value: bytes) -> Target:
     return tool.target_scope or tool.name, sha256(value).digest()
 
 
-class _TargetIndex:
+class TargetIndex:
     """Keeps the undo of `reserve(seat=12)` from cancelling a duplicate: a later call with the same target.
 
     Before the undo, the duplicate finds the call with `find_possible_blockers`, and waits.

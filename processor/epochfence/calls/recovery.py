@@ -27,6 +27,7 @@ from epochfence.calls.sweeper import CallSweeper
 from epochfence.calls.undoing.later_calls import LaterCallFinder
 from epochfence.calls.undoing.rules import retry_delay_ms
 from epochfence.calls.undoing.shutdown import SHUTDOWN_GRACE_MS, UndoShutdown
+from epochfence.calls.undos_in_flight import RecentUndos
 from epochfence.calls.unfinished_call import UnfinishedCall
 from epochfence.clients.attention import AttentionFunction
 from epochfence.clients.cluster_retries import retry
@@ -81,6 +82,7 @@ class CallRecovery(RecoveryPolicy):
         self._alerts = AlertDeduplicator(call_log, on_attention)
         # An undo asks this whether it would also remove a later call's effect. Here it is only kept current.
         self.later_calls = LaterCallFinder(call_log, open_calls, self.compensator, self.wait_until_current)
+        self.recent_undos = RecentUndos(call_log, open_calls, lambda: self.compensator.has_skipped)
         self._agent = agent
         self.observers: list[Callable[[Decision], None]] = []
         self._sweeper = CallSweeper(call_log, open_calls, self.compensator)
@@ -117,6 +119,7 @@ class CallRecovery(RecoveryPolicy):
         for observe in self.observers:
             observe(committed.decision)
         self.later_calls.apply(committed)
+        self.recent_undos.apply(committed)
         # During an upgrade, a replica of an old release may mishandle a call. That is repaired, or at least logged.
         repair = self._old_release_monitor.check_decision(committed)
         if repair is not None:

@@ -28,6 +28,7 @@ from epochfence.calls.resources import Resources
 from epochfence.calls.rollback import RollbackExecutor
 from epochfence.calls.run_state import ExecutionContext, ToolExecution
 from epochfence.calls.tools import Tool
+from epochfence.calls.undos_in_flight import RecentUndos
 from epochfence.clients.call_state import CallSubscription
 from epochfence.clients.planner_call import CallDriver, RunningTools
 from epochfence.errors import EpochfenceError
@@ -113,6 +114,7 @@ class Services:
     duplicate_calls: DuplicateDetector
     wait_until_current: Callable[[], Awaitable[None]]
     """Waits until `open_calls` reflects every decision committed so far. Raises ClusterError."""
+    recent_undos: RecentUndos = field(kw_only=True)
     thread_slots: Bulkhead = field(default_factory=Bulkhead, kw_only=True)
 
     def request_slot(self, request: Request, *, is_retry: bool) -> ThreadSlot | None:

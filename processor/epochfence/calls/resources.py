@@ -27,13 +27,12 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from epochfence.calls import undo_refusals
+from epochfence.calls import undo_refusals, undos_in_flight
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState, has_no_effect, is_settled
 from epochfence.calls.resource_queue import Ticket, is_foreign_ticket, watch_queue
 from epochfence.calls.run_state import ToolExecution
 from epochfence.calls.typed_ledger import TypedLedger
-from epochfence.clients.cluster_retries import retry_delays_s
 from epochfence.clients.connections.interface import Watch
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Committed, Compensated, Escalated
@@ -128,7 +127,7 @@ class Resources:
             if await self._check_holder(lock, holder) is not None:
                 return None
         undo = lock.get_undo(exempt_ids)
-        return None if undo is not None and await self._is_undo_running(undo) else lock.to_free_resource()
+        return None if undo is not None and await self._is_undo_in_flight(undo) else lock.to_free_resource()
 
     async def wait_until_free(self, name: str, exempt_ids: Collection[str], deadline_s: float) -> FreeResource:
         """Wait until nobody but `exempt_ids` holds the resource. Raise BusyError at the deadline."""
@@ -142,9 +141,10 @@ class Resources:
             if has_waited:
                 continue  # another call may have claimed the resource meanwhile
             undo = lock.get_undo(exempt_ids)
-            if undo is None or not await self._is_undo_running(undo):
+            if undo is None or not await self._is_undo_in_flight(undo):
                 return lock.to_free_resource()
-            await self._wait_for_undo_lease(undo, deadline_s)
+            if not await undos_in_flight.wait_until_landed(self._call_log, undo, deadline_s):
+                raise BusyError(undo.call_id)
 
     async def _read_lock(self, name: str) -> _LockSnapshot:
         ledger = self._call_log.ledger(ledgers.resource_claims(name))
@@ -190,21 +190,9 @@ class Resources:
         if watch_deadline_s == deadline_s:
             raise BusyError(call_id)
 
-    async def _is_undo_running(self, undo: CallRef) -> bool:
-        """Whether some process still has the lease to run this undo.
-
-        The call's state does not show this: an operator can close a call while its undo function is still writing.
-        """
-        lease = await self._call_log.ledger(ledgers.undo_leases(undo)).fetch_newest_entry()
-        return lease is not None and self._call_log.now_ms() < lease.lease_until_ms
-
-    async def _wait_for_undo_lease(self, undo: CallRef, deadline_s: float) -> None:
-        delays = retry_delays_s()
-        while await self._is_undo_running(undo):
-            remaining_s = deadline_s - asyncio.get_running_loop().time()
-            if remaining_s <= 0:
-                raise BusyError(undo.call_id)
-            await asyncio.sleep(min(next(delays), remaining_s))
+    async def _is_undo_in_flight(self, undo: CallRef) -> bool:
+        """The call's state does not show this: an operator can close a call while its undo's request is on its way."""
+        return await undos_in_flight.fetch_remaining_s(self._call_log, undo) > 0
 
     async def claim(
         self, execution: ToolExecution, resources_to_lock: Sequence[FreeResource]

@@ -161,6 +161,7 @@ class Calls:
             wait_timeout_ms,
             duplicate_calls,
             recovery.wait_until_current,
+            recent_undos=recovery.recent_undos,
         )
         runtime = cls(services, tools_by_name, recovery)
         for tool in (*runtime._builtin_tools.values(), *tools):

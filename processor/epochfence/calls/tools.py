@@ -74,6 +74,8 @@ class Effect:
     """The undo's own deadline, attempt number and idempotency key."""
     check_last: PreStartCheck = field(default=_noop_check, repr=False, compare=False)
     """Await this just before contacting the backend. It raises to end an undo or lookup that is obsolete."""
+    report_doubt: Callable[[], None] = field(default=lambda: None, repr=False, compare=False)
+    """Call this if a request of the undo may still take effect, although it will return or raise NotCompensated."""
 
 
 @dataclass(frozen=True)

@@ -12,6 +12,7 @@ until when the request may still take effect: the attempt's deadline plus the to
 import asyncio
 from functools import partial
 
+from epochfence.calls import landing
 from epochfence.calls.finishing import attempt_state
 from epochfence.calls.finishing.lease import AttemptLease
 from epochfence.calls.finishing.opened_call import OpenedCall
@@ -77,9 +78,10 @@ class AttemptReporter:
         """Record the error and how long the request may still take effect. With `give_up`, forbid retries."""
         self.error_reason = reason
         await self._lease.stop_renewing()
-        until_deadline_s = max(self._execution.deadline_s - asyncio.get_running_loop().time(), 0)
-        deadline_ms = self._call.call_log.now_ms() + round(until_deadline_s * 1000)
-        attempts = await self._record_attempt_end(schedule, deadline_ms + self._call.tool.settle_ms, give_up=give_up)
+        now_ms = self._call.call_log.latest_now_ms()
+        deadline_ms = now_ms + round((self._execution.deadline_s - asyncio.get_running_loop().time()) * 1000)
+        until_ms = landing.lands_until_ms(deadline_ms=deadline_ms, ended_ms=now_ms, settle_ms=self._call.tool.settle_ms)
+        attempts = await self._record_attempt_end(schedule, until_ms, give_up=give_up)
         if attempt_state.has_ended_without_result(attempts):
             # This or another replica has given up on the call, so it is undone after all. That undo may already have
             # run. An "unknown" result triggers it again, to cover this attempt.

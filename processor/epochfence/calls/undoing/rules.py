@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from enum import Enum, IntEnum, auto
 from typing import NamedTuple
 
+from epochfence.calls import landing
 from epochfence.protocol.conventions.attempts import LEGACY_UNDO_BARRIER
 from epochfence.protocol.conventions.ledgers import UndoLeaseEntry
 from epochfence.stories.progress import CallProgress
@@ -108,7 +109,9 @@ def _should_poll_lookup(inputs: UndoInputs) -> bool:
 
 def schedule_stages(inputs: UndoInputs) -> dict[UndoStage, int]:
     """Return the due time of each stage. 0 means immediately, with no head start for any process."""
-    lands_until_ms = max(inputs.deadline_ms, inputs.tool_ended_ms or 0) + inputs.settle_ms
+    lands_until_ms = landing.lands_until_ms(
+        deadline_ms=inputs.deadline_ms, ended_ms=inputs.tool_ended_ms, settle_ms=inputs.settle_ms
+    )
     if inputs.has_result:
         # Normally nothing can land after a result. FINAL is then due at once too, and the undo runs only once.
         result_lands_ms = lands_until_ms if inputs.settles_after_result else 0

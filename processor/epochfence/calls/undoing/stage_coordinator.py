@@ -44,7 +44,8 @@ class StageCoordinator:
         self._call_log = guard.call_log
         self._slots = slots
         self._lock_resources = lock_resources
-        self._lease = UndoLease(guard, tool)
+        self._lease = UndoLease(guard, tool, has_resources=lock_resources is not None)
+        self.report_doubt = self._lease.report_doubt
         # Usually nobody has taken the lease before the first attempt, which therefore skips its first read.
         self._assume_lease_unused = guard.dispatch.attempt == 1 and lock_resources is None
         self._final_release_task: asyncio.Task[None] | None = None
@@ -113,7 +114,9 @@ class StageCoordinator:
                 await self._run_undo(call, base_entry, undo)
             except LeaseUnconfirmedError:
                 return False
-        release = self._lease.release(call, replace(base_entry, completed_stage=stage))
+        entry = await self._lease.record_doubt(replace(base_entry, completed_stage=stage))
+        self._failed_undo_in_flight_until_ms = entry.doubt_until_ms
+        release = self._lease.release(call, entry)
         if stage is UndoStage.FINAL:
             self._final_release_task = self._guard.spawn(release)
         else:

@@ -101,7 +101,7 @@ class StageRunner:
             await confirm_lease()  # the lookup may have outlasted the lease
             try:
                 # The undo may have to wait before it starts, so it confirms the lease again at the last moment.
-                await tool.undo(replace(effect, check_last=confirm_lease))
+                await tool.undo(replace(effect, check_last=confirm_lease, report_doubt=self.coordinator.report_doubt))
             except PersonNeeded:
                 if is_final_stage:  # otherwise the final stage may still succeed
                     raise

@@ -11,14 +11,14 @@ The lease is the newest entry of a *ledger*, a list in the log with compare-and-
 3. `confirm`, just before it sends the cancellation.
 4. `release`, with the new progress added to `base_entry`. Or `release_after_error`, if step 3 or the undo raised.
 
-The undo may send a request until the tool's `timeout`, and the backend may take `settle` longer to apply it. The lease
-lasts for their sum.
+The lease lasts until the undo's request can no longer land (`landing.py`), in case its process dies. That time counts
+from the undo's start, which follows the log's answer. So the lease includes an *allowance* for the wait.
 """
 
-import asyncio
 from dataclasses import replace
 from functools import partial
 
+from epochfence.calls import landing
 from epochfence.calls.tools import Tool
 from epochfence.calls.undoing.guard import UndoGuard
 from epochfence.calls.unfinished_call import UnfinishedCall
@@ -27,13 +27,12 @@ from epochfence.clients.compensator import NoAnswer, NotCompensated
 from epochfence.errors import ClusterError
 from epochfence.logger import Logger
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import UndoLeaseEntry
+from epochfence.protocol.conventions.ledgers import UndoInDoubt, UndoLeaseEntry
 from epochfence.protocol.conventions.relations import get_undo_target
 
 log = Logger()
 
-_RENEW_AFTER_S = 0.25
-"""A lease younger than this counts as fresh."""
+_MIN_ALLOWANCE_MS = 250
 
 
 class LeaseUnconfirmedError(NoAnswer):
@@ -43,18 +42,18 @@ class LeaseUnconfirmedError(NoAnswer):
 class UndoLease:
     """`guard` checks that the undo is still needed. If not, it raises NoAnswer to end it without a report."""
 
-    def __init__(self, guard: UndoGuard, tool: Tool) -> None:
+    def __init__(self, guard: UndoGuard, tool: Tool, *, has_resources: bool) -> None:
         self._guard = guard
         self._call_log = guard.call_log
         self._tool = tool
         self._ledger = self._call_log.ledger(ledgers.undo_leases(guard.call_ref))
         self._last_seen_count = 0
-        self._acquired_at_s = 0.0
+        self._has_resources = has_resources
+        self._requested_ms = 0
+        self._until_ms = 0
+        self._started_ms: int | None = None
+        self._has_reported_doubt = False
         self.duration_ms = tool.timeout_ms + tool.settle_ms
-
-    @property
-    def _age_s(self) -> float:
-        return asyncio.get_running_loop().time() - self._acquired_at_s
 
     async def load_newest(self, call: UnfinishedCall, *, assume_empty: bool) -> UndoLeaseEntry:
         """Return the newest entry. `assume_empty` saves the read; if it is wrong, the next append is rejected."""
@@ -63,45 +62,63 @@ class UndoLease:
         newest = await self._ledger.read_newest_record(head)
         return call.lease if newest is None else newest.entry  # `call.lease` is the in-memory fallback
 
-    async def acquire(self, call: UnfinishedCall, base_entry: UndoLeaseEntry, extension_s: float = 0) -> bool:
-        """Acquire or renew the lease. Return False if another process won the race."""
-        self._acquired_at_s = asyncio.get_running_loop().time()
-        until_ms = self._call_log.now_ms() + self.duration_ms + round(extension_s * 1000)
-        return await self.compare_and_append(call, replace(base_entry, lease_until_ms=until_ms))
+    async def acquire(self, call: UnfinishedCall, base_entry: UndoLeaseEntry) -> bool:
+        """Return False if another process won the race."""
+        self._started_ms = None
+        self._has_reported_doubt = False
+        return await self._renew(call, base_entry, _MIN_ALLOWANCE_MS)
+
+    async def _renew(self, call: UnfinishedCall, base_entry: UndoLeaseEntry, allowance_ms: int) -> bool:
+        self._requested_ms = self._call_log.latest_now_ms()
+        self._until_ms = self._lands_until_ms(started_ms=self._requested_ms + allowance_ms)
+        return await self.compare_and_append(call, replace(base_entry, lease_until_ms=self._until_ms))
+
+    def _lands_until_ms(self, started_ms: int, ended_ms: int | None = None) -> int:
+        deadline_ms = started_ms + self._tool.timeout_ms
+        return landing.lands_until_ms(deadline_ms=deadline_ms, ended_ms=ended_ms, settle_ms=self._tool.settle_ms)
+
+    def _covers_start_now(self) -> bool:
+        return self._lands_until_ms(started_ms=self._call_log.latest_now_ms()) <= self._until_ms
 
     async def confirm(self, call: UnfinishedCall, base_entry: UndoLeaseEntry) -> None:
-        """Return once the undo may start: it is still wanted, and a full timeout of the lease remains.
+        """Return once the undo may start: it is still wanted, and its request would land within the lease.
 
         The check itself reads the log, and so uses up lease time. If it was too slow, repeat it with a longer lease.
         """
-        spare_s = max(self._tool.settle_ms / 1000, _RENEW_AFTER_S)  # how much the lease exceeds the timeout
-        extension_s = 0.0
+        allowance_ms = _MIN_ALLOWANCE_MS
         while True:
-            await self._renew_and_verify(call, base_entry, extension_s)
-            if self._age_s - extension_s <= spare_s:
-                return
             # Allow twice the time just taken, but grow gradually, so that one long stall does not yield a huge lease.
-            max_extension_s = 2 * extension_s + self.duration_ms / 1000
-            extension_s = min(2 * self._age_s, max_extension_s)
+            taken_ms = self._call_log.latest_now_ms() - self._requested_ms
+            allowance_ms = max(min(2 * taken_ms, 2 * allowance_ms + self.duration_ms), _MIN_ALLOWANCE_MS)
+            await self._renew_and_verify(call, base_entry, allowance_ms)
+            if self._covers_start_now():
+                self._started_ms = self._call_log.latest_now_ms()
+                return
 
-    async def _renew_and_verify(self, call: UnfinishedCall, base_entry: UndoLeaseEntry, extension_s: float) -> None:
+    def report_doubt(self) -> None:
+        """Note that the undo's request may still land, however the undo ends."""
+        self._has_reported_doubt = True
+
+    async def _renew_and_verify(self, call: UnfinishedCall, base_entry: UndoLeaseEntry, allowance_ms: int) -> None:
         """Raise NoAnswer if the lease is lost, or the undo is no longer wanted."""
         try:
-            if self._age_s > _RENEW_AFTER_S and not await self.acquire(call, base_entry, extension_s):
+            if not self._covers_start_now() and not await self._renew(call, base_entry, allowance_ms):
                 raise LeaseUnconfirmedError
             await self._guard.catch_up_with_log()  # an operator may have closed the call
-            if await self._is_lost():
-                raise LeaseUnconfirmedError
         except ClusterError:
             raise LeaseUnconfirmedError from None
         self._guard.raise_if_undo_not_needed()
 
-    async def _is_lost(self) -> bool:
-        """Whether this process stalled until its lease expired and another process has taken over."""
-        if self._age_s < self.duration_ms / 1000:
-            return False
-        head = await self._ledger.fetch_head()
-        return head is not None and head.count != self._last_seen_count
+    async def record_doubt(self, entry: UndoLeaseEntry, error: Exception | None = None) -> UndoLeaseEntry:
+        """Call this when the undo has ended. Return `entry` with the time until which its request may still land."""
+        has_definite_outcome = error is None or isinstance(error, NoAnswer | NotCompensated)
+        if self._started_ms is None or (has_definite_outcome and not self._has_reported_doubt):
+            return entry
+        until_ms = self._lands_until_ms(self._started_ms, ended_ms=self._call_log.latest_now_ms())
+        if not self._has_resources:  # a resource's own ledger leads the next call here
+            in_doubt = self._call_log.ledger(ledgers.undos_in_doubt(self._tool.target_scope or self._tool.name))
+            await retry(partial(in_doubt.append, UndoInDoubt(*self._guard.call_ref), keep_ms=self.duration_ms))
+        return replace(entry, doubt_until_ms=max(entry.doubt_until_ms, until_ms))
 
     async def release(self, call: UnfinishedCall, entry: UndoLeaseEntry) -> None:
         is_accepted = await retry(partial(self.compare_and_append, call, entry))
@@ -122,16 +139,10 @@ class UndoLease:
 
         `attempt_seq` identifies this undo attempt on all replicas, so that the others do not repeat it at once.
         """
-        await retry(partial(self.compare_and_append, call, self._build_failure_entry(base_entry, error, attempt_seq)))
-
-    def _build_failure_entry(self, base_entry: UndoLeaseEntry, error: Exception, attempt_seq: int) -> UndoLeaseEntry:
-        if isinstance(error, NoAnswer):
-            return base_entry  # an abandoned attempt does not count as a failure
-        failure = replace(base_entry, failed_attempt_seq=attempt_seq, failed_at_ms=self._call_log.now_ms())
-        if isinstance(error, NotCompensated):
-            return failure  # the undo declared that it did nothing
-        started_ms = self._call_log.now_ms() - round(self._age_s * 1000)
-        return replace(failure, doubt_until_ms=started_ms + self.duration_ms)
+        entry = await self.record_doubt(base_entry, error)
+        if not isinstance(error, NoAnswer):  # an abandoned attempt does not count as a failure
+            entry = replace(entry, failed_attempt_seq=attempt_seq, failed_at_ms=self._call_log.now_ms())
+        await retry(partial(self.compare_and_append, call, entry))
 
     async def _is_already_written(self, entry: UndoLeaseEntry) -> bool:
         """Whether a rejected entry was in fact written by an earlier append whose acknowledgement was lost."""

@@ -63,11 +63,13 @@ from epochfence.protocol.conventions.ledgers.undos import (
     NOTHING_TO_UNDO,
     NestedCallEntry,
     RollbackIndexEntry,
+    UndoInDoubt,
     UndoLeaseEntry,
     nested_calls,
     rollback_index,
     undo_leases,
     undo_opened,
+    undos_in_doubt,
 )
 
 __all__ = [
@@ -102,6 +104,7 @@ __all__ = [
     "StartEntry",
     "TurnFingerprint",
     "TurnMark",
+    "UndoInDoubt",
     "UndoLeaseEntry",
     "changed_calls",
     "conversation",
@@ -118,4 +121,5 @@ __all__ = [
     "tool_start",
     "undo_leases",
     "undo_opened",
+    "undos_in_doubt",
 ]

@@ -80,3 +80,16 @@ class UndoLeaseEntry(MappedEntry):
 def undo_leases(call_ref: CallRef) -> Ledger[UndoLeaseEntry]:
     """Return the ledger of the leases to undo a call. Append with an expected count."""
     return Ledger(f"undos/{call_ref}", UndoLeaseEntry.from_fields)
+
+
+@dataclass(frozen=True, slots=True)
+class UndoInDoubt(MappedEntry):
+    """A request of this call's undo may still take effect. Its `undo_leases` say until when."""
+
+    call_id: Annotated[str, JsonKey("call")]
+    incarnation: int
+
+
+def undos_in_doubt(scope: str) -> Ledger[UndoInDoubt]:
+    """Return the ledger of a tool or MCP server from which a new process learns of the undos of closed calls."""
+    return Ledger(f"undos-in-doubt/{scope}", UndoInDoubt.from_fields)
