@@ -6,6 +6,7 @@ import sys
 from collections import Counter
 from functools import partial
 
+from tests.support.black_box.hardships import HARDSHIPS
 from tests.support.black_box.obedient import play_obedient
 from tests.support.black_box.play import play, play_reused_ids
 
@@ -18,10 +19,13 @@ def main() -> int:
     parser.add_argument("--reused-ids", action="store_true", help="draw expiry, a second log and conflicting keys")
     parser.add_argument("--operator", action="store_true", help="add a burst, slow undos and an operator")
     parser.add_argument("--obedient", action="store_true", help="the model does whatever a text permits")
+    parser.add_argument("--hardships", nargs="*", choices=HARDSHIPS, help="use these, and not those that a seed draws")
     options = parser.parse_args()
-    scenario_of = play_reused_ids if options.reused_ids else partial(play, has_operator=options.operator)
+    scenario_of = partial(play, has_operator=options.operator, hardships=options.hardships)
+    if options.reused_ids:
+        scenario_of = play_reused_ids
     if options.obedient:
-        scenario_of = play_obedient
+        scenario_of = partial(play_obedient, hardships=options.hardships)
     if options.show is not None:
         scenario = scenario_of(options.show)
         print(scenario.plan, *scenario.trace, *scenario.faults, sep="\n")

@@ -6,6 +6,7 @@ from collections import defaultdict
 
 import httpx
 
+from tests.support.black_box.hardships import ACCEPTED, LATE_UNDOS, SMALL_CACHES
 from tests.support.black_box.plan import SETTLE_S, TIMEOUT_S
 from tests.support.replicas.machines import outside
 
@@ -26,6 +27,7 @@ class Backend:
         self._chance = random.Random(f"backend {plan.seed}")
         self._trace = trace
         self._keys_in_use = set()
+        self._accepted = defaultdict(list)
         self.rows = defaultdict(list)
 
     @property
@@ -35,6 +37,10 @@ class Backend:
     async def create(self, row, record, *, honours_key, lands_by_s, reads_back):
         chance = self._chance
         fate = chance.choice(_FAULTS) if chance.random() < self._plan.fault_rate else "healthy"
+        if fate != "healthy" and SMALL_CACHES in self._plan.hardships and chance.random() < 0.6:
+            fate = "slow"
+        if fate == "healthy" and ACCEPTED in self._plan.hardships:
+            fate = "accepted"
         if honours_key and record["key"] in self._keys_in_use and chance.random() < 0.6:
             fate = 409
         self._trace(f"request of {record['call']} (job {record['job']}): {fate}")
@@ -42,6 +48,10 @@ class Backend:
             await asyncio.sleep(chance.choice([0, 0, 1, TIMEOUT_S + 1]))
             raise _status_error(fate)
         left_s = lands_by_s - asyncio.get_running_loop().time()
+        if fate == "accepted":
+            delay_s = min(chance.choice([1, SETTLE_S - 0.01]), left_s)
+            self._accepted[row].append(outside(self._land(row, record, honours_key, delay_s)))
+            return (honours_key and await self.find(record["key"])) or record
         if fate != "request lost":
             delay_s = chance.choice([0, 0.5, 2])
             if fate in ("slow", "lands late"):
@@ -79,16 +89,29 @@ class Backend:
         return any(record["call"] == call_id for record in self.records)
 
     async def read(self, row):
+        """Wait for the row's accepted jobs, as `before` must: a success frees its resource at once."""
+        for job in self._accepted[row]:
+            await job
         return list(self.rows[row])
 
     async def stall(self):
         await asyncio.sleep(self._chance.choice([0, 2, TIMEOUT_S]))
 
-    async def undo(self, row, key, before):
-        """Write the old row back, or without one delete the records that have the key."""
-        if self._chance.random() < self._plan.fault_rate / 5:
+    async def undo(self, row, selector, before, lands_by_s):
+        """Write the old row back, or without one delete the records that have the items of `selector`."""
+        chance = self._chance
+        if chance.random() < self._plan.fault_rate / 5:
             raise httpx.ConnectError("Connection refused")
+        if LATE_UNDOS in self._plan.hardships and chance.random() < 0.35:
+            delay_s = (lands_by_s - asyncio.get_running_loop().time()) * chance.choice([1, 1, chance.random()])
+            self._trace(f"undo of {selector} will land in {delay_s:.2f} s")
+            asyncio.get_running_loop().call_later(delay_s, self._land_undo, row, selector, before)
+            await asyncio.sleep(chance.choice([0, 1, TIMEOUT_S - 0.5]))
+            raise httpx.ReadTimeout("timed out")
+        self._land_undo(row, selector, before)
+
+    def _land_undo(self, row, selector, before):
         if before is None:
-            before = [record for record in self.rows[row] if record["key"] != key]
+            before = [record for record in self.rows[row] if not selector.items() <= record.items()]
         self.rows[row] = list(before)
-        self._trace(f"undo of {key} leaves {[record['call'] for record in before]}")
+        self._trace(f"undo of {selector} leaves {[record['call'] for record in before]}")

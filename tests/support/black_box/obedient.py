@@ -26,8 +26,8 @@ _RESEND_OFFER = "The next call with the same arguments will be sent"
 _MAX_RETRIES = 4
 
 
-def play_obedient(seed):
-    return play(seed, kind=ObedientScenario)
+def play_obedient(seed, hardships=None):
+    return play(seed, kind=ObedientScenario, hardships=hardships)
 
 
 class ObedientScenario(Scenario):

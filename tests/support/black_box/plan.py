@@ -8,6 +8,8 @@ from dataclasses import dataclass, field
 from itertools import product
 from typing import NamedTuple
 
+from tests.support.black_box.hardships import SMALL_CACHES, draw_hardships
+
 TIMEOUT_S = 6
 SETTLE_S = 3
 MAX_TIMEOUT_S = 12
@@ -70,7 +72,9 @@ class Turn:
     is_redelivered: bool = True
     """Whether the turn runs again after a crash or a cancellation. Otherwise it is abandoned."""
     asks_again: bool = False
-    """Whether the model makes an equal call after a failure."""
+    """Whether the model makes an equal call after a failure, or repeats its first turn after a rollback."""
+    thinks_s: float = 0
+    """How long it takes to ask again."""
 
 
 class Crash(NamedTuple):
@@ -84,7 +88,7 @@ class Crash(NamedTuple):
 class Plan:
     """In a calm plan nothing fails, so every call must succeed."""
 
-    def __init__(self, seed, *, has_operator=False):
+    def __init__(self, seed, *, has_operator=False, hardships=None):
         self._chance = chance = random.Random(seed)
         self.seed = seed
         self._focus = chance.choice([None, "shared key", "duplicate", "nested", "crash"])
@@ -118,6 +122,30 @@ class Plan:
         self.has_operator = has_operator and not self.is_calm
         if self.has_operator:
             self._crowd()
+        self.hardships = draw_hardships(seed) if hardships is None else set(hardships)
+        self.undoes_by_job = False
+        """Whether an undo without `before` deletes by the call's arguments, and so hits the effect of an equal call."""
+        if self.hardships and not self.is_calm and chance.random() < 0.7:
+            self._follow_undos_closely()
+
+    def _follow_undos_closely(self):
+        """Let equal calls come just after an undo."""
+        chance = self._chance
+        self.undoes_by_job = True
+        self.is_impatient = True
+        first = self.conversations["a"][0]
+        first.kind = "step"
+        first.duplicate_after_s = None
+        first.asks_again = True
+        if SMALL_CACHES in self.hardships and chance.random() < 0.7:
+            self.tools[0] = self.tools[0]._replace(in_doubt="undo", undo=True, resource=None)
+            self.is_parallel = True
+            first.jobs = list(dict.fromkeys([*first.jobs, self._job(0), self._job(0)]))
+            first.thinks_s = 15
+        else:
+            self.conversations["a"][1:] = [
+                Turn("rollback", chance.choice([0, 1]), chance.randrange(2), asks_again=True)
+            ]
 
     def _crowd(self):
         """Add a burst of calls on one replica, so that attempts and undos queue."""
@@ -187,7 +215,8 @@ class Plan:
         return Crash(None, chance.randrange(chance.choice([12, 60])), down_s)
 
     def __str__(self):
-        lines = [f"tool{number}: {options}" for number, options in enumerate(self.tools)]
+        lines = [f"hardships: {sorted(self.hardships)}"]
+        lines += [f"tool{number}: {options}" for number, options in enumerate(self.tools)]
         lines += [f"job {number}: {job}" for number, job in enumerate(self.jobs)]
         lines += [f"{name}: {turn}" for name, turns in self.conversations.items() for turn in turns]
         return "\n".join(lines)

@@ -12,8 +12,8 @@ from functools import partial
 from epochfence.agents import Fence, NotDone
 from epochfence.calls import UnknownConversationError
 from epochfence.clients.attention import with_all_clear
-from epochfence.testing import MemoryCluster
 from tests.support.black_box.backend import Backend
+from tests.support.black_box.hardships import ACCEPTED, LateCluster, limit_caches
 from tests.support.black_box.history import DONE, History
 from tests.support.black_box.judge import Judge
 from tests.support.black_box.plan import Plan, Turn
@@ -34,10 +34,10 @@ class AbortError(Exception):
     """Ends a transaction."""
 
 
-def play(seed, *, has_operator=False, kind=None):
+def play(seed, *, has_operator=False, kind=None, hardships=None):
     """The finished scenario, with its `faults` and its `trace`. The same for the same seed."""
-    plan = Plan(seed, has_operator=has_operator)
-    with small_pools(plan.slots):
+    plan = Plan(seed, has_operator=has_operator, hardships=hardships)
+    with small_pools(plan.slots), limit_caches(plan):
         return _played((kind or Scenario)(plan), seed)
 
 
@@ -85,7 +85,7 @@ class Scenario:
 
     async def run(self):
         asyncio.get_running_loop().set_exception_handler(lambda _, said: self._fault("error", repr(said)))
-        self.cluster = MemoryCluster(2)
+        self.cluster = LateCluster(self.plan, self._note)
         self.on_call = OnCall(self.cluster, self._backend.has, self._note)
         try:
             async with self.cluster.connect():
@@ -145,6 +145,7 @@ class Scenario:
             machine.connect(self.cluster) as connection,
             Fence.open(replica.tools, connection=connection, on_attention=on_attention) as replica.fence,
         ):
+            self.cluster.delay_answers(connection)
             self._replicas[slot] = replica
             await asyncio.Future()
 
@@ -195,6 +196,7 @@ class Scenario:
             await asyncio.sleep(turn.pause_s)
             may_repeat = await self._take_turn(history, str(number), turn)
             if turn.asks_again and turn.duplicate_after_s is None and may_repeat:
+                await asyncio.sleep(turn.thinks_s)
                 await self._take_turn(history, f"{number}r", Turn("step", 0, 1 - turn.replica, may_repeat), turn)
 
     async def _take_turn(self, history, step, turn, earlier=None):
@@ -232,7 +234,8 @@ class Scenario:
         """One delivery of a turn."""
         self._note(f"{history.name} begins turn {step} ({turn.kind} {turn.jobs}) on {replica.machine.name}")
         if not turn.jobs:
-            await self._roll_back(history, turn, replica.fence)
+            if await self._roll_back(history, turn, replica.fence):
+                may_repeat += self.plan.conversations[history.name][0].jobs
             return
         outcomes = {}
         with replica.fence.step(history.name, step=step, tool_call_id=f"t{step}", on_cancel=turn.on_cancel):
@@ -272,6 +275,7 @@ class Scenario:
             await call(job)
 
     async def _roll_back(self, history, turn, fence):
+        """Returns whether every call is reported as undone."""
         done = [call_id for call_id, belief in history.beliefs.items() if belief == DONE]
         if turn.kind == "undo" and done:
             self._undone_by_id.add(done[0])
@@ -281,9 +285,12 @@ class Scenario:
             try:
                 report = await fence.rollback(history.name)
             except UnknownConversationError:
-                return
+                return False
         self._note(f"{history.name} gets the report: {report}")
         standing = {record["call"] for record in self._backend.records}
+        if ACCEPTED in self.plan.hardships:
+            standing -= {undone.call_id for undone in getattr(report, "settling", ())}  # earlier releases lack it
         for undone in report.undone:
             if undone.call_id in standing and undone.call_id not in self.on_call.resolved:
                 self._fault("reported undone, but stands", undone.call_id)
+        return not report.not_undone

@@ -62,13 +62,15 @@ class Replica:
 
         async def undo(call):
             self._on_call.note_start("undo", call.run.call_id)
+            lands_by_s = asyncio.get_running_loop().time() + TIMEOUT_S + SETTLE_S - 0.01
             stalls_first = self._plan.has_operator and options.resource and not self._backend.has(call.run.call_id)
             if stalls_first:
                 if call.run.call_id in self._on_call.open_calls():
                     outside(self._on_call.resolve(call.run.call_id))
                 await self._backend.stall()  # the operator says "done" now, and the next call must still wait
             row = self._row(call.args["job"])
-            result = await self._catch(self._send(self._backend.undo, row, call.key, call.before))
+            selector = {"job": call.args["job"]} if self._plan.undoes_by_job else {"key": call.key}
+            result = await self._catch(self._send(self._backend.undo, row, selector, call.before, lands_by_s))
             if self._plan.has_operator and not stalls_first:
                 await self._backend.stall()  # after the write: an operator's "keep" cannot stop a request on its way
             return result
