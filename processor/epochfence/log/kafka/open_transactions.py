@@ -13,24 +13,11 @@ from typing import Any, NamedTuple
 from confluent_kafka import TopicPartition
 
 from epochfence.errors import AccessError
-from epochfence.log.kafka.oauth_tokens import get_token_cache
+from epochfence.log.kafka.kafka_python_security import CannotAskError as CannotAskError
+from epochfence.log.kafka.kafka_python_security import translate_security_config as translate_security_config
 from epochfence.settings import Settings
 
 _TIMEOUT_MS = 10_000
-_KAFKA_PYTHON_OPTIONS = {
-    "security.protocol": "security_protocol",
-    "sasl.mechanism": "sasl_mechanism",
-    "sasl.mechanisms": "sasl_mechanism",
-    "sasl.username": "sasl_plain_username",
-    "sasl.password": "sasl_plain_password",
-    "ssl.ca.location": "ssl_cafile",
-    "ssl.certificate.location": "ssl_certfile",
-    "ssl.key.location": "ssl_keyfile",
-    "ssl.key.password": "ssl_password",
-    "ssl.crl.location": "ssl_crlfile",
-    "sasl.kerberos.service.name": "sasl_kerberos_service_name",
-}
-_SECURITY_PREFIXES = ("security.", "sasl.", "ssl.")
 
 
 class OpenTransaction(NamedTuple):
@@ -56,33 +43,6 @@ class Quota(NamedTuple):
     limits: dict[str, float]
 
 
-class CannotAskError(Exception):
-    """The cluster cannot be queried for its transactions."""
-
-
-def translate_security_config(kafka: dict[str, Any]) -> dict[str, Any]:
-    """Convert librdkafka security settings to kafka-python's. Raises CannotAskError for an unsupported one."""
-    translated: dict[str, Any] = {}
-    for name, value in kafka.items():
-        if name in _KAFKA_PYTHON_OPTIONS:
-            translated[_KAFKA_PYTHON_OPTIONS[name]] = value.upper() if name == "security.protocol" else value
-        elif name == "ssl.endpoint.identification.algorithm":
-            translated["ssl_check_hostname"] = value == "https"
-        elif name.startswith(_SECURITY_PREFIXES):
-            raise CannotAskError(f"{name} under [kafka] cannot be used for it")
-    return translated
-
-
-def _build_oauth_config(settings: Settings) -> dict[str, Any]:
-    if settings.token_provider is None:
-        return {}
-    from kafka.net.sasl.oauth import AbstractTokenProvider
-
-    provider = get_token_cache(settings.token_provider)
-    adapter = type("Tokens", (AbstractTokenProvider,), {"token": lambda self: provider()[0]})()
-    return {"security_protocol": "SASL_SSL", "sasl_mechanism": "OAUTHBEARER", "sasl_oauth_token_provider": adapter}
-
-
 class TransactionInspector:
     """Wraps a kafka-python admin client. Raises CannotAskError if the brokers do not respond."""
 
@@ -102,7 +62,7 @@ class TransactionInspector:
                 client_id="epochfence-doctor",
                 request_timeout_ms=_TIMEOUT_MS,
                 bootstrap_timeout_ms=_TIMEOUT_MS,
-                **_build_oauth_config(settings) | translate_security_config(settings.kafka),
+                **translate_security_config(settings.kafka, settings.token_provider),
             )
         except (self._kafka_error, OSError, ValueError) as error:
             raise CannotAskError(_summarize_error(error)) from None
