@@ -118,18 +118,22 @@ def test_a_misspelt_setting_to_skip_is_refused():
 
 
 @pytest.mark.parametrize(
-    ("name", "value", "topics", "said"),
+    ("name", "value", "replicas", "said"),
     [
-        ("transaction.state.log.replication.factor", "3", [], "cannot use __transaction_state"),
-        ("transaction.state.log.replication.factor", "3", ["__transaction_state"], None),
-        ("transaction.state.log.min.isr", "2", ["__transaction_state"], "cannot use __transaction_state"),
-        ("offsets.topic.replication.factor", "3", [], "cannot use __consumer_offsets"),
-        ("transaction.max.timeout.ms", "5000", [], "lower transaction_timeout_ms"),
-        ("group.min.session.timeout.ms", "30000", [], "raise session_timeout_ms"),
-        ("group.min.session.timeout.ms", "6000", [], None),
+        ("transaction.state.log.replication.factor", "3", 0, "cannot use __transaction_state"),
+        ("transaction.state.log.replication.factor", "3", 1, None),
+        ("transaction.state.log.min.isr", "2", 0, None),
+        ("transaction.state.log.min.isr", "2", 1, None),
+        ("transaction.state.log.min.isr", "2", 3, "cannot use __transaction_state"),
+        ("offsets.topic.replication.factor", "3", 0, "cannot use __consumer_offsets"),
+        ("transaction.max.timeout.ms", "5000", 0, "lower transaction_timeout_ms"),
+        ("group.min.session.timeout.ms", "30000", 0, "raise session_timeout_ms"),
+        ("group.min.session.timeout.ms", "6000", 0, None),
     ],
 )
-def test_a_setting_of_a_single_broker(name, value, topics, said):
+def test_a_setting_of_a_single_broker(name, value, replicas, said):
+    partition = SimpleNamespace(replicas=range(replicas))
+    topics = {"__transaction_state": SimpleNamespace(partitions={0: partition})} if replicas else {}
     faults = list(find_broker_faults({1: {name: value}}, load_settings(), topics))
     assert [said in fault.message for fault in faults] == ([True] if said else [])
 

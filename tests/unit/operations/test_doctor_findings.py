@@ -167,7 +167,7 @@ def test_security_settings_are_translated_and_one_that_cannot_be_is_said_by_name
         "ssl_cafile": "ca.pem",
     }
     with pytest.raises(CannotAskError, match=r"^sasl\.oauthbearer\.config under") as error:
-        translate_security_config({"sasl.oauthbearer.config": "secret"})
+        translate_security_config({"sasl.mechanism": "OAUTHBEARER", "sasl.oauthbearer.config": "secret"})
     assert "secret" not in str(error.value)
 
 
@@ -235,3 +235,19 @@ def test_a_retention_that_looks_like_seconds_is_noted_and_does_not_fail_the_chec
     advice = f"write retention_ms={retention_ms}000"
     assert [advice in finding.message for finding in report.findings] == ([True] if is_suspect else [])
     assert report.is_healthy
+
+
+@pytest.mark.parametrize(
+    ("name", "replicas", "minimum", "severities"),
+    [
+        ("__transaction_state", [1, 2, 3], 2, [Severity.CRITICAL]),
+        ("__transaction_state", [1, 2, 3], None, [Severity.CRITICAL]),
+        ("__transaction_state", [1, 2, 3], 1, [Severity.WARNING]),
+        ("__transaction_state", [1], 2, []),
+        ("__consumer_offsets", [1, 2, 3], 2, [Severity.CRITICAL]),
+        ("__consumer_offsets", [1, 2, 3], None, [Severity.WARNING]),
+    ],
+)
+def test_an_internal_topic_with_one_replica_in_sync(name, replicas, minimum, severities):
+    findings = _check_replicas(topic(name, 1, replicas, [1]), "p.", minimum)
+    assert [finding.severity for finding in findings] == severities

@@ -1,16 +1,18 @@
 """Check broker configuration against the processor's requirements. Settings that a cluster hides are skipped."""
 
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
-from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType
+from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType, TopicMetadata
 
 from epochfence.errors import EpochfenceError
 from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, wait_for_response
 from epochfence.settings import Settings
 
 VERIFICATION_SETTING = "transaction.partition.verification.enable"
+TRANSACTION_TOPIC = "__transaction_state"
+TRANSACTION_MIN_ISR = "transaction.state.log.min.isr"
 _DESCRIBE_TIMEOUT_S = 3.0
 """Short, so that a dead broker that is still listed does not stall startup."""
 
@@ -43,7 +45,7 @@ def fetch_broker_settings(admin: AdminClient) -> BrokerSettings:
 
 
 def find_broker_faults(
-    configs: BrokerSettings, settings: Settings, existing_topics: Container[str]
+    configs: BrokerSettings, settings: Settings, existing_topics: Mapping[str, TopicMetadata]
 ) -> Iterator[BrokerFault]:
     for broker_id, config in sorted(configs.items()):
         yield from _check_internal_topics(broker_id, configs, existing_topics)
@@ -67,17 +69,21 @@ def find_broker_faults(
 
 
 def _check_internal_topics(
-    broker_id: int, configs: BrokerSettings, existing_topics: Container[str]
+    broker_id: int, configs: BrokerSettings, existing_topics: Mapping[str, TopicMetadata]
 ) -> Iterator[BrokerFault]:
     """Report internal topics that need more replicas than there are brokers."""
     for name, topic in (
-        ("transaction.state.log.replication.factor", "__transaction_state"),
-        ("transaction.state.log.min.isr", "__transaction_state"),
+        ("transaction.state.log.replication.factor", TRANSACTION_TOPIC),
+        (TRANSACTION_MIN_ISR, TRANSACTION_TOPIC),
         ("offsets.topic.replication.factor", "__consumer_offsets"),
     ):
-        replicas = _get_int(configs[broker_id], name)
-        # The replication factor matters only until the topic exists; min.isr applies to every write.
-        if replicas is not None and replicas > len(configs) and (name.endswith("isr") or topic not in existing_topics):
+        replicas = _get_int(configs[broker_id], name) or 0
+        partitions = existing_topics[topic].partitions.values() if topic in existing_topics else ()
+        if name == TRANSACTION_MIN_ISR:  # it applies to every write, but Kafka caps it at the number of replicas
+            needed = min(replicas, max((len(partition.replicas) for partition in partitions), default=0))
+        else:  # the replication factor matters only until the topic exists
+            needed = 0 if topic in existing_topics else replicas
+        if needed > len(configs):
             message = (
                 f"{name} is {replicas}, but the number of running brokers is {len(configs)}. So the cluster cannot use "
                 f"{topic}, and no processor can start: start more brokers, or lower the setting"

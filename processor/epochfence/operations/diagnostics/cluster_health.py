@@ -1,21 +1,25 @@
 """`doctor` checks for the Kafka cluster itself: its controller, replicas, topic configuration and clocks."""
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 
 from confluent_kafka import TopicPartition
-from confluent_kafka.admin import AdminClient, ClusterMetadata, OffsetSpec, TopicMetadata
+from confluent_kafka.admin import AdminClient, ClusterMetadata, ConfigResource, OffsetSpec, ResourceType, TopicMetadata
 
+from epochfence.errors import EpochfenceError
 from epochfence.log.kafka.acls_by_role import GROUP, TOPIC, find_missing_acls, get_required_acls, raise_for_missing_acls
 from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, call_kafka, fetch_offset_info, wait_for_response
+from epochfence.log.kafka.broker_requirements import TRANSACTION_TOPIC
 from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.topic_requirements import TUNING_SETTINGS, TopicRequirements
-from epochfence.log.kafka.topic_setup import TopicComparison, TopicDifference, compare_topics
+from epochfence.log.kafka.topic_setup import TopicDifference, compare_topics
 from epochfence.log.topics import CALL_TOPICS, INPUT_TOPICS, Role, load_topic_specs, topic_name
 from epochfence.operations.diagnostics.findings import Diagnosis, DiagnosisKind, DoctorReport, Severity
 from epochfence.settings import Settings
 from epochfence.system.clock import wall_clock_ms
 
-_INTERNAL_TOPICS = ("__consumer_offsets", "__transaction_state")
+_INTERNAL_TOPICS = ("__consumer_offsets", TRANSACTION_TOPIC)
+_DEFAULT_TRANSACTION_MIN_ISR = 2
 _MIN_ISR = "min.insync.replicas"
 _SAFE_REPLICATION_FACTOR = 3
 _CLOCK_TOLERANCE_MS = 2_000
@@ -45,7 +49,7 @@ def check_cluster(admin: AdminClient, settings: Settings, bootstrap: str, report
     log_topics = [topic_name(prefix, name) for name in load_topic_specs()]
     for topic in (*log_topics, *_INTERNAL_TOPICS):
         if topic in metadata.topics:
-            report.add(_check_replicas(metadata.topics[topic], prefix, _find_min_isr(comparison, topic)))
+            report.add(_check_replicas(metadata.topics[topic], prefix, _fetch_min_isr(admin, metadata.topics[topic])))
     report.add(_check_internal_topics(metadata))
     report.add(_diagnose_difference(diff, prefix) for diff in comparison.differences if not diff.is_schema)
     report.add(_diagnose_missing_schemas([diff for diff in comparison.differences if diff.is_schema]))
@@ -54,31 +58,42 @@ def check_cluster(admin: AdminClient, settings: Settings, bootstrap: str, report
     report.add(_check_clocks(admin, metadata, prefix))
 
 
-def _find_min_isr(comparison: TopicComparison, topic: str) -> int | None:
-    """Return the topic's `min.insync.replicas`, or None if the cluster does not show it."""
-    differing = {diff.what: diff.actual for diff in comparison.differences if diff.topic == topic}
-    value = (comparison.accepted_settings.get(topic, {}) | differing).get(_MIN_ISR, "")
-    return int(value) if value.isdecimal() else None
+def _fetch_min_isr(admin: AdminClient, topic: TopicMetadata) -> int | None:
+    """Return the topic's `min.insync.replicas`. None if all replicas are in sync, or the cluster does not show it."""
+    if all(len(partition.isrs) == len(partition.replicas) for partition in topic.partitions.values()):
+        return None
+    resource = ConfigResource(ResourceType.TOPIC, topic.topic or "")
+    future = admin.describe_configs([resource], request_timeout=RESPONSE_TIMEOUT_S)[resource]
+    with suppress(EpochfenceError):
+        entry = wait_for_response(f"read the settings of {topic.topic}", future).get(_MIN_ISR)
+        if entry is not None and str(entry.value).isdecimal():
+            return int(entry.value)
+    return None
 
 
 def _check_replicas(topic: TopicMetadata, prefix: str, actual_min_isr: int | None = None) -> Iterator[Diagnosis]:
     """Without `actual_min_isr`, assume the minimum that the topic is defined with."""
     name = topic.topic or ""
     spec = load_topic_specs().get(name.removeprefix(prefix)) if name.startswith(prefix) else None
+    default_min_isr = _DEFAULT_TRANSACTION_MIN_ISR if name == TRANSACTION_TOPIC else 1
+    defined_min_isr = default_min_isr if spec is None else spec.min_insync_replicas.cluster
+    assumption = "" if actual_min_isr else f", if {_MIN_ISR} has its default of {defined_min_isr}"
+    consequence = (
+        "its transactions cannot commit" if name == TRANSACTION_TOPIC else "no record can be written with acks=all"
+    )
     for partition_id, partition in sorted(topic.partitions.items()):
         subject = f"{name}[{partition_id}]"
         out_of_sync = sorted(set(partition.replicas) - set(partition.isrs))
         brokers = ", ".join(map(str, out_of_sync)) or "that had it"
-        defined_min_isr = 1 if spec is None else spec.min_insync_replicas.cluster
-        # No broker's start would help with a minimum above the replication factor. That is reported as a difference.
+        # Kafka caps the minimum at the number of replicas.
         min_isr = min(actual_min_isr or defined_min_isr, len(partition.replicas))
         if partition.leader < 0:
             message = f"it has no leader, so it cannot be read or written: start broker {brokers}"
             yield Diagnosis(Severity.CRITICAL, DiagnosisKind.PARTITION_OFFLINE, subject, message)
-        elif spec is not None and len(partition.isrs) < min_isr:
+        elif len(partition.isrs) < min_isr:
             message = (
-                f"{len(partition.isrs)} of {len(partition.replicas)} replicas are in sync, so no record can be written "
-                f"with acks=all: start broker {brokers}"
+                f"{len(partition.isrs)} of {len(partition.replicas)} replicas are in sync, so {consequence}"
+                f"{assumption}: start broker {brokers}"
             )
             yield Diagnosis(Severity.CRITICAL, DiagnosisKind.TOO_FEW_IN_SYNC, subject, message)
         elif out_of_sync:
