@@ -35,6 +35,7 @@ from confluent_kafka import KafkaError, TopicCollection
 from confluent_kafka.admin import AdminClient
 
 from epochfence.clients.faust_consumer import has_committed_consumer, install_consumer
+from epochfence.clients.faust_internals import require_overridden_methods
 from epochfence.errors import ClusterError, UsageError, extra, tag_not_found
 from epochfence.log.committed_decision import CommittedDecision, decode_committed
 from epochfence.log.interface import CommittedRecord
@@ -101,6 +102,7 @@ class _FencedTopic(faust.Topic):
     """Base class for epochfence topics, which are validated before first use and never created by Faust."""
 
     def __init__(self, app: Any, *, settings: Settings, name: str = "", acts: bool = False, **kwargs: Any) -> None:
+        require_overridden_methods()
         _require_aiokafka(app)
         self.settings = settings
         self._name = name

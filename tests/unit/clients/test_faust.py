@@ -14,7 +14,9 @@ from aiokafka.partitioner import DefaultPartitioner
 from faust.exceptions import AlreadyConfiguredWarning
 from faust.types import TP, Message
 
-from epochfence.clients.faust import acting_on_dispatches, decisions_topic, event_topic
+from epochfence.clients import faust_consumer
+from epochfence.clients.faust import DecisionsTopic, EventTopic, acting_on_dispatches, decisions_topic, event_topic
+from epochfence.clients.faust_internals import OVERRIDDEN_METHODS
 from epochfence.errors import LogError, UsageError
 from epochfence.protocol.events import Compensation, Result, Timeout, ToolCall
 from epochfence.settings import Settings
@@ -294,3 +296,21 @@ def test_a_restarted_agent_may_change_how_it_batches(first_count, method, size):
         await stream.stop()
 
     run(main())
+
+
+@pytest.mark.parametrize(
+    "ours",
+    [faust_consumer._ReadCommittedThread, faust_consumer._CommittedConsumer, EventTopic, DecisionsTopic.__base__],
+)
+def test_a_faust_without_any_private_method_that_is_overridden_is_refused(ours, monkeypatch):
+    [base] = [base for base in OVERRIDDEN_METHODS if issubclass(ours, base)]
+    private = [name for name, value in vars(ours).items() if re.match("_[a-z]", name) and callable(value)]
+    overridden = [name for name in private if hasattr(base, name)]
+    assert overridden
+    for name in overridden:
+        with monkeypatch.context() as patch:
+            for owner in base.__mro__:
+                if name in vars(owner):
+                    patch.delattr(owner, name)
+            with pytest.raises(UsageError, match=f"has no {base.__name__}.{name},"):
+                decisions_topic(app(), SETTINGS)
