@@ -38,7 +38,7 @@ class Backend:
         chance = self._chance
         fate = chance.choice(_FAULTS) if chance.random() < self._plan.fault_rate else "healthy"
         if fate != "healthy" and SMALL_CACHES in self._plan.hardships and chance.random() < 0.6:
-            fate = "slow"
+            fate = "hangs"
         if fate == "healthy" and ACCEPTED in self._plan.hardships:
             fate = "accepted"
         if honours_key and record["key"] in self._keys_in_use and chance.random() < 0.6:
@@ -59,7 +59,9 @@ class Backend:
             landing = outside(self._land(row, record, honours_key, min(delay_s, left_s)))
         if fate == "slow":
             await asyncio.sleep(chance.choice([TIMEOUT_S + 1, TIMEOUT_S + SETTLE_S + 5, 40]))
-        if fate in ("healthy", "slow"):
+        if fate == "hangs":
+            await asyncio.sleep(40)
+        if fate in ("healthy", "slow", "hangs"):
             landed = await landing
             if reads_back and chance.random() < 0.5:
                 raise _status_error(404, "GET")

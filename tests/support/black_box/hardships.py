@@ -19,7 +19,7 @@ ACCEPTED = "accepted"
 SMALL_CACHES = "small-caches"
 """Every BoundedDict holds one to three entries, and many calls hang."""
 HARDSHIPS = (LATE_UNDOS, LATE_LEASES, LATE_LOG, ACCEPTED, SMALL_CACHES)
-_DRAWN = (LATE_UNDOS, LATE_LEASES)
+_DRAWN = (LATE_UNDOS, LATE_LEASES, ACCEPTED, SMALL_CACHES)
 
 
 def draw_hardships(seed):

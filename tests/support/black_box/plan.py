@@ -142,6 +142,7 @@ class Plan:
             self.is_parallel = True
             first.jobs = list(dict.fromkeys([*first.jobs, self._job(0), self._job(0)]))
             first.thinks_s = 15
+            self.slots = None
         else:
             self.conversations["a"][1:] = [
                 Turn("rollback", chance.choice([0, 1]), chance.randrange(2), asks_again=True)

@@ -67,7 +67,7 @@ async def test_the_undo_of_a_success_has_its_values_and_a_higher_token(fleet):
 @pytest.mark.parametrize(
     ("options", "replies", "delays"),
     [
-        ({"settles_after_answer": True}, [], [0]),
+        ({}, [], [0]),
         (FINISH, [], [0]),
         (FINISH, [replace(FAILS, lands=14)], [0, 15]),
         ({"in_doubt": "finish", "lookup": True}, [REQUEST_LOST], [0]),

@@ -9,6 +9,8 @@ from typing import NamedTuple
 from epochfence.calls.record_hints import explain_fields
 from epochfence.system.usage_hints import explain_attributes
 
+_SETTLING_SUFFIX = ", and will be undone once more in case its effect lands late"
+
 
 class NotUndoneReason(Enum):
     """Why a call's effect may remain. Each value is a message template for `Blocker.detail`."""
@@ -70,6 +72,8 @@ class TakenBack:
     not_undone: list[NotUndone] = field(default_factory=list)
     complete_since: datetime | None = field(default=None, compare=False)
     """For a rollback: the time of the conversation's first known call, if earlier ones may have expired."""
+    settling: list[Undone] = field(default_factory=list, compare=False, repr=False)
+    """Those of `undone` whose effects may still land, as after a 202. Their undos run again once `settle` is over."""
 
     def add(self, one: Undone | NotUndone | None) -> None:
         """Add the result of a call."""
@@ -79,7 +83,9 @@ class TakenBack:
             self.undone.append(one)
 
     def __str__(self) -> str:
-        lines = [*map(str, (*self.not_undone, *self.undone))] or ["No call had an effect to undo."]
+        settling = set(self.settling)
+        undone = (f"{one}{_SETTLING_SUFFIX if one in settling else ''}" for one in self.undone)
+        lines = [*map(str, self.not_undone), *undone] or ["No call had an effect to undo."]
         if self.complete_since is not None:
             lines.append(format_complete_since(self.complete_since))
         return "\n".join(lines)
@@ -99,6 +105,7 @@ class UndoResult(NamedTuple):
     call_id: str
     tool: str
     blocker: Blocker | None = None
+    is_settling: bool = False
 
     def to_report_entry(self) -> Undone | NotUndone:
         if self.blocker is None:
@@ -110,4 +117,6 @@ def build_report(results: Iterable[UndoResult]) -> RollbackReport:
     report = RollbackReport()
     for result in results:
         report.add(result.to_report_entry())
+        if result.is_settling:
+            report.settling.append(report.undone[-1])
     return report

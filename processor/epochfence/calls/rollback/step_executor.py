@@ -17,6 +17,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
+from epochfence.calls import landing
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState, has_no_effect, to_call_ref
 from epochfence.calls.cancellation import abort_call
@@ -33,6 +34,7 @@ from epochfence.calls.rollback.plan_types import (
     UndoStep,
 )
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason, UndoResult
+from epochfence.calls.rollback.settling import SETTLING, Settling, fetch_result_ms, wait_for_first_undo
 from epochfence.calls.rollback.undo_markers import mark_undo_started
 from epochfence.calls.rollback.undo_requests import (
     PICKUP_TIMEOUT_S,
@@ -51,7 +53,7 @@ from epochfence.clients.call_state import CallSubscription
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed, Kept, Running
 from epochfence.protocol.conventions.failed_undos import has_no_undo
-from epochfence.protocol.conventions.relations import to_undo_id
+from epochfence.protocol.conventions.relations import parse_undo_order, to_undo_id
 
 _ANNOUNCE_BATCH_SIZE = 32
 
@@ -142,6 +144,8 @@ class StepExecutor:
             return None
         assert not isinstance(state, Cancelled)
         blocker = await self._undo_and_wait(step._replace(loaded=LoadedCall(state, current.call)))
+        if blocker == SETTLING:
+            return UndoResult(call_id, tool, is_settling=True)
         return UndoResult(call_id, tool, blocker)
 
     async def _refresh_call(self, loaded: LoadedCall) -> LoadedCall | SkipReason:
@@ -149,12 +153,13 @@ class StepExecutor:
             return loaded
         return await self._loader.reader.read_or_cancel(RollbackCandidate(loaded.call.call_id))
 
-    async def _undo_and_wait(self, step: UndoStep) -> Blocker | None:
+    async def _undo_and_wait(self, step: UndoStep) -> Blocker | Settling | None:
         """Start the undo, and return its blocker, if any. The first case that applies decides how long to wait:
 
         `wait` is False              not at all
         the wait could deadlock      up to its limit, after which the undo continues in the background
         this process lacks the tool  up to PICKUP_TIMEOUT_S for another process to start it, and then as below
+        the success is settling      until its first undo has run; see `settling.py`
         otherwise                    until the call is undone or blocked
         """
         assert step.loaded is not None
@@ -163,7 +168,8 @@ class StepExecutor:
             return Blocker(NotUndoneReason.NO_UNDO)
         limit_s = self._wait_limits_s.get(loaded.call.call_id, math.inf)
         could_deadlock = limit_s < math.inf
-        if could_deadlock:
+        is_settling = await self._is_settling(loaded)
+        if could_deadlock or is_settling:
             # The next undo may start before this one ends. Exempt the logged `step.order` from the audit's check.
             step = step._replace(order_group=UNORDERED)
         undo_id = to_undo_id(loaded.call.call_id)
@@ -173,6 +179,8 @@ class StepExecutor:
             except ReusedIdError:
                 return Blocker(NotUndoneReason.UNDO_ID_IN_USE)
 
+            if is_settling and isinstance(undo_state, Compensating):
+                self._context.open_calls.adopted_ids.add(undo_id)  # so that a shutdown waits for its last undo
             if not self._wait:
                 return None
             if could_deadlock:
@@ -184,10 +192,26 @@ class StepExecutor:
                 self._context.open_calls.missing_tools.add(tool)
                 await escalate_undo(self._call_log, undo_state.call_id)
                 return Blocker(NotUndoneReason.NO_PROCESS_HAS_TOOL)
+            if is_settling and isinstance(undo_state, Compensating) and await self._is_unordered(undo_state):
+                whole_undo = wait_for_undo(self._call_log, self._call_log.watch_changes(subscription), loaded.call)
+                return await wait_for_first_undo(self._call_log, to_call_ref(undo_state), whole_undo)
             if isinstance(loaded.state, Committed) and isinstance(undo_state, Compensating):
                 # `subscription` already follows the undo call, which saves a query.
                 return await wait_for_undo(self._call_log, self._call_log.watch_changes(subscription), loaded.call)
         return await wait_for_undo(self._call_log, self._call_log.watch_states(undo_state.call_id), loaded.call)
+
+    async def _is_settling(self, loaded: LoadedCall) -> bool:
+        tool = self._context.open_calls.tools.get(loaded.call.tool)
+        if tool is None or not tool.settles_after_answer or not isinstance(loaded.state, Committed):
+            return False
+        result_ms = await fetch_result_ms(self._call_log, loaded.state)
+        until_ms = landing.lands_until_ms(deadline_ms=result_ms, ended_ms=result_ms, settle_ms=tool.settle_ms)
+        return self._call_log.now_ms() < until_ms
+
+    async def _is_unordered(self, undo_state: Compensating) -> bool:
+        """A process without the tool may have opened the undo call, and promised that earlier undos wait for it."""
+        order = parse_undo_order((await self._call_log.fetch_tool_call(*to_call_ref(undo_state))).labels)
+        return order is None or order.group == UNORDERED
 
     async def _wait_for_other_process(self, undo_state: CallState, tool: str) -> bool:
         """Return whether another process starts this undo in time. A plan times out only once per tool."""

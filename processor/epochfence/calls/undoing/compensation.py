@@ -139,7 +139,10 @@ class CompensationAttempt:
         coordinator = StageCoordinator(guard, self.slots, tool, lock_resources)
         only_groups_calls = parse_call_kind(target.ref.call_id) in (relations.ROLLBACK, relations.TRANSACTION)
         if may_have_started and not only_groups_calls:
-            await StageRunner(guard, coordinator, tool, target, undo_argument, progress).run()
+            # A parent that shares the lock may write as soon as the rollback returns.
+            shares_lock = start is not None and any(position.ancestors for position in start.claims.values())
+            holds_up_rollback = shares_lock or nested.error is not None
+            await StageRunner(guard, coordinator, tool, target, undo_argument, progress, holds_up_rollback).run()
         if nested.error is not None:
             # `CompensationRunner.undo` appends a refusal to the same list in the log that holds the lease. The release
             # is a compare-and-append on that list, so it must come first.

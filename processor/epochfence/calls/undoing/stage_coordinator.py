@@ -52,9 +52,10 @@ class StageCoordinator:
         self._has_completed_final_stage = False
         self._failed_undo_in_flight_until_ms = 0
 
-    async def complete_stage(self, stage: UndoStage, undo: _StageFunction | None) -> None:
+    async def complete_stage(self, stage: UndoStage, undo: _StageFunction | None, *, is_settling: bool = False) -> None:
         """Run `undo` unless some process has already completed this stage. If `undo` is None, just mark it complete.
 
+        `is_settling` lets a rollback go on once the stage is complete.
         Raises UndoFailedError, PersonNeeded or NoAnswer.
         """
         delays_s = retry_delays_s()
@@ -76,7 +77,9 @@ class StageCoordinator:
                 next_poll_ms = self._call_log.now_ms() + next(delays_s) * 1000
                 # A shutdown that cannot wait until `earliest_finish_ms` leaves the undo to another replica.
                 await self._guard.wait_for_change(next_poll_ms, earliest_finish_ms=lease_entry.lease_until_ms)
-            elif await self._run_stage(call, base_entry, stage, undo):
+                continue
+            done_entry = replace(base_entry, completed_stage=stage, is_settling=is_settling)
+            if await self._run_stage(call, base_entry, done_entry, undo):
                 self._has_completed_final_stage = stage is UndoStage.FINAL
                 return
 
@@ -96,14 +99,14 @@ class StageCoordinator:
             await asyncio.shield(self._final_release_task)
 
     async def _run_stage(
-        self, call: UnfinishedCall, base_entry: UndoLeaseEntry, stage: UndoStage, undo: _StageFunction | None
+        self, call: UnfinishedCall, base_entry: UndoLeaseEntry, done_entry: UndoLeaseEntry, undo: _StageFunction | None
     ) -> bool:
         """Run the undo under the lease. Return False if it did not run and the lease must be reread.
 
         `base_entry` is the template for lease entries: it has the progress so far, and no holder.
         """
         if undo is None:
-            return await self._lease.compare_and_append(call, replace(base_entry, completed_stage=stage))
+            return await self._lease.compare_and_append(call, done_entry)
         if self._lock_resources is not None:
             await self._lock_resources()
         async with self._slots.acquire():
@@ -114,10 +117,10 @@ class StageCoordinator:
                 await self._run_undo(call, base_entry, undo)
             except LeaseUnconfirmedError:
                 return False
-        entry = await self._lease.record_doubt(replace(base_entry, completed_stage=stage))
+        entry = await self._lease.record_doubt(done_entry)
         self._failed_undo_in_flight_until_ms = entry.doubt_until_ms
         release = self._lease.release(call, entry)
-        if stage is UndoStage.FINAL:
+        if entry.completed_stage == UndoStage.FINAL:
             self._final_release_task = self._guard.spawn(release)
         else:
             await release

@@ -35,6 +35,7 @@ class StageRunner:
     target: UndoTarget
     effect: Effect  # the argument for `undo` and `lookup`
     progress: ToolProgress  # knows until when the request can take effect
+    holds_up_rollback: bool  # whether a rollback must wait for the last undo of a success, whatever its tool's options
 
     def __post_init__(self) -> None:
         self._lookup = EffectLookup(self.guard.call_log, self.tool)
@@ -42,7 +43,8 @@ class StageRunner:
     async def run(self) -> None:
         completed_stage: UndoStage | None = None
         while True:
-            step = rules.next_step(self.progress.build_undo_inputs(self._lookup, completed_stage))
+            inputs = self.progress.build_undo_inputs(self._lookup, completed_stage)
+            step = rules.next_step(inputs)
             if step.action is UndoAction.DONE:
                 return
             if step.action is UndoAction.ESCALATE:
@@ -52,8 +54,14 @@ class StageRunner:
                 await self.guard.wait_for_change(step.until_ms, earliest_finish_ms=step.final_stage_ms)
             elif step.action is UndoAction.LOOKUP:
                 await self._lookup.poll(self.effect)  # a find leads to INTERMEDIATE or ESCALATE on the next pass
-            elif await self._try_stage(step.stage):  # UndoAction.RUN
+            elif await self._try_stage(step.stage, is_settling=self._is_settling(step.stage, inputs)):  # UndoAction.RUN
                 completed_stage = step.stage
+
+    def _is_settling(self, stage: UndoStage, inputs: rules.UndoInputs) -> bool:
+        """Whether a further stage follows only because the result may have preceded its effect."""
+        if self.target.accepted_at_ms is None or self.holds_up_rollback:
+            return False
+        return stage is not UndoStage.FINAL and inputs.other_attempts_settled_at_ms <= inputs.now_ms
 
     async def _escalate_if_later_call_at_risk(self) -> None:
         """A late result repeats the undo of an aborted booking. By then, a new call may have booked the same seat."""
@@ -66,14 +74,14 @@ class StageRunner:
                 self.tool, guard.dispatch.arguments, target.requested_at_ms, guard.get_call_or_raise_if_obsolete
             )
 
-    async def _try_stage(self, stage: UndoStage) -> bool:
+    async def _try_stage(self, stage: UndoStage, *, is_settling: bool) -> bool:
         """Run a stage. If this process cannot do so now, e.g. without credentials, wait briefly and return False."""
         await self._escalate_if_key_was_used_before()
         can_undo = self.tool.can_undo
         with suppress(CannotUndoNow):
             if can_undo is None or await can_undo(self.effect, self.guard.dispatch.call_id):
-                run_undo = partial(self._run_undo, is_final_stage=stage is UndoStage.FINAL)
-                await self.coordinator.complete_stage(stage, run_undo)
+                run_undo = partial(self._run_undo, is_final_stage=stage is UndoStage.FINAL, is_settling=is_settling)
+                await self.coordinator.complete_stage(stage, run_undo, is_settling=is_settling)
                 return True
         # This may never change, so infinity tells a shutdown not to wait for it.
         await self.guard.wait_for_change(self.guard.call_log.now_ms() + _CAN_UNDO_POLL_MS, earliest_finish_ms=math.inf)
@@ -85,7 +93,7 @@ class StageRunner:
         if has_keyed_undo and await used_keys.has_earlier_effect(self.guard.call_log, self.target.ref):
             raise PersonNeeded(used_keys.UNDO_REFUSAL_REASON)
 
-    async def _run_undo(self, confirm_lease: AsyncCallback, *, is_final_stage: bool) -> None:
+    async def _run_undo(self, confirm_lease: AsyncCallback, *, is_final_stage: bool, is_settling: bool) -> None:
         tool = self.tool
         effect = replace(self.effect, is_last=is_final_stage)
         with tracing.span("undo", tool.name, call_labels=self.target.labels, call_id=effect.call_id):
@@ -103,5 +111,5 @@ class StageRunner:
                 # The undo may have to wait before it starts, so it confirms the lease again at the last moment.
                 await tool.undo(replace(effect, check_last=confirm_lease, report_doubt=self.coordinator.report_doubt))
             except PersonNeeded:
-                if is_final_stage:  # otherwise the final stage may still succeed
+                if is_final_stage or is_settling:  # otherwise nothing is reported yet, and the final stage may succeed
                     raise

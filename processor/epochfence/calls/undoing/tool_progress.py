@@ -67,8 +67,7 @@ class ToolProgress:
             linger_until_ms=min(deadline_ms, aborted_ms) + tool.linger_ms if tool.linger_ms else _ALREADY_PASSED_MS,
             tool_ended_ms=call.last_result_at_ms,  # also set if it raised
             has_result=self._target.effect.answer is not None,
-            # Some backends apply a request after responding (HTTP 202). Only an aborted call waits for that.
-            settles_after_result=tool.settles_after_answer and not self._target.has_succeeded,
+            settles_after_result=tool.settles_after_answer,
             # The tool raised NoEffect after the abort. Its own process knows that before the log does.
             had_no_effect=call.had_no_effect or self.local_phase is ExecutionPhase.NO_EFFECT,
             is_effect_found=lookup.is_effect_found,
@@ -76,6 +75,8 @@ class ToolProgress:
             completed_stage=completed_stage or 0,
             head_start_ms=self._get_head_start_ms(call),
         )
+        if (accepted_at_ms := self._target.accepted_at_ms) is not None:  # `call` is only the placeholder
+            inputs = replace(inputs, deadline_ms=accepted_at_ms, tool_ended_ms=accepted_at_ms)
         return inputs if self.attempts is None else self._adjust_for_attempts(inputs, self.attempts)
 
     def _get_deadline_ms(self, call: UnfinishedCall) -> int:

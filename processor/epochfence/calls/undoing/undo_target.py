@@ -13,6 +13,7 @@ from epochfence.calls.call_log import CallLog
 from epochfence.calls.labels import get_user_labels
 from epochfence.calls.request import Services
 from epochfence.calls.rollback import NotUndoneReason
+from epochfence.calls.rollback.settling import fetch_result_ms
 from epochfence.calls.tools import Effect, PersonNeeded
 from epochfence.calls.unfinished_call import UnfinishedCall
 from epochfence.clients.compensator import CompensationRun
@@ -35,6 +36,8 @@ class UndoTarget:
     """When the client asked to open the call. The log opened it slightly later."""
     may_have_nested_calls: bool = True
     has_succeeded: bool = False
+    accepted_at_ms: int | None = None
+    """When it succeeded, if its backend may apply a request after answering."""
 
     @property
     def locks_resources(self) -> bool:
@@ -79,6 +82,7 @@ async def load_successful_target(services: Services, dispatch: CompensationRun) 
     if found is None:
         raise PersonNeeded(NotUndoneReason.EXPIRED.value)
     success, opening_event, may_have_nested_calls = found
+    tool = services.open_calls.tools[dispatch.tool]
     # A backend may reject stale fencing tokens per call_id, so the undo's must be higher than the target's.
     # An epoch is a per-call counter from 1. The sum thus exceeds the target's, and grows with each new dispatch.
     token = FenceToken(success.incarnation, success.epoch + dispatch.token.epoch)
@@ -91,6 +95,7 @@ async def load_successful_target(services: Services, dispatch: CompensationRun) 
         requested_at_ms=opening_event.occurred_at_ms,
         may_have_nested_calls=may_have_nested_calls,
         has_succeeded=True,
+        accepted_at_ms=await fetch_result_ms(services.call_log, success) if tool.settles_after_answer else None,
     )
 
 

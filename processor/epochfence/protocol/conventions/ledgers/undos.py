@@ -75,6 +75,8 @@ class UndoLeaseEntry(MappedEntry):
     failed_attempt_seq: Annotated[int, JsonKey("failed_try")] = 0
     """Identifies a failed attempt by the log record that triggered it, so that other processes do not repeat it."""
     failed_at_ms: Annotated[int, JsonKey("failed_ms")] = 0
+    is_settling: Annotated[bool, JsonKey("settling")] = False
+    """A success is undone, and will be once more in case its effect lands late. A rollback need not wait for that."""
 
 
 def undo_leases(call_ref: CallRef) -> Ledger[UndoLeaseEntry]:

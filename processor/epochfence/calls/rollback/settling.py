@@ -1,0 +1,63 @@
+"""Roll back a success whose effect may not have landed yet, as after an HTTP 202.
+
+If a tool sets `settle`, its success is *settling* for that long after the result. Its undo then runs at once, and a
+last time when it has settled. The undo call stays open until then, so equal calls wait for it, and so do calls and
+undos on its resources. The rollback goes on after the first undo, which announces the last one in its lease.
+"""
+
+import asyncio
+from collections.abc import Coroutine
+from contextlib import suppress
+from typing import Any, Final, Literal
+
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.rollback.reports import Blocker
+from epochfence.calls.typed_ledger import parse_json_object
+from epochfence.clients.ledgers import to_stored_name
+from epochfence.clients.outcomes import Committed
+from epochfence.clients.round_trip import cancel_and_wait
+from epochfence.errors import ClusterError, LogError
+from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.ledgers import CallRef
+from epochfence.protocol.ledgers import LEDGER_PREFIX, parse_ledger_response
+from epochfence.system.asyncio_compat import timeout
+from epochfence.wire.routing import partition_for_key
+
+Settling = Literal["settling"]
+SETTLING: Final[Settling] = "settling"
+
+
+async def fetch_result_ms(call_log: CallLog, success: Committed) -> int:
+    """Return when the log accepted the result. If that is unknown, it may have been just now."""
+    partition = partition_for_key(success.call_id.encode(), call_log.connection.partition_count)
+    with suppress(LogError):
+        try:
+            async with timeout(call_log.answer_timeout_ms / 1000):
+                return (await call_log.connection.decision(partition, success.seq)).timestamp_ms
+        except TimeoutError:
+            raise ClusterError(f"call {success.call_id!r} could not be read in time") from None
+    return call_log.latest_now_ms()
+
+
+async def wait_for_first_undo(
+    call_log: CallLog, undo: CallRef, whole_undo: Coroutine[Any, Any, Blocker | None]
+) -> Blocker | Settling | None:
+    """Return SETTLING once only the last undo remains, unless `whole_undo` ends first."""
+    whole = asyncio.create_task(whole_undo)
+    first = asyncio.create_task(_wait_until_only_last_undo_remains(call_log, undo))
+    try:
+        await asyncio.wait([whole, first], return_when=asyncio.FIRST_COMPLETED)
+        return whole.result() if whole.done() else first.result()
+    finally:
+        await cancel_and_wait([whole, first])
+
+
+async def _wait_until_only_last_undo_remains(call_log: CallLog, undo: CallRef) -> Settling:
+    leases = ledgers.undo_leases(undo)
+    with call_log.connection.watch(LEDGER_PREFIX + to_stored_name(leases.name)) as watch:
+        lease = await call_log.ledger(leases).fetch_newest_entry()
+        while lease is None or not lease.is_settling or lease.refusal_reason is not None:
+            response = parse_ledger_response((await watch.next()).decision)
+            if response is not None and response.body:
+                lease = leases.parse(parse_json_object(response.body))
+    return SETTLING
