@@ -199,8 +199,9 @@ class Resources:
     ) -> dict[str, ClaimPosition] | None:
         """Claim the resources. Return each one's previous writer and co-holders, or None if another call was first."""
         ancestors = [] if execution.parent is None else execution.parent.chain
-        # The tool's requests take effect within `quiet_ms`. Only an undo could write later.
-        free_after_ms = execution.tool.quiet_ms if execution.tool.undo is None else None
+        # The tool's requests take effect within `quiet_ms` of its start. Only an undo could write later.
+        quiet_ms = execution.max_start_delay_ms + execution.tool.quiet_ms
+        free_after_ms = quiet_ms if execution.tool.undo is None else None
         positions = {}
         for resource in resources_to_lock:
             parent_holders = (parent.ref for parent in ancestors if resource.name in parent.resources)

@@ -36,12 +36,12 @@ async def test_a_close_waits_55_seconds_for_its_own_last_undo(fleet, settle_ms, 
     assert fleet.count_lines("waits before it closes") == bool(closed_at)
 
 
-@pytest.mark.parametrize(("closes_at", "state"), [(6.1, "undone"), (5.9, "being undone")])
+@pytest.mark.parametrize(("closes_at", "state"), [(7.1, "undone"), (6.9, "being undone")])
 @scenario
 async def test_a_close_waits_12_seconds_for_the_last_undo_of_another_replica(fleet, closes_at, state):
     await fleet.crash_in_call("a", FAILS)
     replica = await fleet.replica()
-    await asyncio.sleep(closes_at - now())  # the undo is due here at 18 s
+    await asyncio.sleep(closes_at - now())  # the undo is due here at 19 s
     await replica.close()
     assert fleet.states == {"a": state}
 

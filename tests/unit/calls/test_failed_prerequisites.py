@@ -44,15 +44,15 @@ async def test_a_failed_opening_lets_the_next_call_on_the_resource_go_on(fleet, 
     assert (fleet.seats, fleet.tool.times) == (["b"], about([0]))
 
 
-@pytest.mark.parametrize(("seconds", "starts"), [(9.9, True), (10.1, False)])
+@pytest.mark.parametrize(("seconds", "starts"), [(1.9, True), (2.1, False), (10.1, False)])
 @scenario
-async def test_a_run_starts_only_if_its_entries_are_written_before_the_deadline(fleet, in_doubt, seconds, starts):
+async def test_a_run_starts_only_if_its_entries_are_written_soon_after_it_opened(fleet, in_doubt, seconds, starts):
     replica = await fleet.replica(in_doubt=in_doubt)
     replica.delay(to_ledger("conversation/"), seconds)
     outcome = await replica.book("a")
     await asyncio.sleep(20)
     assert (fleet.states["a"] == "done") is starts
-    assert len(fleet.tool.times) == isinstance(outcome, Committed)
+    assert (len(fleet.tool.times), type(outcome)) == (1, Committed)
     assert fleet.undo.times == []
 
 
