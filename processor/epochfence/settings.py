@@ -49,6 +49,8 @@ class Settings(BaseSettings):
     """Unique, stable name of this processor. It determines its transactional ids and static group membership."""
     retention_ms: int = Field(default=86_400_000, ge=1)
     """Deduplication window: the TTL of a closed call, and a ToolCall's maximum age. Unset on a file: no limit."""
+    outcomes_retention_ms: int | None = Field(default=None, ge=10_000, le=2**62)
+    """How long `publish` keeps a resolved call in the topic `outcomes` and in its state file. Unset: no limit."""
     max_body_bytes: int = Field(default=262_144, ge=1, le=1_000_000)
     """Maximum size of an event's arguments or payload."""
     rules_version: int = Field(default=RULES_VERSION, ge=1, le=RULES_VERSION)

@@ -38,12 +38,13 @@ _NON_SETTING_VARIABLES = (
     r"|(.*_)?SERVICE_(HOST|PORT.*)|(.*_)?PORT(_[0-9]+_.*)?"
 )
 """Known `EPOCHFENCE_*` variables that are not settings, and so cause no warning."""
-_LONG_DURATIONS = ("retention_ms", "watchdog_grace_ms", "max_timeout_wait_ms")
+_LONG_DURATIONS = ("retention_ms", "outcomes_retention_ms", "watchdog_grace_ms", "max_timeout_wait_ms")
 """Checked for a wrong unit. The other times are short, or have a minimum that rejects seconds."""
 _EXAMPLES = {
     "bootstrap_servers": '"kafka-1:9092,kafka-2:9092"',
     "log": '"file:agent.epochfence"',
     "topic_prefix": '"billing."',
+    "outcomes_retention_ms": "2592000000",
     "store_directory": '"/var/lib/epochfence"',
     "schema_registry_url": '"http://registry:8081"',
     "skip_topic_settings": '["segment.ms"]',
@@ -100,7 +101,7 @@ def warn_of_unknown_variables(fields: _Fields) -> None:
 def warn_of_suspect_values(values: Mapping[str, Any], overrides: dict[str, Any]) -> None:
     """`values` has the settings that the user set, after validation."""
     for name in _LONG_DURATIONS:
-        if name in values and (warning := suspect_round_seconds(name, values[name])):
+        if values.get(name) is not None and (warning := suspect_round_seconds(name, values[name])):
             _warn_once(warning, source=format_source(name, overrides))
     for name, problem in _find_suspect_values(values):
         _warn_once(f"{format_source(name, overrides)} {problem}")

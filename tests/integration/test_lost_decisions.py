@@ -88,7 +88,7 @@ def test_a_command_names_the_missing_decision(damaged, command):
     assert (done.returncode, b"seq 2 is missing" in done.stderr) == (4, True), done.stderr
 
 
-@pytest.mark.parametrize(("command", "exit_code"), [("audit verify", 1), ("audit timeline call-1", 0)])
+@pytest.mark.parametrize(("command", "exit_code"), [("audit verify", 4), ("audit timeline call-1", 1)])
 def test_the_audit_still_examines_the_damage(damaged, command, exit_code):
     done = run_verb(*command.split(), *where(damaged.cluster, damaged.prefix))
     assert (done.returncode, b"seq 2" in done.stdout + done.stderr) == (exit_code, True), done.stderr

@@ -15,6 +15,7 @@ from epochfence.logger import configure_logs
 from epochfence.operations.publishing import publisher
 from epochfence.operations.publishing.status import DEFAULT_ADDRESS
 from epochfence.settings import load_settings
+from epochfence.system.gc_tuning import reduce_gc_frequency
 from epochfence.text.formatting import pluralize
 
 
@@ -67,7 +68,7 @@ def publish(
     """Write a record to the topic `outcomes` for each call that has ended or changed, until SIGTERM or Ctrl-C.
 
     Records are keyed by call_id, and the latest one is the call's current outcome. Delivery is at least once, and
-    resumes after a crash. Missing topics are created.
+    resumes after a crash. Missing topics are created. A second publisher stands by, and takes over.
     """
     if bodies and not decisions:
         raise UsageError("--bodies needs --decisions. To include results in outcomes, use --answers")
@@ -76,6 +77,7 @@ def publish(
     if no_outcomes and answers:
         raise UsageError("--answers is for outcomes, so it does not work with --no-outcomes. Use --bodies")
     configure_logs()
+    reduce_gc_frequency()
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix, metrics_address=metrics_address)
     # The configured address belongs to the processor, which may share this config file and host. So use it only if it
     # came from --metrics-address. None selects the publisher's default, and "" disables metrics.

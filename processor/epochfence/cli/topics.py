@@ -71,7 +71,8 @@ def apply(
     prefix: Prefix = None,
     bootstrap_servers: BootstrapServers = None,
     fix_config: Annotated[
-        bool, typer.Option("--fix-config", help="Also correct topic settings, if no data can be lost by the change.")
+        bool,
+        typer.Option("--fix-config", help="Also correct topic settings. Only `outcomes_retention_ms` can delete data."),
     ] = False,
 ) -> None:
     """Create missing topics and schemas. Existing topics are changed only with --fix-config.
@@ -111,7 +112,7 @@ def check(
     bootstrap_servers: BootstrapServers = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print each difference as one line of JSON.")] = False,
 ) -> None:
-    """Check the topics for configuration drift.
+    """Check the topics for configuration drift, including those of `publish` if they exist.
 
     Exits with 1 if there are differences. Settings that the cluster hides are ignored.
     """
@@ -121,7 +122,13 @@ def check(
     admin, bootstrap = _connect(settings)
     consumer_config = reader_config(settings, bootstrap)
     comparison = compare_topics(
-        admin, consumer_config, prefix, partitions=partitions, replication=replication, requirements=requirements
+        admin,
+        consumer_config,
+        prefix,
+        partitions=partitions,
+        replication=replication,
+        requirements=requirements,
+        published=True,
     )
     for warning in comparison.format_warnings():
         typer.echo(printable(warning), err=True)

@@ -18,6 +18,7 @@ EPOCH_TABLE = "epoch-table"
 SCHEMAS = "schemas"
 OUTCOMES = "outcomes"
 PUBLISHED_DECISIONS = "published-decisions"
+PUBLISHED_TOPICS = (OUTCOMES, PUBLISHED_DECISIONS)
 CALL_TOPICS = (*INPUT_TOPICS, DECISIONS, EPOCH_TABLE)
 """The six topics that are co-partitioned by call id."""
 
@@ -110,6 +111,11 @@ def topic_name(prefix: str, name: str) -> str:
             + explain_unexpanded("topic_prefix", prefix)
         )
     return prefix + name
+
+
+def publisher_id(prefix: str, name: str) -> str:
+    """Return the consumer group, and the transactional id, of a published topic's writers."""
+    return f"{prefix}publisher.{name}"
 
 
 def suggest_prefix_dot(topic: str) -> str:

@@ -12,8 +12,8 @@ import yaml
 from epochfence.log.kafka.topic_requirements import TopicRequirements
 from epochfence.log.kafka.topic_setup import validate_replication
 from epochfence.log.topics import (
+    OUTCOMES,
     SCHEMAS,
-    load_outcomes_spec,
     load_published_decisions_spec,
     load_topic_specs,
     topic_name,
@@ -42,7 +42,7 @@ def build_topic_definitions(
     requirements = TopicRequirements.from_settings(settings)
     specs = list(load_topic_specs().values())
     if outcomes:
-        specs.append(load_outcomes_spec())
+        specs.append(requirements.get_spec(OUTCOMES))
     if decisions:
         specs.append(load_published_decisions_spec())
     return [

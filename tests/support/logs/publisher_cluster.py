@@ -1,7 +1,8 @@
 """Runs the real publisher on Kafka clients in memory, in virtual time.
 
 A test injects a fault with `before(request, action)`. The requests are `describe`, `configs`, `offsets`, `fetch`,
-`produce` and `deliver`, each followed by a topic without its prefix, and `poll`, `register` and `sleep`.
+`produce` and `deliver`, each followed by a topic without its prefix, and `poll`, `register`, `sleep`, `elect`,
+`commit offsets`, `fence` and `commit`.
 """
 
 import json
@@ -14,15 +15,18 @@ from itertools import count
 from types import SimpleNamespace
 from typing import NamedTuple
 
-from confluent_kafka import KafkaError, KafkaException
+from confluent_kafka import KafkaError, KafkaException, TopicPartition
 from confluent_kafka.admin import OffsetSpec
 
+from epochfence.log import gap_watch
 from epochfence.log.kafka import admin_requests, reader, topic_metadata
-from epochfence.log.topics import CALL_TOPICS, DECISIONS, OUTCOMES, PUBLISHED_DECISIONS
+from epochfence.log.topics import CALL_TOPICS, DECISIONS, PUBLISHED_DECISIONS
 from epochfence.operations.publishing import (
     decision_publisher,
-    decision_topics,
+    election,
     gapless_writer,
+    outcome_publisher,
+    published_topic,
     publisher,
     status,
     target,
@@ -77,6 +81,10 @@ class PublisherCluster:
         self.schema_id = 7
         self.subjects = {}
         self.denied = set()
+        self.settings = {}
+        self.has_rival = False
+        """Whether another publisher is active."""
+        self.group_offsets = defaultdict(dict)
         self.open_clients = set()
         self.batches = []
         """The number of records in each write."""
@@ -92,22 +100,23 @@ class PublisherCluster:
 
     def _install(self, monkeypatch):
         clock = SimpleNamespace(monotonic=lambda: self.now_s, sleep=self._sleep)
-        for module in (publisher, decision_publisher, gapless_writer, topic_metadata, admin_requests):
+        for module in (publisher, published_topic, election, gap_watch, gapless_writer, topic_metadata, admin_requests):
             monkeypatch.setattr(module, "time", clock)
-        for module in (publisher, decision_publisher):
+        for module in (outcome_publisher, decision_publisher):
             monkeypatch.setattr(module, "open_admin", partial(Admin, self))
-        for module in (publisher, decision_publisher, status):
+        for module in (outcome_publisher, decision_publisher, status):
             monkeypatch.setattr(module, "close_admin", Admin.close)
         monkeypatch.setattr(status, "create_reconnecting_admin", partial(Admin, self))
         monkeypatch.setattr(status, "now_s", clock.monotonic)
         monkeypatch.setattr(admin_requests, "_missing_topics", {})
         monkeypatch.setattr(reader, "ReconnectingConsumer", partial(_Consumer, self))
         monkeypatch.setattr(gapless_writer, "Producer", partial(_Producer, self))
-        monkeypatch.setattr(publisher, "EventProducer", partial(_Producer, self))
+        monkeypatch.setattr(election, "Consumer", partial(_Member, self))
+        monkeypatch.setattr(election, "close_member", _Member.close)
+        monkeypatch.setattr(outcome_publisher, "wall_clock_ms", lambda: int(self.now_s * 1000))
         monkeypatch.setattr(target, "Registry", partial(_Registry, self))
         monkeypatch.setattr(topic_metadata, "PartitionCountResolver", self._pinned_count)
-        monkeypatch.setattr(publisher, "ensure_outcomes_topic", lambda *_: self._provide(OUTCOMES))
-        monkeypatch.setattr(decision_topics, "ensure_topic", lambda _, spec, *__: self._provide(spec.name))
+        monkeypatch.setattr(published_topic, "ensure_topic", lambda _, spec, *__: self._provide(spec.name))
         monkeypatch.setattr(publisher, "serve_status", self._serving)
 
     def _sleep(self, seconds):
@@ -212,7 +221,9 @@ class PublisherCluster:
     def publish(self, **options):
         """Run the publisher, by default with `--once`. However it ends, it must have closed its clients."""
         chosen = publisher.PublisherOptions(**self.options | options)
-        settings = load_settings(topic_prefix=self.prefix, schema_registry_url="http://registry.invalid")
+        settings = load_settings(
+            topic_prefix=self.prefix, schema_registry_url="http://registry.invalid", **self.settings
+        )
         self.is_stopping = False
         self._give_up_at_s = time.monotonic() + 60 if chosen.outcomes and chosen.decisions else None
         try:
@@ -340,8 +351,39 @@ def _message(place, key=None, value=None, headers=None, error=None):
     return SimpleNamespace(**{name: lambda value=value: value for name, value in fields.items()})
 
 
+class _Member(_Client):
+    def __init__(self, cluster, config):
+        super().__init__(cluster)
+        self._offsets = cluster.group_offsets[config["group.id"]]
+        self._assigned = None
+
+    def subscribe(self, topics, on_assign, on_revoke):
+        self._place, self._on_assign, self._on_revoke = TopicPartition(topics[0], 0), on_assign, on_revoke
+
+    def poll(self, timeout_s):
+        try:
+            self._cluster.request("elect")
+        except KafkaException as error:
+            return _message(self._place, error=error.args[0])
+        if timeout_s:
+            self._cluster.note_idle()
+        assigned = [] if self._cluster.has_rival else [self._place]
+        if assigned != self._assigned:
+            self._on_revoke(self, self._assigned or [])
+            self._on_assign(self, assigned)
+            self._assigned = assigned
+        return None
+
+    def commit(self, offsets, asynchronous):
+        self._cluster.request("commit offsets")
+        self._offsets.update({place.partition: place for place in offsets})
+
+    def committed(self, places, timeout_s):
+        return [self._offsets.get(place.partition, place) for place in places]
+
+
 class _Producer(_Client):
-    """Stands for a Producer and for an EventProducer. It sends only while it is polled or flushed."""
+    """It sends only while it is polled or flushed."""
 
     def __init__(self, cluster, config):
         super().__init__(cluster)
@@ -351,6 +393,15 @@ class _Producer(_Client):
 
     def __len__(self):
         return len(self._queue)
+
+    def init_transactions(self, timeout_s):
+        self._cluster.request("fence")
+
+    def begin_transaction(self):
+        assert not self._queue
+
+    def commit_transaction(self, timeout_s):
+        self._cluster.request("commit")
 
     def produce(self, topic, value, key, partition, on_delivery=None, headers=()):
         self._cluster.request("produce", topic)

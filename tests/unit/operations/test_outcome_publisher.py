@@ -84,9 +84,9 @@ def test_a_lost_permission_to_write_is_named(kafka):
 
 
 @pytest.mark.parametrize(("calls", "batches"), [(200, [200]), (201, [200, 1])])
-def test_two_hundred_calls_are_written_at_once(kafka, calls, batches):
+def test_two_hundred_calls_with_results_are_written_at_once(kafka, calls, batches):
     kafka.cancel(*map(str, range(calls)))
-    assert (kafka.publish(), kafka.batches) == ({"m.outcomes": calls}, batches)
+    assert (kafka.publish(with_answers=True), kafka.batches) == ({"m.outcomes": calls}, batches)
 
 
 def test_only_the_batch_that_has_failed_is_written_again(kafka):
@@ -94,7 +94,7 @@ def test_only_the_batch_that_has_failed_is_written_again(kafka):
     call_ids = list(map(str, range(201)))
     kafka.cancel(*call_ids)
     kafka.before("deliver outcomes", *[None] * 200, KafkaError._MSG_TIMED_OUT)
-    kafka.follow()
+    kafka.follow(with_answers=True)
     assert kafka.keys(OUTCOMES) == call_ids
 
 
@@ -103,24 +103,6 @@ def test_no_batch_begins_after_a_stop(kafka):
     kafka.before("fetch decisions", kafka.stop)
     kafka.publish()
     assert kafka.keys(OUTCOMES) == []
-
-
-def test_a_full_queue_is_drained_and_drops_no_record(kafka):
-    kafka.cancel("a", "b")
-    kafka.before("produce outcomes", None, BufferError(), BufferError())
-    kafka.publish()
-    assert (sorted(kafka.keys(OUTCOMES)), kafka.batches) == (["a", "b"], [1, 1])
-
-
-@pytest.mark.parametrize("second", ["refusal", "stop"])
-def test_a_refusal_or_a_stop_while_the_queue_drains_leaves_the_calls_due(kafka, second):
-    kafka.cancel("a", "b")
-    kafka.before("produce outcomes", None, BufferError())
-    kafka.before("deliver outcomes", kafka.stop if second == "stop" else KafkaError._MSG_TIMED_OUT)
-    kafka.before("sleep", kafka.stop)
-    kafka.publish(follow=True)
-    assert kafka.keys(OUTCOMES) == (["a"] if second == "stop" else ["b"])
-    assert kafka.publish() == {"m.outcomes": 2}
 
 
 @pytest.mark.parametrize(
@@ -172,3 +154,69 @@ def test_a_new_schema_publishes_each_ended_call_again_from_the_file(kafka):
         kafka.publish(is_avro=True)
         kafka.partition("decisions").expire()
     assert [(record.key, record.value[4]) for record in kafka.records(OUTCOMES)] == [(b"7", 7), (b"7", 8)]
+
+
+def test_a_new_topic_also_gets_the_calls_that_are_archived(kafka):
+    kafka.cancel("a")
+    kafka.publish()
+    kafka.partition("decisions").expire()
+    kafka.create(OUTCOMES)
+    assert kafka.publish() == {"m.outcomes": 1}
+
+
+def test_a_policy_that_drops_outcomes_is_named_also_if_it_is_set_meanwhile(kafka, caplog):
+    def misconfigure():
+        assert "cleanup.policy" not in caplog.text
+        kafka.topics[OUTCOMES].config = {"cleanup.policy": "delete"}
+        kafka.advance(2)
+
+    kafka.create(OUTCOMES, config={"cleanup.policy": "compact"})
+    kafka.follow(misconfigure, lambda: kafka.cancel("a"))
+    assert (kafka.keys(OUTCOMES), caplog.text.count("cleanup.policy is delete, should be compact")) == (["a"], 1)
+
+
+DAY_S = 86_400
+
+
+def stored(kafka):
+    with closing(sqlite3.connect(kafka.state)) as database:
+        return sorted(key.decode() for (key,) in database.execute("SELECT call_id FROM stories"))
+
+
+@pytest.mark.parametrize("is_set_later", [False, True])
+def test_a_retention_forgets_resolved_calls_and_repeats_the_others(kafka, is_set_later):
+    kafka.create(OUTCOMES, partitions=1)
+    kafka.decide(call(), result(1), call(call_id="running"), call(call_id="open"), timeout(1, call_id="open"))
+    undo(kafka)
+    if not is_set_later:
+        kafka.settings = {"outcomes_retention_ms": 30 * DAY_S * 1000}
+    kafka.publish()
+    kafka.settings = {"outcomes_retention_ms": 30 * DAY_S * 1000}
+    seen = []
+    for days in (11, 9, 9, 2):
+        kafka.advance(days * DAY_S)
+        seen.append((kafka.publish()["m.outcomes"], len(stored(kafka))))
+    assert seen == [(1, 4), (0, 4), (1, 4), (0, 2)]
+    assert (stored(kafka), kafka.keys(OUTCOMES)[2:]) == (["open", "running"], ["open", "open"])
+
+
+def test_an_old_call_is_published_before_it_expires_and_so_is_its_later_rollback(kafka):
+    kafka.settings = {"outcomes_retention_ms": 10_000}
+    kafka.decide(call(), result(1))
+    kafka.advance(30 * DAY_S)
+    kafka.publish()
+    kafka.publish()
+    assert stored(kafka) == []
+    undo(kafka)
+    kafka.publish()
+    kafka.publish()
+    assert (published(kafka), published(kafka, "tool"), stored(kafka)) == (["done", "undone"], ["reserve"] * 2, [])
+
+
+def test_a_call_stays_in_the_file_while_the_processor_knows_it(kafka):
+    kafka.settings = {"outcomes_retention_ms": 10_000}
+    kafka.decide(call(), result(1))
+    for _ in range(2):
+        kafka.advance(20)
+        kafka.publish()
+    assert stored(kafka) == ["7"]

@@ -7,7 +7,7 @@ from epochfence.errors import ClusterError, LogError, UsageError
 from epochfence.log.kafka.reader import Stopped
 from epochfence.log.topics import DECISIONS, OUTCOMES, PUBLISHED_DECISIONS
 from epochfence.operations.publishing import target
-from tests.support.logs.builders import call, result
+from tests.support.logs.builders import call, result, timeout
 from tests.support.logs.publisher_cluster import PublisherCluster, Record
 
 OUTAGE = KafkaError.NOT_ENOUGH_REPLICAS
@@ -268,3 +268,81 @@ def test_it_publishes_to_a_topic_whose_settings_it_may_not_see(kafka, topic):
 @pytest.mark.parametrize(("setting", "limit"), [(None, 1_000_000), (2**20 - 1, 2**20 - 1), (2**20 + 1, 2**20)])
 def test_a_record_leaves_room_for_its_framing_and_stays_below_one_mebibyte(setting, limit):
     assert target.get_max_record_bytes(setting) == limit - 4_096
+
+
+def test_behind_a_gap_it_is_not_ready_and_lags_and_publishes_the_other_partitions(kafka, topic, caplog):
+    def lose():
+        kafka.cancel("lost", "b")
+        kafka.cancel("c")
+        kafka.partition(DECISIONS).records[2] = None
+
+    def observe():
+        gauges = {family.name.rpartition("_")[2]: family.samples for family in kafka.statuses[0].collect()}
+        seen.append((kafka.is_ready(), kafka.lag(), gauges["gaps"][0].value))
+
+    seen = []
+    kafka.cancel("a")
+    kafka.follow(observe, lose, lambda: kafka.cancel("d", partition=1), observe)
+    assert seen == [(True, [0, 0], 0), (False, [5, 0], 1)]
+    assert (sorted(kafka.keys(topic)), caplog.text.count("seq 2 is missing")) == (["a", "d"], 1)
+    with pytest.raises(LogError, match="seq 2 is missing"):
+        kafka.publish()
+
+
+@pytest.mark.parametrize("lost_offsets", [[0], [1, 3]])
+def test_a_gap_at_the_first_decision_to_read_is_noticed(kafka, lost_offsets):
+    kafka.cancel("a", "b")
+    if 0 not in lost_offsets:
+        kafka.publish()
+    kafka.cancel("c")
+    kafka.cancel("d")
+    for offset in lost_offsets:
+        kafka.partition(DECISIONS).records[offset] = None
+    kafka.partition(DECISIONS).first = lost_offsets[0]
+    with pytest.raises(LogError, match="is missing"):
+        kafka.publish()
+
+
+@pytest.mark.parametrize("without_ids", [False, True])
+@pytest.mark.parametrize("is_created_again", [False, True])
+def test_a_topic_that_is_deleted_on_an_idle_log_is_filled_again(kafka, topic, is_created_again, without_ids):
+    def delete():
+        del kafka.topics[topic]
+        if is_created_again:
+            kafka.create(topic, partitions=2 if topic != OUTCOMES else 1)
+        kafka.advance(2)
+
+    kafka.began_without_ids = without_ids
+    kafka.cancel(*"abcd")
+    kafka.follow(delete)
+    assert sorted(kafka.keys(topic)) == list("abcd")
+
+
+@pytest.mark.parametrize("step", ["deliver {}", "fetch decisions"])
+def test_a_lost_acl_is_waited_for(kafka, topic, step):
+    kafka.cancel("a")
+    kafka.before(step.format(topic), *[KafkaError.TOPIC_AUTHORIZATION_FAILED] * 2)
+    kafka.follow()
+    assert (kafka.keys(topic), kafka.requests["sleep"]) == (["a"], 2)
+
+
+def test_a_limit_that_is_lowered_meanwhile_is_adopted(kafka, topic):
+    def lower():
+        kafka.topics[topic].config = {"max.message.bytes": "2000"}
+        kafka.before(f"deliver {topic}", KafkaError.MSG_SIZE_TOO_LARGE)
+        labels = dict.fromkeys("abcdefghij", "x" * 200)
+        kafka.decide(call(labels=labels), result(1, payload=b"x" * 20_000))
+
+    kafka.create(topic, config={"max.message.bytes": "1000000"})
+    kafka.follow(lower, with_answers=True, with_bodies=True)
+    assert max(len(record.value) for record in kafka.records(topic)) < 2_000
+    assert b"truncated" in kafka.records(topic)[-1].value
+
+
+@pytest.mark.parametrize("is_avro", [False, True])
+def test_no_key_or_string_has_a_nul(kafka, topic, is_avro):
+    odd = {"call_id": "x\0y"}
+    kafka.decide(call(tool="x\0y", labels={"x\0y": "x\0y"}, **odd), timeout(1, **odd))
+    kafka.publish(is_avro=is_avro, with_bodies=True)
+    assert set(kafka.keys(topic)) == {"x␀y"}
+    assert not [record for record in kafka.records(topic) if b"x\0y" in record.value or b"u0000" in record.value]

@@ -20,8 +20,10 @@ from epochfence.log.topics import (
     INPUT_TOPICS,
     OUTCOMES,
     PUBLISHED_DECISIONS,
+    PUBLISHED_TOPICS,
     Role,
     load_topic_specs,
+    publisher_id,
     topic_name,
 )
 
@@ -98,9 +100,13 @@ def _iter_log_topic_acls(roles: Set[str], prefix: str) -> Iterator[Acl]:
 
 def _iter_other_acls(roles: Set[str], prefix: str) -> Iterator[Acl]:
     if "publisher" in roles:
-        yield from (Acl(TOPIC, topic_name(prefix, OUTCOMES), operation) for operation in ("WRITE", "CREATE"))
+        for operation in ("WRITE", "CREATE", "DESCRIBE_CONFIGS"):
+            yield Acl(TOPIC, topic_name(prefix, OUTCOMES), operation)
         for operation in ("READ", "WRITE", "CREATE", "DESCRIBE_CONFIGS"):
             yield Acl(TOPIC, topic_name(prefix, PUBLISHED_DECISIONS), operation)
+        yield Acl(GROUP, publisher_id(prefix, ""), "READ", prefixed=True)
+        yield Acl(TRANSACTIONAL_ID, publisher_id(prefix, OUTCOMES), "WRITE")
+    yield from _iter_optional_acls(roles, prefix)
     if "reader" in roles:  # views that share their partitions: Decisions(shared=True)
         yield Acl(GROUP, f"{prefix}view.", "READ", prefixed=True)
     if "archiver" in roles:
@@ -110,6 +116,15 @@ def _iter_other_acls(roles: Set[str], prefix: str) -> Iterator[Acl]:
         yield Acl(GROUP, f"{prefix}processor", "READ" if writes_decisions else "DESCRIBE")
         # Each processor's transactional id is the topic prefix plus an arbitrary slot name.
         yield Acl(TRANSACTIONAL_ID, prefix or "*", "WRITE" if writes_decisions else "DESCRIBE", prefixed=bool(prefix))
+
+
+def _iter_optional_acls(roles: Set[str], prefix: str) -> Iterator[Acl]:
+    """Without these, `doctor` and `topics check` leave out the published topics, and say so."""
+    operations = ["DESCRIBE", "DESCRIBE_CONFIGS"] if roles & {"admin", "operator", "repair"} else []
+    if "admin" in roles:
+        operations += ["ALTER_CONFIGS"]
+    for name in PUBLISHED_TOPICS:
+        yield from (Acl(TOPIC, topic_name(prefix, name), operation) for operation in operations)
 
 
 def is_authorized(admin: AdminClient, operation: str, topic: str) -> bool:
@@ -124,6 +139,8 @@ def find_missing_acls(admin: AdminClient, role: Role, prefix: str, kinds: Sequen
     groups: librdkafka may abort the process if the connection drops mid-request (confluentinc/librdkafka#4605).
     """
     required = [acl for acl in get_required_acls(role, prefix) if acl.resource_type in kinds and not acl.prefixed]
+    optional = set(_iter_optional_acls({role}, prefix))
+    required = [acl for acl in required if acl not in optional]
     names = {kind: list(dict.fromkeys(acl.name for acl in required if acl.resource_type == kind)) for kind in kinds}
     allowed = {kind: _fetch_authorized_operations(admin, kind, names[kind]) for kind in names}
     return [acl for acl in required if _is_denied(allowed[acl.resource_type][acl.name], acl)]

@@ -216,15 +216,36 @@ def sender_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
     return _merge_config(settings, bootstrap, tuned=tuned, fixed=fixed)
 
 
-def decision_publisher_config(settings: Settings, bootstrap: str, batch_bytes: int) -> dict[str, Any]:
-    """Configure the producer of `epochfence publish --decisions`.
+def publisher_election_config(settings: Settings, bootstrap: str, group: str) -> dict[str, Any]:
+    """Configure the group member whose assignment makes a publisher the active one. Its records are ignored."""
+    return {
+        **group_reader_config(settings, bootstrap, group),
+        "group.id": group,
+        # A replica that joins must not interrupt the active one.
+        "partition.assignment.strategy": "cooperative-sticky",
+        # A standby learns through a heartbeat that it is needed.
+        "heartbeat.interval.ms": min(1_000, settings.session_timeout_ms // 3),
+        "auto.offset.reset": "latest",
+        "enable.partition.eof": False,
+        "fetch.wait.max.ms": settings.kafka.get("fetch.wait.max.ms", 500),
+    }
 
-    After a restart it resumes from each partition's last record, so nothing may be written after a failed record. The
-    caller must flush before queuing more than `batch_bytes`.
+
+def publisher_config(settings: Settings, bootstrap: str, batch_bytes: int, transactional_id: str) -> dict[str, Any]:
+    """Configure a producer of `epochfence publish`. An empty `transactional_id` means no transactions.
+
+    Decisions resume from each partition's last record, so nothing may be written after a failed record. The caller must
+    flush before queuing more than `batch_bytes`.
     """
+    transactions = {
+        "transactional.id": transactional_id,
+        "transaction.timeout.ms": settings.transaction_timeout_ms,
+        # As for the processor: the coordinator is often still busy with the last transaction.
+        "retry.backoff.ms": 2,
+    }
     return {
         **sender_config(settings, bootstrap),
-        "enable.gapless.guarantee": True,
+        **(transactions if transactional_id else {"enable.gapless.guarantee": True}),
         # The gapless guarantee does not cover timeouts, so disable them. The caller enforces its own deadline.
         **dict.fromkeys(("delivery.timeout.ms", "message.timeout.ms"), 0),
         # A broker may accept any sequence number from an unknown producer. So linger until the explicit flush, which

@@ -28,6 +28,7 @@ class TopicRequirements:
 
     max_body_bytes: int = Settings.model_fields["max_body_bytes"].default
     skipped: frozenset[str] = frozenset()
+    outcomes_retention_ms: int | None = None
 
     @classmethod
     def from_settings(cls, settings: Settings) -> "TopicRequirements":
@@ -39,7 +40,27 @@ class TopicRequirements:
                 matches = get_close_matches(name, valid_names, n=1)
                 advice = f"did you mean {matches[0]}?" if matches else f"write a list of names from {valid_names}"
                 raise UsageError(f"skip_topic_settings: no topic sets {name}; {advice}")
-        return cls(settings.max_body_bytes, frozenset(settings.skip_topic_settings))
+        return cls(settings.max_body_bytes, frozenset(settings.skip_topic_settings), settings.outcomes_retention_ms)
+
+    def get_spec(self, name: str) -> TopicSpec:
+        """Return the definition of a topic of the log, or of a published topic."""
+        if name == topics.PUBLISHED_DECISIONS:
+            return topics.load_published_decisions_spec()
+        if name != topics.OUTCOMES:
+            return load_topic_specs()[name]
+        spec = topics.load_outcomes_spec()
+        if self.outcomes_retention_ms is None:
+            return spec
+        retention = {
+            "retention.ms": self.outcomes_retention_ms,
+            "retention.bytes": -1,
+            # Kafka deletes a segment when its newest record expires, and compaction merges segments up to this size.
+            "segment.bytes": 64 * _MEBIBYTE,
+            # Last, so that `--fix-config` never enables deletion under the cluster's default retention.
+            "cleanup.policy": "compact,delete",
+        }
+        others = {setting: value for setting, value in spec.config.items() if setting not in retention}
+        return spec.model_copy(update={"config": others | retention})
 
     def build_config(self, spec: TopicSpec, replication: int, *, minimal_size_limit: bool = False) -> dict[str, str]:
         """Return a new topic's config. `minimal_size_limit` lowers max.message.bytes to what max_body_bytes needs."""
@@ -60,9 +81,13 @@ class TopicRequirements:
         try:
             number = float(value)
         except ValueError:
-            return value.lower() == expected.lower()
+            return set(value.lower().replace(" ", "").split(",")) == set(expected.lower().split(","))
         if setting == MESSAGE_LIMIT:
             return number >= required_message_bytes(self.max_body_bytes, spec.name)
+        if setting in _UNLIMITED_RETENTION and spec.name == topics.PUBLISHED_DECISIONS:
+            return True  # its owner's choice
+        if setting == "retention.ms" and spec.name == topics.OUTCOMES:
+            return number == float(expected)
         if setting in _UNLIMITED_RETENTION:
             minimums = _MIN_INPUT_RETENTION if spec.name in topics.INPUT_TOPICS else _UNLIMITED_RETENTION
             return number < 0 or number >= minimums[setting]

@@ -37,9 +37,11 @@ from epochfence.log.kafka.topic_requirements import MESSAGE_LIMIT, TopicRequirem
 from epochfence.log.topics import (
     CALL_TOPICS,
     DECISIONS,
+    OUTCOMES,
+    PUBLISHED_DECISIONS,
+    PUBLISHED_TOPICS,
     SCHEMAS,
     TopicSpec,
-    load_outcomes_spec,
     load_topic_specs,
     topic_name,
 )
@@ -71,7 +73,8 @@ class TopicDifference:
         return self.what.startswith("schema ")
 
     def blocks_startup(self, prefix: str) -> bool:
-        return blocks_startup(self.topic.removeprefix(prefix), self.what)
+        name = self.topic.removeprefix(prefix)
+        return name not in PUBLISHED_TOPICS and blocks_startup(name, self.what)
 
 
 def format_differences(differences: Iterable[TopicDifference]) -> str:
@@ -92,12 +95,19 @@ class TopicComparison:
     pinned_count: int | None = None
     expanded_topics: dict[str, int] = field(default_factory=dict)
     """Topic -> partition count, where above the pinned count. Only a warning, since it cannot be reversed."""
+    denied_topics: list[str] = field(default_factory=list)
+    """Published topics that this client may not examine. ACLs from before release 0.8.0 do not cover them."""
 
     def format_warnings(self) -> list[str]:
         warnings = [
             f"{setting} is not known: the cluster does not show it for {', '.join(topics)}"
             for setting, topics in self.hidden_settings.items()
         ]
+        if self.denied_topics:
+            warnings.append(
+                f"not checked, for lack of the ACLs DESCRIBE and DESCRIBE_CONFIGS: {', '.join(self.denied_topics)}. "
+                "`epochfence topics acls` prints what each role needs"
+            )
         if self.expanded_topics:
             listed = ", ".join(f"{topic} has {count}" for topic, count in self.expanded_topics.items())
             warnings.append(
@@ -162,7 +172,7 @@ def apply_topics(
     wait_for_every_broker(admin, cluster.brokers, {topic_name(prefix, name): {} for name in load_topic_specs()})
     _wait_for_leaders(admin, prefix, bootstrap)
     if fix_config:
-        cluster = _describe_cluster(admin, prefix, bootstrap)
+        cluster, _ = _add_published_topics(admin, prefix, _describe_cluster(admin, prefix, bootstrap))
         actions += _fix_config(admin, cluster.brokers, _compare_settings(admin, prefix, cluster, requirements))
     schemas_topic = topic_name(prefix, SCHEMAS)
     missing = find_missing_schemas(admin, reader_config, schemas_topic)
@@ -172,10 +182,6 @@ def apply_topics(
         write_schemas(producer_config, schemas_topic, missing)
     pin_partition_count(admin, producer_config, reader_config, prefix)
     return actions + [f"wrote schema {name} to {schemas_topic} as {key}" for key, name in missing.items()]
-
-
-def ensure_outcomes_topic(admin: AdminClient, prefix: str, bootstrap: str, requirements: TopicRequirements) -> str:
-    return ensure_topic(admin, load_outcomes_spec(), prefix, bootstrap, requirements)
 
 
 def ensure_topic(
@@ -224,8 +230,12 @@ def compare_topics(
     partitions: int | None = None,
     replication: int | None = None,
     requirements: TopicRequirements = _DEFAULT_REQUIREMENTS,
+    published: bool = False,
 ) -> TopicComparison:
-    """Compare with topics/*.yaml, tolerating what `requirements` accepts. Raises ClusterError without a response."""
+    """Compare with topics/*.yaml, tolerating what `requirements` accepts. Raises ClusterError without a response.
+
+    `published` includes the topics of `epochfence publish` that exist.
+    """
     validate_replication(replication)
     bootstrap = str(reader_config["bootstrap.servers"])
     cluster = _describe_cluster(admin, prefix, bootstrap)
@@ -235,9 +245,11 @@ def compare_topics(
         if name not in cluster.topics
     ]
     pinned = _fetch_pinned_count(admin, reader_config, cluster)
+    cluster, denied = _add_published_topics(admin, prefix, cluster) if published else (cluster, [])
     differences += _compare_partitions(cluster, prefix, pinned, partitions)
     differences += _compare_replication(cluster, prefix, replication)
     comparison = _compare_settings(admin, prefix, cluster, requirements)
+    comparison.denied_topics += denied
     differences += comparison.differences
     if SCHEMAS in cluster.topics:
         schemas_topic = topic_name(prefix, SCHEMAS)
@@ -267,6 +279,20 @@ def _describe_cluster(admin: AdminClient, prefix: str, bootstrap: str) -> _Clust
             if not failed_with(topic, KafkaError.UNKNOWN_TOPIC_OR_PART)
         },
     )
+
+
+def _add_published_topics(admin: AdminClient, prefix: str, cluster: _ClusterTopics) -> tuple[_ClusterTopics, list[str]]:
+    """Return the cluster with its published topics, and the full names of those that may not be described."""
+    names = {topic_name(prefix, name): name for name in PUBLISHED_TOPICS}
+    topics = dict(cluster.topics)
+    denied = []
+    futures = admin.describe_topics(TopicCollection(list(names)), request_timeout=RESPONSE_TIMEOUT_S)
+    for topic, future in futures.items():
+        if failed_with(future, KafkaError.TOPIC_AUTHORIZATION_FAILED):
+            denied.append(topic)
+        elif not failed_with(future, KafkaError.UNKNOWN_TOPIC_OR_PART):
+            topics[names[topic]] = wait_for_response(f"describe {topic}", future)
+    return replace(cluster, topics=topics), denied
 
 
 def _fetch_pinned_count(admin: AdminClient, reader_config: Mapping[str, Any], cluster: _ClusterTopics) -> int | None:
@@ -354,7 +380,8 @@ def _compare_partitions(
         remedy = "add the missing partitions"
     else:
         remedy = "a partition count never changes; use another prefix"
-    usable = {name: min(cluster.partitions(name), pinned) for name in CALL_TOPICS if name in cluster.topics}
+    names = (*CALL_TOPICS, PUBLISHED_DECISIONS)
+    usable = {name: min(cluster.partitions(name), pinned) for name in names if name in cluster.topics}
     return [
         TopicDifference(topic_name(prefix, name), "partitions", str(expected), str(count), remedy)
         for name, count in usable.items()
@@ -366,7 +393,7 @@ def _compare_replication(cluster: _ClusterTopics, prefix: str, requested: int | 
     """Report replication factors that differ from `requested` or, without it, are below the default or exactly 2."""
     differences = []
     for name in cluster.topics:
-        minimum = requested or cluster.default_replication(load_topic_specs()[name])
+        minimum = requested or cluster.default_replication(_DEFAULT_REQUIREMENTS.get_spec(name))
         replicas = cluster.replication(name)
         if replicas == 2:  # either safe or available, but not both
             minimum = max(minimum, 3)
@@ -388,25 +415,44 @@ def _compare_settings(
     futures = admin.describe_configs(resources, request_timeout=RESPONSE_TIMEOUT_S) if resources else {}
     for resource, future in futures.items():
         topic = resource.name
+        if names[topic] in PUBLISHED_TOPICS and failed_with(future, KafkaError.TOPIC_AUTHORIZATION_FAILED):
+            comparison.denied_topics.append(topic)
+            continue
         entries = {}
         if not any(failed_with(future, code) for code in _UNSUPPORTED_CODES):
             required_acl = f"DESCRIBE_CONFIGS on the topic {topic}"
             entries = wait_for_response(f"read the settings of {topic}", future, required_acl)
-        spec = load_topic_specs()[names[topic]]
-        replicas = cluster.replication(names[topic])
-        for setting, expected in spec.topic_config(replicas).items():
-            value = entries[setting].value if setting in entries else None
-            if value is None:
-                if setting not in requirements.skipped:
-                    comparison.hidden_settings.setdefault(setting, []).append(topic)
-            elif requirements.is_acceptable(spec, replicas, setting, str(value)):
-                comparison.accepted_settings.setdefault(topic, {})[setting] = str(value)
-            else:
-                remedy = "ask the cluster's owner to set it" if setting in requirements.skipped else _FIX_CONFIG_HINT
-                if setting == MESSAGE_LIMIT:
-                    expected = str(requirements.message_limit(spec.name))
-                    remedy = f"{remedy}; or lower max_body_bytes"
-                comparison.differences.append(TopicDifference(topic, setting, expected, str(value), remedy))
+        config = {setting: str(entry.value) for setting, entry in entries.items() if entry.value is not None}
+        spec = requirements.get_spec(names[topic])
+        compare_config(topic, spec, cluster.replication(spec.name), config, requirements, comparison)
+    return comparison
+
+
+def compare_config(
+    topic: str,
+    spec: TopicSpec,
+    replicas: int,
+    config: Mapping[str, str],
+    requirements: TopicRequirements,
+    comparison: TopicComparison | None = None,
+) -> TopicComparison:
+    """Add the findings about one topic's settings to `comparison`, or to a new one, and return it."""
+    comparison = comparison or TopicComparison()
+    for setting, expected in spec.topic_config(replicas).items():
+        value = config.get(setting)
+        if value is None:
+            if setting not in requirements.skipped:
+                comparison.hidden_settings.setdefault(setting, []).append(topic)
+        elif requirements.is_acceptable(spec, replicas, setting, value):
+            comparison.accepted_settings.setdefault(topic, {})[setting] = value
+        else:
+            remedy = "ask the cluster's owner to set it" if setting in requirements.skipped else _FIX_CONFIG_HINT
+            if setting == MESSAGE_LIMIT:
+                expected = str(requirements.message_limit(spec.name))
+                remedy += "" if spec.name in PUBLISHED_TOPICS else "; or lower max_body_bytes"
+            elif (spec.name, setting, expected) == (OUTCOMES, "cleanup.policy", "compact"):
+                remedy += "; or set outcomes_retention_ms if old outcomes should expire"
+            comparison.differences.append(TopicDifference(topic, setting, expected, value, remedy))
     return comparison
 
 

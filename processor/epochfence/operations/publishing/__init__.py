@@ -1,7 +1,9 @@
 """`epochfence publish`: copy the log into topics that any Kafka consumer can read. See docs/guides/publish.md.
 
-- `outcomes` gets a record whenever a call's outcome changes, say when a booking is undone. `publisher` has the loop,
-  `store` its state file, and `records` the encoding.
+- `outcomes` gets a record whenever a call's outcome changes, say when a booking is undone. `outcome_publisher` has the
+  loop, `store` its state file, and `records` the encoding.
 - `published-decisions` gets a record for each processor decision. The counterparts are `decision_publisher`,
   `decision_positions` and `decision_records`.
+
+Both use `election`, `source_reader`, `published_topic` and `gapless_writer`.
 """

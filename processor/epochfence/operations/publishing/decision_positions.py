@@ -53,6 +53,17 @@ def parse_position_header(message: Message) -> tuple[TopicIds, PublishPosition] 
         return None
 
 
+def format_group_position(ids: TopicIds, position: PublishPosition | None) -> str:
+    """Return the metadata with which the active publisher keeps the state files of the standbys current."""
+    return " ".join(map(str, (*ids, *(position or ()))))
+
+
+def parse_group_position(ids: TopicIds, metadata: str) -> PublishPosition | None:
+    words = metadata.split(" ")
+    is_valid = tuple(words[:2]) == ids and len(words) == 5 and all(word.isdecimal() for word in words[2:])
+    return PublishPosition(*map(int, words[2:])) if is_valid else None
+
+
 def choose_position(
     topic_position: PublishPosition | None, file_position: PublishPosition | None, *, was_written: bool
 ) -> PublishPosition | None:

@@ -1,37 +1,43 @@
 """Copy the processor's decisions to the same partition of `published-decisions`.
 
-1. Validate the target topic, and find where each partition resumes (decision_topics.py).
+1. Wait to be the active publisher (election.py), and find where each partition resumes (decision_topics.py).
 2. Read from there, keeping only *sealed* decisions: those confirmed by the checkpoint that ends their transaction.
 3. Write each new decision, except internal ledger traffic, and wait for the acknowledgements.
 
 After a cluster error, or if either topic was recreated, the caller restarts from step 1.
 
-Kafka transactions are avoided on purpose. Java consumers read aborted records by default, and a delayed abort can
-remove part of a later transaction (see "The seal" in docs/protocol.md).
+The writer needs no fence: a publisher that wakes from a freeze only repeats decisions, which consumers skip by `seq`.
 """
 
-import time
 from collections.abc import Callable
 from contextlib import ExitStack, closing
 from pathlib import Path
 
 from epochfence.errors import LogError
 from epochfence.log.committed_decision import decode_committed
+from epochfence.log.gap_watch import lost_decisions_error
 from epochfence.log.interface import CommittedRecord
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config
-from epochfence.log.kafka.reader import CommittedReader
+from epochfence.log.kafka.reader import Stopped
 from epochfence.log.kafka.reconnect import close_admin
 from epochfence.log.kafka.schemas import TopicSchemaLookup
-from epochfence.log.kafka.topic_metadata import fetch_topic_metadata
-from epochfence.log.sealed_records import SealFilter
-from epochfence.log.topics import OUTCOMES
+from epochfence.log.topics import OUTCOMES, PUBLISHED_DECISIONS
 from epochfence.logger import Logger
-from epochfence.operations.publishing.decision_positions import PositionFile, PublishPosition, build_position_header
+from epochfence.operations.publishing.decision_positions import (
+    PositionFile,
+    PublishPosition,
+    build_position_header,
+    format_group_position,
+    parse_group_position,
+)
 from epochfence.operations.publishing.decision_records import DecisionRecordEncoder
 from epochfence.operations.publishing.decision_topics import DecisionTopics, ResumeState
+from epochfence.operations.publishing.election import Election, Progress, Role
 from epochfence.operations.publishing.gapless_writer import GaplessWriter
 from epochfence.operations.publishing.options import PublisherOptions
+from epochfence.operations.publishing.published_topic import PublishedTopic
+from epochfence.operations.publishing.source_reader import SourceReader
 from epochfence.operations.publishing.state_files import POSITIONS_SUFFIX
 from epochfence.operations.publishing.status import PublisherStatus
 from epochfence.operations.publishing.target import access_error_as_outage, register_schema, require_publisher_acls
@@ -42,7 +48,7 @@ from epochfence.wire.data_files import read_published_decision_schema
 
 log = Logger()
 
-_SAVE_INTERVAL_S = 2.0
+_ELECTION_POLL_S = 0.1
 
 
 class DecisionPublisher:
@@ -68,11 +74,12 @@ class DecisionPublisher:
         stack.callback(close_admin, admin)
         require_publisher_acls(admin, prefix, unused_topics=[OUTCOMES])
         self._decoder = OutputDecoder(TopicSchemaLookup(settings, bootstrap, admin))
-        self._topics = DecisionTopics(settings, bootstrap, admin, should_stop, is_avro=options.is_avro)
-        source_id = fetch_topic_metadata(admin, reader_config(settings, bootstrap), prefix).decisions_topic_id
-        self.state_path = Path(f"{options.get_state_path(prefix, source_id)}{POSITIONS_SUFFIX}")
+        self._topic = PublishedTopic(PUBLISHED_DECISIONS, settings, bootstrap, admin)
+        self._topics = DecisionTopics(self._topic, settings, bootstrap, admin, should_stop, is_avro=options.is_avro)
+        self.state_path = Path(f"{options.get_state_path(prefix, self._topic.ids.source)}{POSITIONS_SUFFIX}")
         self._position_file = stack.enter_context(closing(PositionFile(self.state_path, prefix)))
         self._initial_state: ResumeState | None = self._topics.fetch_resume_state(self._position_file)
+        self._election = Election(settings, bootstrap, status)
         self._schema_id = None
         if options.is_avro:
             schema = read_published_decision_schema()
@@ -82,40 +89,84 @@ class DecisionPublisher:
         """Publish until stopped or, without `follow`, until the initial backlog is written."""
         state = self._initial_state
         self._initial_state = None
-        with access_error_as_outage():
-            self._copy(state or self._topics.fetch_resume_state(self._position_file))
+        with access_error_as_outage(), closing(self._election):
+            if state is None:
+                self._topic.refresh()
+                state = self._topics.fetch_resume_state(self._position_file)
+            if self._election.poll() is Role.ACTIVE:
+                self._initial_state = state  # it is still current
+            elif not self._stand_by(state):
+                return
+            self._topic.run_within_limit(self._copy)
 
-    def _copy(self, state: ResumeState) -> None:
-        source = self._topics.source
-        end_offsets = {partition: bounds.high_watermark for partition, bounds in state.source_bounds.items()}
-        offsets = {partition: self._get_start_offset(state, partition) for partition in end_offsets}
-        lagging = {partition for partition, end in end_offsets.items() if offsets[partition] < end}
-        self._status.record_start(source, offsets)
-        encoder = DecisionRecordEncoder(state.max_bytes, self._schema_id, with_bodies=self._options.with_bodies)
-        seal_filter = SealFilter(source, self._decoder)
-        writer = GaplessWriter(self._settings, self._bootstrap, self._topics.target, state.max_bytes, self._should_stop)
-        reader = CommittedReader(reader_config(self._settings, self._bootstrap), source)
-        next_save_s = 0.0
-        with closing(writer), closing(reader.consumer):
-            reader.assign(offsets)
-            while (lagging or self._options.follow) and not self._should_stop():
-                batch = seal_filter.add_batch(fetched := reader.fetch())
-                if time.monotonic() >= next_save_s:
-                    self._topics.check_not_recreated(state)
-                    self._position_file.save(state.ids, state.positions)
-                    next_save_s = time.monotonic() + _SAVE_INTERVAL_S
+    def _stand_by(self, state: ResumeState) -> bool:
+        """Wait until this publisher is active. Return False if another has done what `--once` asks."""
+        ends = {partition: bounds.high_watermark for partition, bounds in state.source_bounds.items()}
+        self._status.record_start(
+            self._topic.source, {number: self._get_start_offset(state, number) for number in ends}
+        )
+        while (role := self._election.poll(_ELECTION_POLL_S)) is not Role.ACTIVE:
+            if self._should_stop():
+                raise Stopped
+            if role is Role.JOINING or not self._topic.check_if_due():
+                continue
+            offsets = {}
+            for partition, (offset, metadata) in self._election.fetch_progress(ends).items():
+                if metadata.startswith(format_group_position(state.ids, None)):
+                    offsets[partition] = offset
+                if position := parse_group_position(state.ids, metadata):
+                    state.positions[partition] = position
+            self._position_file.save(state.ids, state.positions)
+            has_passed = all(offsets.get(partition, 0) >= end for partition, end in ends.items())
+            self._status.record_published(offsets, is_caught_up=has_passed)
+            if has_passed and not self._options.follow:
+                return False
+        return True
+
+    def _copy(self) -> None:
+        state = self._initial_state or self._topics.fetch_resume_state(self._position_file)
+        self._initial_state = None
+        max_bytes = self._topic.max_bytes
+        encoder = DecisionRecordEncoder(max_bytes, self._schema_id, with_bodies=self._options.with_bodies)
+        with (
+            closing(self._open_reader(state)) as reader,
+            closing(
+                GaplessWriter(self._settings, self._bootstrap, self._topic.name, max_bytes, self._should_stop)
+            ) as writer,
+        ):
+            while (self._options.follow or not reader.is_caught_up) and not self._should_stop():
+                published_offsets = dict(reader.offsets)
+                batch = reader.fetch()
+                self._election.poll()
+                if self._topic.check_if_due():
+                    self._save(state, published_offsets)
                 self._publish_batch(batch.records, state, encoder, writer)
-                delivered = batch.delivered_offsets
-                if not self._options.follow:
-                    for partition in fetched.at_end:
-                        seal_filter.raise_if_cut_off(partition)
-                lagging -= {partition for partition, offset in delivered.items() if offset >= end_offsets[partition]}
-                self._status.record_published(delivered, is_caught_up=not lagging)
+                self._status.record_published(reader.offsets, is_caught_up=reader.is_caught_up)
         self._position_file.save(state.ids, state.positions)
         if not self._should_stop():
-            self._topics.check_not_recreated(state)
-            for partition in end_offsets:
-                seal_filter.raise_if_cut_off(partition)
+            self._topic.check_unchanged()
+
+    def _save(self, state: ResumeState, offsets: dict[int, int]) -> None:
+        self._position_file.save(state.ids, state.positions)
+        progress = {
+            partition: Progress(offset, format_group_position(state.ids, state.positions.get(partition)))
+            for partition, offset in offsets.items()
+        }
+        self._election.commit_progress(progress)
+
+    def _open_reader(self, state: ResumeState) -> SourceReader:
+        offsets = {partition: self._get_start_offset(state, partition) for partition in state.source_bounds}
+        reader = SourceReader(
+            reader_config(self._settings, self._bootstrap),
+            self._topic.source,
+            self._decoder,
+            self._status,
+            positions=offsets,
+            read_from=offsets,
+            follow=self._options.follow,
+        )
+        reader.set_goal({partition: bounds.high_watermark for partition, bounds in state.source_bounds.items()})
+        return reader
 
     def _get_start_offset(self, state: ResumeState, partition: int) -> int:
         """Return the offset to read from. No look-back is needed: a saved position is known to be sealed."""
@@ -152,7 +203,10 @@ class DecisionPublisher:
         self._status.written += written
 
     def _report_gap(self, state: ResumeState, partition: int, first_seq: int, last_seq: int) -> None:
-        """Raise LogError for deleted decisions, or only warn if the state file had no position for the partition."""
+        """Raise LogError for missing decisions. Only warn if they may be archived and the file had no position."""
+        position = state.positions.get(partition)
+        if position is not None and position.offset >= state.source_bounds[partition].earliest:
+            raise lost_decisions_error(self._topic.source, partition, first_seq)
         gap = f"{self._topics.source}[{partition}]: seq {first_seq} to {last_seq} are archived or deleted"
         if partition in state.saved_partitions:
             raise LogError(f"{gap}, and may not be published. To continue without them, delete {self.state_path}")

@@ -11,15 +11,15 @@ from typing import Any
 
 from pydantic_core import to_json
 
+from epochfence.operations.publishing.target import TRUNCATED_LENGTHS, replace_nul
 from epochfence.protocol.conventions.reason_codes import strip_detail
 from epochfence.protocol.decisions import Decision
+from epochfence.protocol.events import MAX_CALL_ID_BYTES
 from epochfence.wire.codec import CONFLUENT_MAGIC
 from epochfence.wire.compiler import compile_encoder
 from epochfence.wire.data_files import read_published_decision_schema
 from epochfence.wire.schemas import ENUMS
 
-_TRUNCATED_LENGTH = 1_000
-"""Longer than any valid call id, so those survive truncation."""
 _NO_BODIES = dict.fromkeys(("body_encoding", "arguments", "evidence", "payload"))
 _ENUM_STRINGS: dict[str | None, str | None] = {None: None} | {
     member: member.value for enum in ENUMS.values() for member in enum
@@ -42,15 +42,18 @@ class DecisionRecordEncoder:
         if self._with_bodies:
             fields |= _build_body_fields(decision)
         key, value = self._encode(fields)
-        if len(key) + len(value) > self._max_bytes:
-            return self._encode(_truncate(fields))
+        for length in TRUNCATED_LENGTHS:
+            if len(key) + len(value) <= self._max_bytes:
+                break
+            key, value = self._encode(_truncate(fields, length))
         return key, value
 
     def _encode(self, fields: dict[str, Any]) -> tuple[bytes, bytes]:
-        key = fields["call_id"].encode()
-        if self._avro_header is None:
-            return key, to_json(fields)
-        return key, self._avro_header + self._encode_avro(SimpleNamespace(**fields))
+        key = replace_nul(fields["call_id"]).encode()
+        if self._avro_header is not None:
+            return key, self._avro_header + self._encode_avro(SimpleNamespace(**_without_nul(fields)))
+        value = to_json(fields)
+        return key, to_json(_without_nul(fields)) if b"\\u0000" in value else value
 
 
 def is_avro(value: bytes) -> bool:
@@ -128,6 +131,12 @@ def _is_text(body: bytes) -> bool:
         return False
 
 
-def _truncate(fields: dict[str, Any]) -> dict[str, Any]:
-    texts = {name: text[:_TRUNCATED_LENGTH] for name, text in fields.items() if isinstance(text, str)}
+def _without_nul(fields: dict[str, Any]) -> dict[str, Any]:
+    return fields | {name: replace_nul(text) for name, text in fields.items() if isinstance(text, str) and "\0" in text}
+
+
+def _truncate(fields: dict[str, Any], length: int) -> dict[str, Any]:
+    texts = {name: text[:length] for name, text in fields.items() if isinstance(text, str)}
+    if len(fields["call_id"].encode()) <= MAX_CALL_ID_BYTES:  # a valid id stays whole
+        del texts["call_id"]
     return fields | texts | _NO_BODIES | {"truncated": True}

@@ -5,18 +5,12 @@ from contextlib import closing
 from typing import NamedTuple
 
 from confluent_kafka import Message
-from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType
+from confluent_kafka.admin import AdminClient
 
-from epochfence.errors import ClusterError, EpochfenceError, LogError, UsageError, get_missing, tag_not_found
+from epochfence.errors import ClusterError, LogError, UsageError
 from epochfence.log.interface import Bounds
-from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, failed_with, wait_for_response
-from epochfence.log.kafka.errors import NO_RESPONSE_CODES
 from epochfence.log.kafka.options import lookup_config, reader_config
 from epochfence.log.kafka.reader import CommittedReader, KafkaHistory, Stopped
-from epochfence.log.kafka.topic_metadata import NO_TOPIC_ID, fetch_topic_descriptions, fetch_topic_metadata
-from epochfence.log.kafka.topic_requirements import MESSAGE_LIMIT, TopicRequirements
-from epochfence.log.kafka.topic_setup import ensure_topic
-from epochfence.log.topics import DECISIONS, PUBLISHED_DECISIONS, load_published_decisions_spec, topic_name
 from epochfence.operations.publishing.decision_positions import (
     PositionFile,
     PublishPosition,
@@ -25,7 +19,7 @@ from epochfence.operations.publishing.decision_positions import (
     parse_position_header,
 )
 from epochfence.operations.publishing.decision_records import is_avro
-from epochfence.operations.publishing.target import get_max_record_bytes
+from epochfence.operations.publishing.published_topic import PublishedTopic
 from epochfence.settings import Settings
 from epochfence.text.formatting import pluralize
 
@@ -35,9 +29,7 @@ _POLL_TIMEOUT_S = 0.1
 class ResumeState(NamedTuple):
     """The state of both topics when a run starts. The publisher advances `positions` in place."""
 
-    described_ids: list[str]  # the topics' actual ids
-    ids: TopicIds  # the same, but placeholders if the log was created without topic ids
-    max_bytes: int
+    ids: TopicIds
     source_bounds: dict[int, Bounds]
     positions: dict[int, PublishPosition]
     saved_partitions: frozenset[int]  # those that have a position in the state file
@@ -47,10 +39,18 @@ class DecisionTopics:
     """A log's `decisions` and `published-decisions` topics. Methods raise ClusterError during an outage."""
 
     def __init__(
-        self, settings: Settings, bootstrap: str, admin: AdminClient, should_stop: Callable[[], bool], *, is_avro: bool
+        self,
+        topic: PublishedTopic,
+        settings: Settings,
+        bootstrap: str,
+        admin: AdminClient,
+        should_stop: Callable[[], bool],
+        *,
+        is_avro: bool,
     ) -> None:
-        self.source = topic_name(settings.topic_prefix, DECISIONS)
-        self.target = topic_name(settings.topic_prefix, PUBLISHED_DECISIONS)
+        self._topic = topic
+        self.source = topic.source
+        self.target = topic.name
         self._settings = settings
         self._bootstrap = bootstrap
         self._admin = admin
@@ -59,44 +59,24 @@ class DecisionTopics:
         self._reader_config = reader_config(settings, bootstrap)
 
     def fetch_resume_state(self, position_file: PositionFile) -> ResumeState:
-        """Create the target topic if needed, and read the state. Raises UsageError if the topic is unsuitable."""
-        prefix = self._settings.topic_prefix
-        metadata = fetch_topic_metadata(self._admin, self._reader_config, prefix)
-        spec = load_published_decisions_spec()
-        ensure_topic(self._admin, spec, prefix, self._bootstrap, TopicRequirements.from_settings(self._settings))
-        source, target = fetch_topic_descriptions(self._admin, [self.source, self.target], RESPONSE_TIMEOUT_S)
-        if len(target.partitions) < metadata.partition_count:
+        """Raises UsageError if the topic is unsuitable."""
+        metadata = self._topic.log
+        if self._topic.partition_count < metadata.partition_count:
             raise UsageError(
                 f"the log has {pluralize(metadata.partition_count, 'partition')}, "
-                f"but {self.target} has {len(target.partitions)}: add the missing partitions"
+                f"but {self.target} has {self._topic.partition_count}: add the missing partitions"
             )
-        config = self._fetch_target_config()
-        if "compact" in config.get("cleanup.policy", ""):
+        if "compact" in self._topic.config.get("cleanup.policy", ""):
             raise UsageError(f"{self.target} is compacted, and would lose decisions: set its cleanup.policy to delete")
-        target_id = NO_TOPIC_ID if metadata.decisions_topic_id == NO_TOPIC_ID else str(target.topic_id)
-        ids = TopicIds(metadata.decisions_topic_id, target_id)
+        ids = self._topic.ids
         file_positions = position_file.load(ids)
         return ResumeState(
-            described_ids=[str(source.topic_id), str(target.topic_id)],
             ids=ids,
-            max_bytes=get_max_record_bytes(int(config.get(MESSAGE_LIMIT, 0)) or None),
             positions=self._find_positions(ids, file_positions, metadata.partition_count),
             # Fetched after the positions, so that no position can lie beyond the bounds.
             source_bounds=self._fetch_bounds(self.source, metadata.partition_count),
             saved_partitions=frozenset(file_positions),
         )
-
-    def _fetch_target_config(self) -> dict[str, str]:
-        """Return the target's config, or {} if the request is rejected. Raise if the cluster does not respond."""
-        resource = ConfigResource(ResourceType.TOPIC, self.target)
-        (future,) = self._admin.describe_configs([resource], request_timeout=RESPONSE_TIMEOUT_S).values()
-        try:
-            entries = wait_for_response(f"ask for the settings of {self.target}", future)
-        except EpochfenceError:
-            if not future.done() or any(failed_with(future, code) for code in NO_RESPONSE_CODES):
-                raise
-            return {}
-        return {name: entry.value for name, entry in entries.items() if entry.value is not None}
 
     def _fetch_bounds(self, topic: str, partition_count: int) -> dict[int, Bounds]:
         histories = (KafkaHistory(partition, self._admin, self._reader_config) for partition in range(partition_count))
@@ -153,14 +133,3 @@ class DecisionTopics:
                 f"use --format {old_format}, or delete the topic and restart to republish"
             )
         return position
-
-    def check_not_recreated(self, state: ResumeState) -> None:
-        """Raise ClusterError if either topic was deleted or recreated since `state` was fetched."""
-        try:
-            descriptions = fetch_topic_descriptions(self._admin, [self.source, self.target])
-        except UsageError as error:
-            # Make the publisher retry: it will recreate the target topic or report the missing log.
-            message = f"{self.source} or {self.target} cannot be described: {error}"
-            raise tag_not_found(get_missing(error), ClusterError(message)) from None
-        if [str(topic.topic_id) for topic in descriptions] != state.described_ids:
-            raise ClusterError(f"{self.source} or {self.target} was deleted and recreated")

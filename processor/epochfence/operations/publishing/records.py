@@ -10,12 +10,15 @@ from typing import Any
 
 import fastavro
 
+from epochfence.operations.publishing.target import TRUNCATED_LENGTHS, replace_nul
+from epochfence.stories.bodies import get_call_result
 from epochfence.stories.story import CallSummary
 from epochfence.wire.codec import CONFLUENT_MAGIC
 from epochfence.wire.data_files import read_outcome_schema
 
 _MAX_TEXT_LENGTH = 4_000
 """Strings such as the tool name come from senders, and could otherwise fill an entire record."""
+_TRUNCATED_LABELS = {"~truncated": "true"}
 _MAX_JSON_DEPTH = 50
 _MAX_KEY_LENGTH = 10_000
 _MAX_INTEGER_BITS = 63
@@ -32,12 +35,19 @@ class OutcomeRecordEncoder:
         self._schema = fastavro.parse_schema(schema)
 
     def encode(self, summary: CallSummary) -> bytes:
-        """Return the record value, omitting the tool's result if it would exceed the size limit."""
-        data = summary.to_json(bodies=True) | {"answer_left_out": False}
-        fields = {name: data[name] if name == "answer" else _truncate(data[name]) for name in self._field_names}
-        value = self._serialize(fields)
+        """Return the record value. To fit the size limit, omit the tool's result, and then labels and long texts."""
+        data = summary.to_json() | {"answer": None, "answer_left_out": False}
+        fields = {name: _clean(data[name], _MAX_TEXT_LENGTH) for name in self._field_names}
+        result = get_call_result(summary)
+        value = self._serialize(fields | {"answer": result})
         if len(value) > self._max_bytes:
-            return self._serialize(fields | {"answer": None, "answer_left_out": True})
+            fields["answer_left_out"] = result is not None
+            value = self._serialize(fields)
+        for length in TRUNCATED_LENGTHS:
+            if len(value) <= self._max_bytes:
+                break
+            shortened = {name: _clean(field, length) for name, field in fields.items()}
+            value = self._serialize(shortened | {"call_id": fields["call_id"], "labels": _TRUNCATED_LABELS})
         return value
 
     def _serialize(self, fields: dict[str, Any]) -> bytes:
@@ -54,17 +64,22 @@ def _is_portable(value: Any, max_depth: int = _MAX_JSON_DEPTH) -> bool:
     """Return whether common JSON consumers can parse the value.
 
     Kafka Connect fails permanently on very long keys or numbers, and has no integers above 64 bits. Some parsers reject
-    more than 64 levels of nesting.
+    more than 64 levels of nesting. PostgreSQL refuses NUL.
     """
+    if isinstance(value, str):
+        return "\0" not in value
     if isinstance(value, dict):
-        return all(len(name) <= _MAX_KEY_LENGTH for name in value) and _is_portable(list(value.values()), max_depth)
+        has_portable_keys = all(len(name) <= _MAX_KEY_LENGTH and "\0" not in name for name in value)
+        return has_portable_keys and _is_portable(list(value.values()), max_depth)
     if isinstance(value, list):
         return max_depth > 0 and all(_is_portable(item, max_depth - 1) for item in value)
     return not isinstance(value, int) or value.bit_length() <= _MAX_INTEGER_BITS
 
 
-def _truncate(value: Any) -> Any:
-    return value[:_MAX_TEXT_LENGTH] if isinstance(value, str) else value
+def _clean(field: Any, max_length: int) -> Any:
+    if isinstance(field, dict):
+        return {replace_nul(name): replace_nul(text) for name, text in field.items()}
+    return replace_nul(field[:max_length]) if isinstance(field, str) else field
 
 
 def _dump_json(value: Any) -> str:

@@ -5,7 +5,7 @@ A decision counts as lag until its published record is acknowledged. A separate 
 """
 
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from time import monotonic as now_s
 
@@ -24,6 +24,7 @@ from epochfence.engine.process.status_server import (
     parse_worker_address,
 )
 from epochfence.errors import EpochfenceError, UsageError
+from epochfence.log.gap_watch import lost_decisions_error
 from epochfence.log.kafka.options import admin_config
 from epochfence.log.kafka.reconnect import close_admin, create_reconnecting_admin
 from epochfence.log.topics import OUTCOMES
@@ -43,6 +44,8 @@ class PublisherStatus(Collector):
         self.topic = topic
         self._metric_prefix = metric_prefix
         self.written = 0
+        self.is_active = False
+        self._gaps: dict[int, str] = {}
         self.topic_partitions: list[tuple[str, int]] = []
         self._lock = threading.Lock()
         self._not_ready_reason: str | None = "it has not caught up with the log yet"
@@ -78,6 +81,14 @@ class PublisherStatus(Collector):
             for partition, offset in offsets.items():
                 self._published_offsets[partition] = max(offset, self._published_offsets[partition])
 
+    def record_gaps(self, topic: str, missing_seqs: Mapping[int, int], advanced: Container[int]) -> None:
+        """Record the partitions that are stuck behind a missing decision, until they are among the `advanced`."""
+        gaps = {partition: reason for partition, reason in self._gaps.items() if partition not in advanced}
+        for partition in missing_seqs.keys() - gaps.keys():
+            gaps[partition] = str(lost_decisions_error(topic, partition, missing_seqs[partition]))
+            log.error("a partition cannot be published", to=self.topic, why=gaps[partition])
+        self._gaps = gaps
+
     def record_failure(self, reason: str) -> None:
         with self._lock:
             self._not_ready_reason = reason
@@ -111,6 +122,7 @@ class PublisherStatus(Collector):
     def ready(self) -> HealthStatus:
         """Report whether the cluster responds and the publisher has caught up since startup or its last error."""
         reasons = [reason for reason in (self._not_ready_reason, self.live().body.get("why")) if reason]
+        reasons += self._gaps.values()
         if self._is_cluster_unresponsive():
             reasons.append(f"the cluster has not answered for {STABLE_OFFSET_TTL_S:.0f} s")
         if reasons:
@@ -120,6 +132,8 @@ class PublisherStatus(Collector):
     def collect(self) -> Iterable[Metric]:
         prefix = self._metric_prefix
         yield CounterMetricFamily(f"{prefix}_records", f"Records published to {self.topic}.", self.written)
+        yield GaugeMetricFamily(f"{prefix}_active", "1 if this replica writes the topic.", int(self.is_active))
+        yield GaugeMetricFamily(f"{prefix}_gaps", "Partitions that are stuck behind a lost decision.", len(self._gaps))
         help_text = "Upper bound on how far publishing is behind the log. Keeps growing if Kafka is unreachable."
         yield GaugeMetricFamily(f"{prefix}_lag_seconds", help_text, now_s() - self._published_until_s)
         help_text = "Publishing lag, in offsets of the decisions topic. Absent if Kafka is unreachable."
