@@ -124,6 +124,14 @@ groups:
           summary: A published topic is stale. See the publisher's /ready and its log.
           command: curl -sS http://{{ $labels.instance }}/ready
 
+      - alert: EpochfenceDecisionsLost
+        expr: epochfence_publisher_gaps > 0 or epochfence_publisher_decisions_gaps > 0
+        for: 1m
+        labels: {severity: page}
+        annotations:
+          summary: A decision is missing from the log, and no reader gets past it.
+          command: epochfence audit verify
+
       # The second half notices a pod that is gone, and stays silent if you run no publisher.
       - alert: EpochfencePublisherAway
         expr: >-

@@ -1,4 +1,4 @@
-# Never more than one replica: a second one could overwrite an outcome with an older one.
+# With `replicas: 2`, one stands by. That needs all ACLs of the role `publisher`, or outcomes are not fenced.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:

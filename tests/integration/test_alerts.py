@@ -10,6 +10,7 @@ import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
+from unittest.mock import patch
 
 import pytest
 from prometheus_client import CollectorRegistry, generate_latest
@@ -21,6 +22,7 @@ from epochfence.clients.round_trip import new_id
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.settings import load_settings
 from tests.support.logs import builders
+from tests.support.logs.crafted_runs import CraftedLog
 from tests.support.processes.alert_rules import RULES, assert_alerts, program
 from tests.support.processes.status import get, samples
 from tests.support.processes.verbs import command_line, environment
@@ -306,6 +308,20 @@ def _(site):
     with site.open_transaction("decisions"), site.publisher():
         before = site.scrape(job)
         yield Cause(before, site.scrape_above(metric, 6, job), "has not caught up", metric, job)
+
+
+@stages("DecisionsLost")
+def _(site):
+    """The damage lasts, so it gets a log of its own."""
+    job, prefix = "epochfence-publisher", f"{site.sandbox.prefix}lost."
+    directory = site.sandbox.directory / "lost"
+    directory.mkdir()
+    with Sandbox(site.sandbox.cluster, prefix, directory, partitions=1) as sandbox:
+        log = CraftedLog(sandbox)
+        with patch.dict(site.variables, EPOCHFENCE_TOPIC_PREFIX=prefix), site.publisher():
+            before = site.scrape(job)
+            log.append([4], after=log.append([3], after=log.first))
+            yield Cause(before, site.scrape_above("epochfence_publisher_gaps", 0, job), "seq 2 is missing", job=job)
 
 
 @stages("PublisherAway")

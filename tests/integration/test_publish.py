@@ -1,13 +1,23 @@
 """`epochfence publish`, read with Kafka's client and none of our code."""
 
 import json
+import os
+import signal
 import subprocess
+from contextlib import ExitStack, closing
 from dataclasses import replace
 
 import pytest
 from confluent_kafka import Producer
+from confluent_kafka.admin import NewTopic
+from sqlalchemy import create_engine, text
 
+from epochfence.errors import ClusterError
+from epochfence.operations.publishing import published_topic
+from epochfence.operations.publishing.gapless_writer import GaplessWriter
+from epochfence.operations.publishing.publisher import PublisherOptions, publish
 from epochfence.protocol.vocabulary import Orphans, Outcome
+from epochfence.settings import load_settings
 from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import NoLookup, OutputDecoder, encode_body, get_frame
 from tests.support.logs import builders
@@ -140,3 +150,113 @@ def test_a_refused_call_with_an_expired_id_leaves_the_record_of_the_first(cluste
             once(sandbox)
         once(sandbox, "--state", str(tmp_path / "new.db"))
         assert [(one["incarnation"], one["outcome"]) for one in records(sandbox)["order"]] == [(0, "done")] * 3
+
+
+@pytest.mark.parametrize("is_in_transaction", [False, True])
+def test_kafka_refuses_every_record_of_a_replaced_writer(cluster, prefix, tmp_path, is_in_transaction):
+    def open_writer():
+        arguments = load_settings(), sandbox.bootstrap, topic, 10_000, lambda: False
+        return closing(GaplessWriter(*arguments, transactional_id=topic))
+
+    def write(writer, value):
+        writer.write(0, b"key", value, [])
+        writer.flush()
+
+    with Sandbox(cluster, prefix, tmp_path, partitions=1) as sandbox:
+        topic = f"{prefix}outcomes"
+        sandbox.admin.create_topics([NewTopic(topic, 1)])[topic].result(60)
+        assert sandbox.end("outcomes", 0) == 0
+        with open_writer() as old:
+            write(old, b"old")
+            if is_in_transaction:
+                old.write(0, b"key", b"aborted", [])
+                assert old._producer.flush(60) == 0
+            with open_writer() as new:
+                write(new, b"new")
+            sandbox.wait_for_markers("outcomes")
+            end = sandbox.end("outcomes", 0)
+            with pytest.raises(ClusterError):
+                write(old, b"stale")
+        assert sandbox.end("outcomes", 0) == end
+        assert [record.value for record in sandbox.read("outcomes")[0]] == [b"old", b"new"]
+
+
+def test_a_standby_replaces_a_frozen_publisher_which_later_replaces_it(sandbox):
+    def start(name):
+        options = "--state", str(sandbox.directory / name), "--metrics-address", ""
+        process = stack.enter_context(publisher(sandbox, *options, EPOCHFENCE_SESSION_TIMEOUT_MS="6000"))
+        stack.callback(process.kill)
+        return process
+
+    def wait_for_line(process, words):
+        assert any(words in line for line in process.stdout)
+
+    with ExitStack() as stack:
+        first = start("first")
+        wait_for_line(first, "this publisher is active")
+        second = start("second")
+        wait_for_line(second, "standing by")
+        first.send_signal(signal.SIGSTOP)
+        call = opened(sandbox, "a")
+        sandbox.wait_decided(1)
+        sandbox.send(builders.timeout(1, call_id="a"))
+        until(lambda: outcomes(sandbox), "the standby has taken over", 90)
+        sandbox.send(builders.compensation(2, **call))
+        until(lambda: "undone" in outcomes(sandbox)["a"], "the undo is published", 90)
+        first.send_signal(signal.SIGCONT)
+        wait_for_line(first, "standing by")
+        second.terminate()
+        assert second.wait(60) == 0
+        sandbox.send(builders.timeout(1, call_id="b"))
+        until(lambda: "b" in outcomes(sandbox), "the first is active again", 90)
+    assert outcomes(sandbox)["a"] == sorted(outcomes(sandbox)["a"])  # "being undone" comes before "undone"
+
+
+def test_postgresql_takes_every_key_and_record_whatever_the_senders_wrote(sandbox, database):
+    sandbox.send_raw("tool-calls", [(b"\0\0\0\0\1\x0eorder-1", b"{}")])
+    call = opened(sandbox, "a\0", tool="b\0", labels={"c\0": "d\0"})
+    sandbox.wait_decided(2)
+    sandbox.send(builders.result(1, payload=json.dumps({"e\0": ["f\0"]}).encode(), **call))
+    sandbox.wait_decided(3)
+    once(sandbox, "--answers", "--decisions", "--bodies")
+    found = [one for name in ("published-decisions", "outcomes") for part in sandbox.read(name) for one in part]
+    engine = create_engine(database)
+    with engine.connect() as connection:
+        statement = text("SELECT CAST(:key AS text), CAST(:value AS jsonb)")
+        rows = [connection.execute(statement, {"key": r.key.decode(), "value": r.value.decode()}).one() for r in found]
+    engine.dispose()
+    assert [key == value["call_id"] for key, value in rows] == [True] * 4
+    assert (rows[-1][1]["labels"], json.loads(rows[-1][1]["answer"])) == ({"c␀": "d␀"}, {"e\0": ["f\0"]})
+
+
+def test_both_topics_are_filled_under_a_small_limit_that_is_hidden(sandbox, monkeypatch):
+    monkeypatch.setattr(published_topic.PublishedTopic, "_fetch_config", lambda _: {})
+    names = [sandbox.prefix + name for name in ("outcomes", "published-decisions")]
+    for created in sandbox.admin.create_topics(
+        [NewTopic(n, 2, config={"max.message.bytes": 4000}) for n in names]
+    ).values():
+        created.result(60)
+    sandbox.send_all(builders.timeout(1, call_id=os.urandom(100).hex()) for _ in range(60))
+    sandbox.wait_decided(60)
+    options = PublisherOptions(state_directory=sandbox.directory, follow=False, decisions=True)
+    publish(load_settings(topic_prefix=sandbox.prefix), sandbox.bootstrap, options, lambda: False)
+    assert len(records(sandbox)) == sum(map(len, sandbox.read("published-decisions"))) == 60
+
+
+def test_the_checks_cover_both_topics_and_a_retention(sandbox):
+    def run(command):
+        done = run_verb(*command.split(), "--config", str(config), *where(sandbox.cluster, sandbox.prefix))
+        return done.returncode, done.stdout.decode()
+
+    config = sandbox.directory / "retention.toml"
+    config.write_text("")
+    once(sandbox, "--decisions")
+    sandbox.alter("published-decisions", "retention.ms", "3600000")
+    assert run("topics check")[0] == 0
+    sandbox.alter("published-decisions", "cleanup.policy", "compact")
+    config.write_text("outcomes_retention_ms = 2592000000")
+    for command in ("topics check", "doctor"):
+        output = " ".join(run(command)[1].split())
+        assert ("should be compact,delete" in output, "should be delete" in output) == (True, True), output
+    assert "outcomes: 2592000000" in run("topics apply --fix-config")[1]
+    assert run("topics check")[0] == 0

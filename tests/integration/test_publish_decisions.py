@@ -144,7 +144,7 @@ def test_a_kill_a_second_publisher_and_a_new_topic_cause_only_repeats(sandbox):
         until(lambda: (sandbox.directory / "other.decisions").exists(), "both run")
         decide(sandbox, cancellations("b", 20))
         expected = seqs_of_calls(sandbox)
-        until(lambda: sum(r["call_id"][0] == "b" for part in published(sandbox) for r in part) == 40, "both write")
+        until(lambda: sum(r["call_id"][0] == "b" for part in published(sandbox) for r in part) == 20, "one writes")
         assert is_complete()
         other.terminate()
         assert other.wait(60) == 0

@@ -50,7 +50,7 @@ from epochfence.errors import AccessError
 from epochfence.log.kafka.acls_by_role import ROLES, Acl, get_required_acls
 from epochfence.log.kafka.open_transactions import TransactionInspector
 from epochfence.log.kafka.options import sender_config
-from epochfence.log.topics import Role
+from epochfence.log.topics import PUBLISHED_TOPICS, Role
 from epochfence.operations.archiving.cluster import ClusterArchiver
 from epochfence.operations.publishing.publisher import PublisherOptions, publish
 from epochfence.protocol.events import Compensation, Result
@@ -431,13 +431,15 @@ def lines(broker: SecureBroker) -> Iterator[tuple[Role, Acl, Callable[[Settings]
     yield "gateway", on("results", "WRITE"), client(begin_a_gateway)
     yield "compensator", on("compensations", "WRITE"), client(begin_a_compensator)
     yield from (("agent", right, client(open_a_fence)) for right in each("agent", "WRITE"))
-    yield from (("publisher", right, begin_to_publish) for right in each("publisher", "READ"))
+    yield from (("publisher", right, begin_to_publish) for right in each("publisher", "READ") if not right.prefixed)
     yield "reader", Acl("group", PREFIX + "view.", "READ", prefixed=True), client(share_a_view)
     yield from (
         ("auditor", right, verb("audit", "verify")) for right in each("auditor") if right != on("schemas", "READ")
     )
     yield from (
-        ("operator", right, verb("doctor")) for right in each("operator", "READ", "DESCRIBE", "DESCRIBE_CONFIGS")
+        ("operator", right, verb("doctor"))
+        for right in each("operator", "READ", "DESCRIBE", "DESCRIBE_CONFIGS")
+        if right.name.removeprefix(PREFIX) not in PUBLISHED_TOPICS
     )
     yield "operator", slots("DESCRIBE"), verb("doctor")
     yield "operator", on("timeouts", "WRITE"), verb("resolve", mint())
@@ -465,6 +467,24 @@ def test_without_any_right_something_fails_and_names_it(topics: SecureBroker) ->
 def test_outcomes_need_no_acl_on_published_decisions(topics: SecureBroker) -> None:
     with topics.without("publisher", on("published-decisions", "READ")):
         begin_to_publish(topics.settings("publisher"), decisions=False)
+
+
+def test_the_acls_of_release_0_7_1_publish_and_check_with_warnings(topics: SecureBroker, tmp_path: Path) -> None:
+    added = [
+        Acl("group", PREFIX + "publisher.", "READ", prefixed=True),
+        Acl("transactional id", PREFIX + "publisher.outcomes", "WRITE"),
+        on("outcomes", "DESCRIBE_CONFIGS"),
+    ]
+    with ExitStack() as stack:
+        for right in added:
+            stack.enter_context(topics.without("publisher", right))
+        for operation in ("DESCRIBE", "DESCRIBE_CONFIGS", "ALTER_CONFIGS"):
+            stack.enter_context(topics.without("admin", on("outcomes", operation)))
+        published = topics.verb("publisher", "publish", "--decisions", "--once", "--state", str(tmp_path / "state"))
+        checked = topics.verb("admin", "topics", "check")
+    assert published.returncode == 0, published.stderr
+    assert [right for right in added if str(right).rstrip("*") not in published.stderr] == []
+    assert f"DESCRIBE_CONFIGS: {PREFIX}outcomes" in checked.stderr
 
 
 async def open_a_call(connection: Any) -> None:

@@ -56,6 +56,8 @@ CASES = {
     "a healthy publisher": (publisher("2x20"), []),
     "a short outage of the publisher": (publisher("2x16 90 150 2 2"), []),
     "a stuck publisher": (publisher("0+60x20"), ["PublisherLag"]),
+    "outcomes are behind a gap": (publisher("0x10 1x10", metric="gaps"), ["DecisionsLost"]),
+    "decisions are behind a gap": (publisher("0x10 1x10", metric="decisions_gaps"), ["DecisionsLost"]),
     "the publisher is gone": (publisher("2x5 stale"), ["PublisherAway"]),
     "only decisions are stuck": (
         publisher("2x20") | publisher("0+60x20", metric="decisions_lag_seconds"),

@@ -13,7 +13,7 @@ from collections.abc import Iterable
 from typing import Generic, Protocol, TypeVar
 
 from epochfence.log.gap_watch import GapWatch, update_gap_watch
-from epochfence.protocol.seal import LOG_START, Seal
+from epochfence.protocol.seal import Seal
 from epochfence.wire.codec import SealFields
 
 
@@ -52,13 +52,13 @@ class PartitionProgress(Generic[Record]):
         `is_log_whole` means that nothing is archived, so the first decision must have seq 1.
         """
         self.undelivered.clear()
-        self._seal = Seal(LOG_START if is_log_whole and self.position == 0 else None)
+        self._seal = Seal(at_log_start=is_log_whole and self.position == 0)
         self.gap_watch = None
         self._ends_with_void = False
 
     def add(self, record: Record, seal_fields: SealFields | None) -> None:
         """`seal_fields` is None for an undecodable record. It is delivered, so that its error stops the worker."""
-        if record.offset < self.position or record.offset == 0:
+        if record.offset < self.position:
             # Earlier records only prime the seal. The last of them is a valid decision, which the next must follow.
             self._seal = Seal()
         sealed = [record] if seal_fields is None else self._seal.add(record, seal_fields.seq, seal_fields.checkpoint)

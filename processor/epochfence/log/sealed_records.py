@@ -14,7 +14,7 @@ from epochfence.log.gap_watch import GapWatch, lost_decisions_error, update_gap_
 from epochfence.log.interface import CommittedRecord
 from epochfence.log.kafka.reader import FetchedBatch
 from epochfence.logger import Logger
-from epochfence.protocol.seal import LOG_START, Seal
+from epochfence.protocol.seal import Seal
 from epochfence.wire.codec import OutputDecoder
 from epochfence.wire.errors import DecodeError
 
@@ -59,8 +59,7 @@ class SealFilter:
         partition = record.partition
         seal = self._seals.get(partition)
         if seal is None:
-            is_start_missing = self._read_offsets.get(partition) == 0 and record.offset > 0
-            seal = self._seals[partition] = Seal(LOG_START if is_start_missing else None)
+            seal = self._seals[partition] = Seal(at_log_start=self._read_offsets.get(partition) == 0)
         try:
             seq, checkpoint = self._decoder.peek(record.value)
         except DecodeError:

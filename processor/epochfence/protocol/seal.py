@@ -28,10 +28,6 @@ class SealHead(NamedTuple):
         return f"{_METADATA_PREFIX}{self.seq} {(self.chain or b'').hex()}"
 
 
-LOG_START: Final = SealHead(0, bytes(32))
-"""The head of a reader that begins at offset 0."""
-
-
 def parse_metadata_seq(metadata: str | None) -> int | None:
     """Return the seq from offset metadata written by `SealHead.__str__`, or None."""
     if not metadata or not metadata.startswith(_METADATA_PREFIX):
@@ -44,11 +40,13 @@ class Seal(Generic[Item]):
     """Buffers one partition's decisions, added in offset order, until they are sealed or void.
 
     `Item` is the caller's representation of a decision. `head` is the checkpoint before the first decision. Without it,
-    the first run that ends in a checkpoint is trusted.
+    the first run that ends in a checkpoint is trusted, unless the reader begins `at_log_start` and checkpoints are
+    linked.
     """
 
-    def __init__(self, head: SealHead | None = None) -> None:
+    def __init__(self, head: SealHead | None = None, *, at_log_start: bool = False) -> None:
         self.head = head
+        self._at_log_start = at_log_start
         self.unsealed: list[Item] = []
         self.lost_seq: int | None = None
         """The start of a permanent gap, in or before the newest sealed run. The reader should fail at once."""
@@ -75,6 +73,8 @@ class Seal(Generic[Item]):
         self._last_seq = seq
         if checkpoint is None:
             return []
+        if self.head is None and self._at_log_start and checkpoint.continues is not None:
+            self.head = SealHead(0, bytes(32))
         missing_seq = self._first_skipped_seq
         if self.head is not None and self._first_seq > self.head.seq + 1:
             missing_seq = self.head.seq + 1  # the first gap is before the run

@@ -306,7 +306,7 @@ def test_no_more_than_one_batch_is_in_flight(kafka, max_bytes, batches):
 
 
 def test_batches_fit_the_topic_and_none_follows_one_that_has_failed(kafka):
-    kafka.create(TOPIC, config={"max.message.bytes": "5500"})
+    kafka.create(TOPIC, config={"max.message.bytes": "1900"})
     kafka.cancel("a", "b", "c")
     kafka.before(f"deliver {TOPIC}", None, OUTAGE)
     with pytest.raises(ClusterError):

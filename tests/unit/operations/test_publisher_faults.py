@@ -82,6 +82,7 @@ def test_a_void_run_right_after_the_stored_position_is_not_published(kafka, topi
     ],
 )
 def test_a_failed_write_ends_once_and_the_next_start_makes_up_for_it(kafka, topic, step, code, raised, message):
+    kafka.create(topic, config={"max.message.bytes": "1000000"})
     kafka.cancel("a", "b", "c")
     kafka.before(
         f"{step} {topic}", None, code, KafkaError._PURGE_QUEUE if topic == OUTCOMES and step == "deliver" else None
@@ -107,7 +108,9 @@ def test_a_recovery_that_fails_is_retried_every_two_seconds(kafka, topic, caplog
     kafka.before(f"deliver {topic}", OUTAGE)
     kafka.before("sleep", fail_again, observe)
     kafka.follow(observe, lambda: kafka.cancel("a"), observe)
-    assert seen == [(0, True, [0, 0], 0), (0, False, [2, 0], 0), (2, False, [2, 0], 0), (4, True, [0, 0], 1)]
+    # The outbox is written without another fetch.
+    progress = ([0, 0], 1) if (topic, second) == (OUTCOMES, "fetch decisions") else ([2, 0], 0)
+    assert seen == [(0, True, [0, 0], 0), (0, False, [2, 0], 0), (2, False, *progress), (4, True, [0, 0], 1)]
     assert kafka.keys(topic) == ["a"]
     assert "the second failure" in caplog.text
 

@@ -54,12 +54,11 @@ def test_a_call_that_changes_while_the_standby_waits_for_its_rival_stays_due(kaf
 def test_the_records_of_a_rival_with_other_options_do_not_count(kafka):
     kafka.cancel("a")
     let_a_rival_publish(kafka, with_answers=True)
-    kafka.follow(*take_over(kafka))
-    assert kafka.keys(OUTCOMES) == ["a", "a"]
-    kafka.has_rival = True
     kafka.before("elect", lambda: kafka.advance(2))
     with pytest.raises(UsageError, match="with other options"):
-        kafka.publish(with_answers=True)
+        kafka.publish()
+    kafka.follow(*take_over(kafka))
+    assert kafka.keys(OUTCOMES) == ["a", "a"]
 
 
 @each_topic

@@ -13,7 +13,7 @@ from epochfence.log.kafka.broker_requirements import TRANSACTION_TOPIC
 from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.topic_requirements import TUNING_SETTINGS, TopicRequirements
 from epochfence.log.kafka.topic_setup import TopicDifference, compare_topics
-from epochfence.log.topics import CALL_TOPICS, INPUT_TOPICS, Role, load_topic_specs, topic_name
+from epochfence.log.topics import CALL_TOPICS, INPUT_TOPICS, PUBLISHED_TOPICS, Role, load_topic_specs, topic_name
 from epochfence.operations.diagnostics.findings import Diagnosis, DiagnosisKind, DoctorReport, Severity
 from epochfence.settings import Settings
 from epochfence.system.clock import wall_clock_ms
@@ -45,8 +45,10 @@ def check_cluster(admin: AdminClient, settings: Settings, bootstrap: str, report
         report.add([Diagnosis(Severity.CRITICAL, DiagnosisKind.CONTROLLER, "controller", message)])
     prefix = settings.topic_prefix
     config = reader_config(settings, bootstrap)
-    comparison = compare_topics(admin, config, prefix, requirements=TopicRequirements.from_settings(settings))
-    log_topics = [topic_name(prefix, name) for name in load_topic_specs()]
+    comparison = compare_topics(
+        admin, config, prefix, requirements=TopicRequirements.from_settings(settings), published=True
+    )
+    log_topics = [topic_name(prefix, name) for name in (*load_topic_specs(), *PUBLISHED_TOPICS)]
     for topic in (*log_topics, *_INTERNAL_TOPICS):
         if topic in metadata.topics:
             report.add(_check_replicas(metadata.topics[topic], prefix, _fetch_min_isr(admin, metadata.topics[topic])))
