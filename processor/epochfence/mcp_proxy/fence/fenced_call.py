@@ -35,7 +35,6 @@ from epochfence.mcp_proxy.fence.undo_plan import (
     select_undo,
 )
 from epochfence.mcp_proxy.fence.undo_tool_calls import LocalRequestState, PossibleRefusalError
-from epochfence.mcp_proxy.patterns import matches
 from epochfence.mcp_proxy.transport.messages import RpcMessage, ServerResponse, build_response, get_object, to_line
 from epochfence.mcp_proxy.transport.session import Session
 
@@ -147,7 +146,8 @@ class ProxiedCall(ABC):
             self.encoded_result = None if error is None else error.encode(errors="replace")
             raise NoEffect(self.encoded_result)
         if error is not None:
-            self.request_state.has_final_error = not self._may_still_be_running(self.response, error)
+            may_still_land = server_errors.may_still_take_effect(self.response, self.tool_config, self.arguments)
+            self.request_state.has_final_error = not may_still_land
             self.request_state.may_be_refused = may_be_refusal(self.tool_config, self.response, self.arguments)
             raise PossibleRefusalError if self.request_state.may_be_refused else ToolError
         self._warn_of_undeclared_error(self.response)
@@ -160,14 +160,6 @@ class ProxiedCall(ABC):
                 f"an answer of {self.name} looks like an error, but counts as a success because it has no isError. "
                 f"If it is one, add {server_errors.suggest_failed(response)} to the config's [server] table"
             )
-
-    def _may_still_be_running(self, response: ServerResponse, error: str) -> bool:
-        """Whether the backend may act even after this error, so that an immediate undo is not enough."""
-        is_rpc_error = "error" in response.message
-        # `doubtful` is the user's regex for such errors. If it is too slow to evaluate, assume that it matches.
-        if is_rpc_error or response.is_declared_error or matches(self.tool_config.doubtful, error, if_slow=True):
-            return True
-        return server_errors.is_backend_fault(response, self.arguments)
 
     def stop_waiting_for_server(self) -> None:
         self.request_state.awaits_response = False

@@ -38,6 +38,7 @@ def build_tool_options(server: ServerConfig, tool: ToolConfig) -> dict[str, Any]
         "max_timeout_ms": max_running_ms + max_extension_ms,
         "max_extension_ms": max_extension_ms,
         "settle_ms": int(get_max_effect_delay_s(server, tool) * 1000),
+        "settles_after_answer": bool(tool.settle_s),
         "linger_ms": int(server.linger_s * 1000),
         "in_doubt": tool.in_doubt,
         "allows_resend": tool.resends_key,

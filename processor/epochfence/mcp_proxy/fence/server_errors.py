@@ -92,6 +92,15 @@ def is_backend_fault(response: ServerResponse, arguments: object = None) -> bool
     return reports_doubt(_get_full_error_text(response) or "", arguments)
 
 
+def may_still_take_effect(failure: ServerResponse, tool: ToolConfig, arguments: object) -> bool:
+    """Whether the backend may carry out a request even after this error, flagged or not."""
+    text = _get_full_error_text(failure) or get_answer_text(failure)
+    if "error" in failure.message or failure.is_lost or failure.is_declared_error:
+        return True
+    # `doubtful` is the user's regex for such errors. If it is too slow to evaluate, assume that it matches.
+    return matches(tool.doubtful, get_error_text(failure) or text, if_slow=True) or reports_doubt(text, arguments)
+
+
 def had_no_effect(
     response: ServerResponse, tool: ToolConfig, tool_name: str | None = None, arguments: object = None
 ) -> bool:

@@ -34,6 +34,7 @@ from epochfence.mcp_proxy.fence.server_errors import (
     find_undeclared_error,
     get_answer_text,
     get_error_text,
+    may_still_take_effect,
     suggest_failed,
 )
 from epochfence.mcp_proxy.fence.undo_plan import CallValues, NeedsPersonError, ToolRequest, get_undo_error
@@ -145,6 +146,9 @@ class McpUndoer:
             await self._refuse_to_restore_not_found_text(tool, call)
         response = await self._call_tool(call, request, is_write=True)
         failure = get_undo_error(tool, request, response)
+        flagged = apply_failed(response, tool, request.tool)
+        if failure is not None and may_still_take_effect(flagged, tool, request.arguments):
+            effect.report_doubt()
         verification = undo_plan.build_verification_request(tool, call.values)
         if verification is not None:
             was_restored = undo_plan.is_restored(tool, call.values, await self._call_tool(call, verification))
