@@ -36,7 +36,7 @@ from epochfence.protocol.conventions.requests import needs_key, parse_request
 from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.vocabulary import Action, Reason, Status, Verdict
 from epochfence.stories.progress import ends_call, is_new_undo_request, is_out_of_epochs
-from epochfence.system.bounded_dict import BoundedDict
+from epochfence.system.bounded_dict import EvictionAwareDict
 
 _MAX_AT_RISK_TARGETS = 40_000  # a call has up to four
 _MAX_DUPLICATES_PER_TARGET = 16
@@ -233,14 +233,14 @@ class TargetIndex:
 
     If the undo ran before the tool returned, a late result may cause a second undo. `watch_if_undone_early` then marks
     the target as at risk, `record_if_target_at_risk` lists each new call on it, and the second undo checks that list
-    with `find_duplicates_since`.
+    with `find_duplicates_since`. If the list `may_be_incomplete`, it searches the log too.
     """
 
     def __init__(self) -> None:
         self._call_ids_by_target: dict[Target, set[str]] = {}
         self._targets_by_call_id: dict[str, list[Target]] = {}
         self._schemes_by_scope: dict[str, set[str]] = {}
-        self._at_risk_targets: BoundedDict[Target, list[tuple[int, str]]] = BoundedDict(_MAX_AT_RISK_TARGETS)
+        self._at_risk_targets = EvictionAwareDict[Target, list[tuple[int, str]]](_MAX_AT_RISK_TARGETS)
         """Each with the (opened_ms, call_id) of its newest calls."""
 
     def find_possible_blockers(self, target: Target | None) -> list[str]:
@@ -283,17 +283,25 @@ class TargetIndex:
         duplicates = [] if target is None else self._at_risk_targets.get(target, [])
         return [later_id for opened_ms, later_id in duplicates if opened_ms > since_ms and later_id != call_id]
 
+    def may_be_incomplete(self, target: Target, since_ms: int) -> bool:
+        """Whether a size limit may have dropped a duplicate that opened after `since_ms`."""
+        duplicates = self._at_risk_targets.get(target, [])
+        is_truncated = len(duplicates) == _MAX_DUPLICATES_PER_TARGET and duplicates[0][0] > since_ms
+        return is_truncated or self._at_risk_targets.may_have_evicted(target)
+
     @property
     def expects_late_results(self) -> bool:
         return bool(self._at_risk_targets)
 
     def may_get_late_result(self, target: Target | None) -> bool:
-        """Return whether a call with this target was undone before its tool returned."""
-        return target in self._at_risk_targets
+        """Return whether a call with this target may have been undone before its tool returned."""
+        return target in self._at_risk_targets or self._at_risk_targets.may_have_evicted(target)
 
     def watch_if_undone_early(self, call: UnfinishedCall) -> None:
         """If the call was undone before its tool returned, start recording its duplicates."""
-        if call.undo_decision is None or call.last_result_at_ms is not None:
+        # A result may also come from another attempt or from a lookup, while the first attempt still runs.
+        has_one_source = not (call.tool.idempotent or call.tool.finishes or call.tool.lookup)
+        if call.undo_decision is None or (call.last_result_at_ms is not None and has_one_source):
             return
         if is_undo(call.call_id):  # a rollback opened it only to undo another call, so it ran no tool
             return
@@ -307,6 +315,6 @@ class TargetIndex:
     def record_if_target_at_risk(self, call: UnfinishedCall, arguments: bytes | None, opened_ms: int) -> None:
         if not self._at_risk_targets or is_undo(call.call_id):
             return
-        for target in filter(self.may_get_late_result, list_targets(call.tool, arguments)):
+        for target in filter(self._at_risk_targets.__contains__, list_targets(call.tool, arguments)):
             duplicates = sorted([*self._at_risk_targets[target], (opened_ms, call.call_id)])
             self._at_risk_targets[target] = duplicates[-_MAX_DUPLICATES_PER_TARGET:]

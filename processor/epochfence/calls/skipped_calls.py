@@ -1,4 +1,4 @@
-"""Search for duplicate calls in the old part of the log, which this process skipped when it started.
+"""Search for duplicate calls in the old part of the log, which this process skipped when it started, or has forgotten.
 
 Call A reserves seat 12, times out and is undone. Call B reserves it again. After a restart, A's late result triggers
 another undo, which would cancel B's seat: both have the same *target* (by default, tool and arguments). The new process

@@ -54,12 +54,14 @@ async def test_the_log_is_asked_about_a_holder_after_ten_thousand_other_successe
     assert fleet.cluster.decisions("a")[-1].decision.is_question == is_asked
 
 
-@pytest.mark.parametrize(("others", "is_awaited"), [(39_999, True), (40_000, False)])
+@pytest.mark.parametrize(("others", "is_searched"), [(39_999, False), (40_000, True)])
 @scenario
-async def test_late_answers_are_awaited_for_ten_thousand_calls_with_four_targets(fleet, others, is_awaited):
+async def test_the_log_is_searched_after_ten_thousand_hung_calls_with_four_targets(fleet, others, is_searched):
     replica = await fleet.replica()
     await fleet.crash_in_call("a")
     await asyncio.sleep(60)
     unfinished = replica.calls._services.open_calls
     unfinished.targets._at_risk_targets.update({("other", b"%d" % number): [] for number in range(others)})
-    assert (unfinished.targets.may_get_late_result(compute_target(replica.tool, b"a")), fleet.seats) == (is_awaited, [])
+    target = compute_target(replica.tool, b"a")
+    assert unfinished.targets.may_get_late_result(target)
+    assert (unfinished.targets.may_be_incomplete(target, 0), fleet.seats) == (is_searched, [])

@@ -21,7 +21,7 @@ from epochfence.clients.outcomes import Committed
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import OutcomeReported
 from epochfence.protocol.conventions.request_metadata import RequestView
-from epochfence.system.bounded_dict import BoundedDict
+from epochfence.system.bounded_dict import BoundedDict, BoundedSuspects
 
 _MAX_TRACKED = 10_000
 
@@ -31,12 +31,12 @@ class StepOutcomes:
 
     def __init__(self) -> None:
         self._waiters_by_step: Counter[str] = Counter()
-        self._interrupted_steps: dict[str, None] = BoundedDict(_MAX_TRACKED)
+        self._interrupted_steps = BoundedSuspects[str](_MAX_TRACKED)
         """Steps in which a wait raised. Never cleared: a later success may not replace what the caller saved then."""
         self._returned: dict[tuple[str, str], Mapping[str, Any]] = BoundedDict(_MAX_TRACKED)
         """Request metadata of returned successes, by (conversation, call_id)."""
         self._application_checks_for_lost_calls = False
-        self.cancelled_model_calls: dict[str, None] = BoundedDict(_MAX_TRACKED)
+        self.cancelled_model_calls = BoundedSuspects[str](_MAX_TRACKED)
         """Hashed ids of cancelled framework calls. `overridden_results` checks if they were saved as "Stopped"."""
 
     async def wait(self, runtime: CallRuntime, started: Started) -> CallResult:
@@ -49,7 +49,7 @@ class StepOutcomes:
         try:
             call_result = await runtime.wait(started)
         except BaseException:
-            self._interrupted_steps[step] = None
+            self._interrupted_steps.add(step)
             raise
         finally:
             self._waiters_by_step[step] -= 1
@@ -65,11 +65,11 @@ class StepOutcomes:
         if not enclosing_calls:
             return await runtime.wait(started)
         outermost_call_hash = enclosing_calls[0].site_id
-        self.cancelled_model_calls.pop(outermost_call_hash, None)
+        self.cancelled_model_calls.discard(outermost_call_hash)
         try:
             return await runtime.wait(started)
         except CancelledError:
-            self.cancelled_model_calls[outermost_call_hash] = None
+            self.cancelled_model_calls.add(outermost_call_hash)
             raise
 
     def has_waiting_caller(self, entry: RequestView) -> bool:

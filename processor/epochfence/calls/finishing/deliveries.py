@@ -21,7 +21,10 @@ from epochfence.calls.finishing.delivery_ledger import DeliveryEvent, DeliveryLe
 from epochfence.calls.finishing.outcome_watcher import DELIVERY_RETENTION_S, OutcomeWatcher, TrackedOutcome
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.round_trip import cancel_and_wait
+from epochfence.logger import Logger
 from epochfence.protocol.conventions.proxy_entries import DeliveryView
+
+log = Logger()
 
 _READ_WINDOW = 1_000
 """Replicas read only this many recent entries."""
@@ -124,6 +127,10 @@ class DeliveryTracker:
         for newer_count, call in enumerate(reversed(list(self.undelivered.values()))):
             if newer_count >= _MAX_UNDELIVERED or call.age_s > DELIVERY_RETENTION_S:
                 self.undelivered.pop(call.call_id, None)
+                if call.age_s <= DELIVERY_RETENTION_S:
+                    log.warning(
+                        "too many calls are undelivered: a retry of this one would run again", call_id=call.call_id
+                    )
             elif not call.is_loaded:  # the watcher has not read it yet
                 await self.watcher.read_outcome(call)
                 self.watcher.watch(call)

@@ -4,7 +4,7 @@
 triggers another undo, which would cancel the new booking. An operator has to decide instead.
 
 Seat 12 is the *target* of both calls. Later calls on it are looked for in memory, in the old part of the log that this
-replica skipped at startup, and in a list in the log where calls register themselves by target.
+replica skipped at startup or has forgotten, and in a list in the log where calls register themselves by target.
 """
 
 from collections.abc import Awaitable, Callable
@@ -75,7 +75,8 @@ class LaterCallFinder:
     async def _find_in_skipped_log_and_memory(self, call: UnfinishedCall, target: Target, since_ms: int) -> list[str]:
         # A late result can reopen a call that ended before this replica started. Later calls may then be skipped too.
         was_reopened = was_closed_before_undo(call) or call.late_result_after_close is not None
-        may_be_skipped = was_reopened and self._log_reader.has_skipped and since_ms < self.first_caught_up_ms
-        skipped = await self._skipped_calls.find_duplicates(target, since_ms) if may_be_skipped else []
+        may_be_skipped = self._log_reader.has_skipped and since_ms < self.first_caught_up_ms
+        must_search = was_reopened and (may_be_skipped or self._open_calls.targets.may_be_incomplete(target, since_ms))
+        skipped = await self._skipped_calls.find_duplicates(target, since_ms) if must_search else []
         other_skipped = [call_id for call_id in skipped if call_id != call.call_id]
         return self._open_calls.targets.find_duplicates_since(call.call_id, target, since_ms) + other_skipped
