@@ -6,7 +6,7 @@ from collections import defaultdict
 
 import httpx
 
-from tests.support.black_box.hardships import ACCEPTED, LATE_UNDOS, SMALL_CACHES
+from tests.support.black_box.hardships import ACCEPTED, LATE_UNDOS, OUTAGE, OUTAGE_S, SMALL_CACHES
 from tests.support.black_box.plan import SETTLE_S, TIMEOUT_S
 from tests.support.replicas.machines import outside
 
@@ -102,7 +102,8 @@ class Backend:
     async def undo(self, row, selector, before, lands_by_s):
         """Write the old row back, or without one delete the records that have the items of `selector`."""
         chance = self._chance
-        if chance.random() < self._plan.fault_rate / 5:
+        is_down = OUTAGE in self._plan.hardships and asyncio.get_running_loop().time() < OUTAGE_S
+        if is_down or chance.random() < self._plan.fault_rate / 5:
             raise httpx.ConnectError("Connection refused")
         if LATE_UNDOS in self._plan.hardships and chance.random() < 0.35:
             delay_s = (lands_by_s - asyncio.get_running_loop().time()) * chance.choice([1, 1, chance.random()])

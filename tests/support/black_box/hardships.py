@@ -18,14 +18,18 @@ ACCEPTED = "accepted"
 """A success is answered before its effect, as with a 202."""
 SMALL_CACHES = "small-caches"
 """Every BoundedDict holds one to three entries, and many calls hang."""
-HARDSHIPS = (LATE_UNDOS, LATE_LEASES, LATE_LOG, ACCEPTED, SMALL_CACHES)
-_DRAWN = (LATE_UNDOS, LATE_LEASES, ACCEPTED, SMALL_CACHES)
+OUTAGE = "outage"
+"""Undos fail for OUTAGE_S, and meanwhile an operator resolves the escalated calls in bulk."""
+OUTAGE_S = 100
+SUPERSEDED = "superseded"
+"""A run goes on after a newer one has taken its conversation."""
+HARDSHIPS = (LATE_UNDOS, LATE_LEASES, LATE_LOG, ACCEPTED, SMALL_CACHES, OUTAGE, SUPERSEDED)
 
 
 def draw_hardships(seed):
     chance = random.Random(f"hardships {seed}")
-    likelihood = chance.choice([0, 0.4])
-    return {hardship for hardship in _DRAWN if chance.random() < likelihood}
+    likelihood = chance.choice([0, 0.3])
+    return {hardship for hardship in HARDSHIPS if chance.random() < likelihood} - {LATE_LOG}
 
 
 def limit_caches(plan):

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from itertools import product
 from typing import NamedTuple
 
-from tests.support.black_box.hardships import SMALL_CACHES, draw_hardships
+from tests.support.black_box.hardships import OUTAGE, SMALL_CACHES, draw_hardships
 
 TIMEOUT_S = 6
 SETTLE_S = 3
@@ -127,6 +127,9 @@ class Plan:
         """Whether an undo without `before` deletes by the call's arguments, and so hits the effect of an equal call."""
         if self.hardships and not self.is_calm and chance.random() < 0.7:
             self._follow_undos_closely()
+        if OUTAGE in self.hardships and not self.is_calm:
+            for name in "pq":  # their calls are escalated one after the other
+                self.conversations[name] = [Turn("step", chance.uniform(0, 40), chance.randrange(2), [self._job(0)])]
 
     def _follow_undos_closely(self):
         """Let equal calls come just after an undo."""
@@ -137,8 +140,9 @@ class Plan:
         first.kind = "step"
         first.duplicate_after_s = None
         first.asks_again = True
-        if SMALL_CACHES in self.hardships and chance.random() < 0.7:
+        if SMALL_CACHES in self.hardships and not self.tools[0].key:
             self.tools[0] = self.tools[0]._replace(in_doubt="undo", undo=True, resource=None)
+            self.fault_rate = 0.7
             self.is_parallel = True
             first.jobs = list(dict.fromkeys([*first.jobs, self._job(0), self._job(0)]))
             first.thinks_s = 15

@@ -12,8 +12,9 @@ from functools import partial
 from epochfence.agents import Fence, NotDone
 from epochfence.calls import UnknownConversationError
 from epochfence.clients.attention import with_all_clear
+from tests.support.black_box import bystanders
 from tests.support.black_box.backend import Backend
-from tests.support.black_box.hardships import ACCEPTED, LateCluster, limit_caches
+from tests.support.black_box.hardships import ACCEPTED, OUTAGE, SUPERSEDED, LateCluster, limit_caches
 from tests.support.black_box.history import DONE, History
 from tests.support.black_box.judge import Judge
 from tests.support.black_box.plan import Plan, Turn
@@ -94,10 +95,15 @@ class Scenario:
                     self._tasks.append(asyncio.create_task(self._operate()))
                 await asyncio.sleep(0.1)
                 async with asyncio.timeout(_PATIENCE_S):
-                    await asyncio.gather(*map(self._converse, self._histories))
+                    work = list(map(self._converse, self._histories))
+                    if OUTAGE in self.plan.hardships:
+                        work.append(bystanders.resolve_in_bulk(self.plan.seed, self.cluster, self.on_call))
+                    await asyncio.gather(*work)
                     for _ in range(2):
                         await asyncio.sleep(_REST_S)
                         await asyncio.gather(*(self._catch_up(history, 0) for history in self._histories))
+                    if SUPERSEDED in self.plan.hardships:
+                        await self._on_replica(0, self._go_on_superseded)
                 for history in self._histories:
                     history.held -= self._undone_by_id
                 alerts = await self._escalated_calls()
@@ -198,6 +204,12 @@ class Scenario:
             if turn.asks_again and turn.duplicate_after_s is None and may_repeat:
                 await asyncio.sleep(turn.thinks_s)
                 await self._take_turn(history, f"{number}r", Turn("step", 0, 1 - turn.replica, may_repeat), turn)
+
+    async def _go_on_superseded(self, replica):
+        older = await bystanders.begin_exclusive_run("a", "older", replica)
+        if await outside(self._on_replica(1, partial(bystanders.begin_exclusive_run, "a", "newer"))):
+            self.plan.jobs.append(job := self.plan.jobs[0])
+            await bystanders.go_on(older, len(self.plan.jobs) - 1, job.tool)
 
     async def _take_turn(self, history, step, turn, earlier=None):
         """Returns the jobs that the model may ask for again. It asks without reading the news."""
