@@ -49,6 +49,16 @@ def test_a_changed_call_is_read_as_it_was_written():
     assert ledgers.changed_calls("step/1", "pay").parse(entry.to_fields()) == entry
 
 
+def test_an_undo_in_doubt_is_read_as_it_was_written():
+    assert ledgers.undos_in_doubt("pay").parse({"call": "a", "incarnation": 7}) == ledgers.UndoInDoubt("a", 7)
+
+
+def test_only_a_settling_lease_has_a_new_field():
+    earlier = {"key": "k", "done": 1, "doubt_until_ms": 0}
+    assert not ledgers.UndoLeaseEntry.from_fields(earlier).is_settling
+    assert ledgers.UndoLeaseEntry("k", 1, is_settling=True).to_fields() == earlier | {"settling": True}
+
+
 def test_a_request_of_another_tool_is_not_top_level():
     requests = [{}, {"path": [], "direct": True}, {"path": [], "direct": False}, {"outer": "trip"}]
     assert [RequestView(fields).is_top_level for fields in requests] == [True, True, False, False]
