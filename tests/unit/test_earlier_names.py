@@ -33,7 +33,7 @@ NAMES: dict[str, set[str]] = {}
 for _module, _names in (line.split(": ", 1) for line in lines_of("names_of_*.txt")):
     NAMES.setdefault(_module, set()).update(_names.split())
 
-SIGNATURES = lines_of("signatures_of_*.txt")
+SIGNATURES = lines_of("signatures.txt")
 """`NAME(PARAMETERS)` for functions, classes and methods, `NAME` for attributes. `=` is a default, and the parameters
 after `*` are given by name."""
 

@@ -56,22 +56,21 @@ def signatures(name: str, value: object) -> Iterator[str]:
             yield f"{name}.{member}"
 
 
+def write_list(file_name: str, lines: set[str]) -> None:
+    (FOLDER / file_name).write_text("".join(f"{line}\n" for line in sorted(lines)), "utf-8")
+
+
 def main() -> None:
-    """Write the three lists."""
+    """Write the modules and names of this version, and add its signatures to those of earlier releases."""
     public = {module: sorted(names.split()) for module, names in PUBLIC_API.items() if module != IN_ANOTHER_ENVIRONMENT}
-    lists = {
-        "modules": modules(public),
-        "names": [f"{module}: {' '.join(names)}" for module, names in public.items()],
-        "signatures": [
-            line
-            for module, names in public.items()
-            for name in names
-            for line in signatures(f"{module}.{name}", getattr(import_module(module), name))
-        ],
-    }
     version = epochfence.__version__.removesuffix(".dev0").replace(".", "_")
-    for kind, lines in lists.items():
-        (FOLDER / f"{kind}_of_{version}.txt").write_text("".join(f"{line}\n" for line in sorted(lines)), "utf-8")
+    write_list(f"modules_of_{version}.txt", modules(public))
+    write_list(f"names_of_{version}.txt", {f"{module}: {' '.join(names)}" for module, names in public.items()})
+    released = set((FOLDER / "signatures.txt").read_text("utf-8").splitlines())
+    for module, names in public.items():
+        for name in names:
+            released.update(signatures(f"{module}.{name}", getattr(import_module(module), name)))
+    write_list("signatures.txt", released)
 
 
 if __name__ == "__main__":
