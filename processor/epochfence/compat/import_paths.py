@@ -1,8 +1,9 @@
 """Import hooks that keep the module paths and names of earlier releases working.
 
 Importing a moved module, such as `epochfence.clock`, returns a proxy for its new location, `epochfence.system.clock`. A
-module with renamed attributes gets a `__getattr__` for the old names, so its source needs no aliases. Both emit a
-DeprecationWarning, but the old names are never removed.
+module with renamed attributes gets a `__getattr__` for the old names, so its source needs no aliases. The old names
+are never removed. Those that 0.6.0 had deprecated emit a DeprecationWarning. Later ones do not, because pickles store
+them, and a program that runs with `-W error` could no longer load its data.
 """
 
 import sys
@@ -15,7 +16,7 @@ from operator import attrgetter
 from types import CodeType, ModuleType
 from typing import Any, cast
 
-MOVED = {
+_DEPRECATED_PATHS = {
     # Names of release 0.1.0.
     "audit.answers": "audit.verification.inputs",
     "audit.beginning": "audit.verification.verifier",
@@ -247,6 +248,8 @@ MOVED = {
     "operations.alarms": "operations.watch",
     "operations.processors_group": "operations.consumer_group_lag",
     "operations.receivers": "operations.watch_receivers",
+}
+MOVED = _DEPRECATED_PATHS | {
     # Names of release 0.6.0.
     "audit.call_rules": "audit.verification.call_rules",
     "audit.stories": "audit.summaries",
@@ -472,6 +475,9 @@ RENAMED_IN_PLACE = {
 Compiled modules define their aliases in their own source, because other compiled modules load them without a finder.
 """
 
+_RENAMED_WITHOUT_WARNING = ("clients.function_runner", "mcp_proxy.transport.messages", "stories.states")
+"""The modules of `RENAMED_IN_PLACE` with names that were current in 0.6.0."""
+
 SPLIT_OFF = {
     "agents.scope.call_sites": {
         "Function": "agents.scope.accessors",
@@ -571,7 +577,7 @@ class _MovedModuleFinder:
         return module
 
     def exec_module(self, module: ModuleType) -> None:
-        new_path = MOVED.get(module.__name__.removeprefix(_PACKAGE_PREFIX))
+        new_path = _DEPRECATED_PATHS.get(module.__name__.removeprefix(_PACKAGE_PREFIX))
         if new_path is not None:
             warnings.warn(
                 f"{module.__name__} has moved to {_PACKAGE_PREFIX}{new_path}", DeprecationWarning, stacklevel=2
@@ -624,7 +630,8 @@ def _get_renamed_attribute(module: ModuleType, name: str) -> object:
         return [*(attribute for attribute in vars(module) if not attribute.startswith("_")), *renamed, *split_off]
     if name not in renamed:
         raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
-    warnings.warn(f"{module.__name__}.{name} is now called {renamed[name]}", DeprecationWarning, stacklevel=2)
+    if path not in _RENAMED_WITHOUT_WARNING:
+        warnings.warn(f"{module.__name__}.{name} is now called {renamed[name]}", DeprecationWarning, stacklevel=2)
     return getattr(module, renamed[name])
 
 

@@ -27,7 +27,7 @@ bJSJjA1oYXNfYXJndW1lbnRzlImMDmxvc3RfYXJndW1lbnRzlIl1hpRiLg==
 """
 
 
-@pytest.mark.filterwarnings("ignore:.*has moved to:DeprecationWarning")
+@pytest.mark.filterwarnings("error")
 def test_a_field_missing_from_an_older_pickle_gets_its_default():
     summary = pickle.loads(base64.b64decode(PICKLED_BY_0_6_0))
     assert summary.undo_failed_at_ms is None
