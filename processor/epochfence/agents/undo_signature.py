@@ -5,6 +5,7 @@ find none and return normally, so the booking would wrongly count as undone. For
 
     def cancel(seat: int)      rejected; only a warning if its bytecode suggests that it works anyway
     def cancel(order: Order)   the same, but accepted if it reads an Undo field, such as `order.uuid`
+    def cancel(job: Job)       a warning if it only passes `job` on, and the tool neither takes nor returns a Job
     def cancel(undo: dict)     a warning, unless it reads an Undo field
     def cancel(seat)           a warning, unless it reads an Undo field or ignores `seat`
     def cancel(booking)        accepted
@@ -12,8 +13,9 @@ find none and return normally, so the booking would wrongly count as undone. For
 
 import dis
 import inspect
+import sys
 import typing
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import fields
 from functools import partial
@@ -53,7 +55,8 @@ def check_callback(tool: FencedTool, option: str, callback: Callable[..., Any] |
         if _reads_undo_field(function) and not may_read_tool_argument:
             return
         is_named_like_undo = name in _UNDO_PARAMETER_NAMES and not is_named_like_argument
-        may_work = is_named_like_undo or _may_accept_undo(callback, function, name)
+        may_forward_undo = not is_named_like_argument and _may_forward_undo(tool, function, parameter, annotation)
+        may_work = is_named_like_undo or may_forward_undo or _may_accept_undo(callback, function, name)
     elif is_named_like_argument and not _reads_undo_field(function) and _may_use_parameter(function, name):
         may_work = True
     else:
@@ -66,13 +69,13 @@ def check_callback(tool: FencedTool, option: str, callback: Callable[..., Any] |
 
 
 def warn_if_undo_returned_function(tool: FencedTool, result: object) -> None:
-    """Warn of `undo=lambda undo: release`, but not of `lambda undo: handlers.pop(undo.uuid)`, which makes a call."""
-    if not callable(result) or not isinstance(tool.undo, FunctionType) or tool.undo.__code__.co_name != "<lambda>":
-        return
-    if not any("CALL" in instruction.opname for instruction in dis.get_instructions(tool.undo)):
+    """Warn of `undo=lambda undo: release`, which counts as done without releasing anything."""
+    is_lambda = isinstance(tool.undo, FunctionType) and tool.undo.__name__ == "<lambda>"
+    if is_lambda and (inspect.isroutine(result) or isinstance(result, partial)):
         tool.warn_once(
-            "its undo= returned a function without calling it, so the call counts as undone but its effect remains",
-            what_to_do="write undo=FUNCTION or undo=lambda undo: FUNCTION(undo.uuid), and remove the effect by hand",
+            "its undo= returned a function without calling it. If that function is the undo, the effect remains",
+            what_to_do="write undo=FUNCTION or undo=lambda undo: FUNCTION(undo.uuid), and remove the effect by hand. "
+            "If the undo is correct, write it with `def` to end this warning",
         )
 
 
@@ -125,6 +128,24 @@ def _rules_out_undo(annotation: Any) -> bool:
     return not issubclass(Undo, origin) and not issubclass(origin, Undo)
 
 
+def _may_forward_undo(tool: FencedTool, function: FunctionType, parameter: inspect.Parameter, annotation: Any) -> bool:
+    """Whether the callback only passes on a record whose type the tool does not use. Its annotation may be inexact."""
+    tool_annotations = [each.annotation for each in tool.signature.parameters.values()]
+    if parameter.annotation in (*tool_annotations, tool.signature.return_annotation) or not _is_record(annotation):
+        return False
+    code = function.__code__
+    return not any(name == parameter.name and field in code.co_names for name, field in _iter_variable_reads(code))
+
+
+def _is_record(annotation: Any) -> bool:
+    origin = typing.get_origin(annotation) or annotation
+    if origin in (typing.Union, UnionType):
+        return any(map(_is_record, typing.get_args(annotation)))
+    if not isinstance(origin, type) or typing.is_typeddict(origin):
+        return False
+    return origin in (dict, Mapping) or origin.__module__.partition(".")[0] not in sys.stdlib_module_names
+
+
 def _may_accept_undo(callback: object, function: FunctionType, name: str) -> bool:
     """Whether a decorator could convert the argument, it is unused, or the callback or a helper reads Undo fields."""
     if hasattr(function, "__wrapped__") or not _may_use_parameter(function, name):
@@ -137,6 +158,7 @@ def _may_accept_undo(callback: object, function: FunctionType, name: str) -> boo
     for cell in function.__closure__ or ():
         with suppress(ValueError):  # the variable is assigned later
             referenced.append(cell.cell_contents)
+    referenced += [inspect.getattr_static(client, method, None) for client in referenced for method in names]
     return any(_reads_undo_field(reference) for reference in (function, *referenced) if type(reference) is FunctionType)
 
 

@@ -96,7 +96,11 @@ def test_a_faulty_undo_is_logged_with_a_fix(undo, fix, caplog):
 
 def test_an_undo_may_return_the_handler_that_it_removed(caplog):
     handlers = {"key": release}
-    run_undo(lambda undo: handlers.pop(undo.key))
+
+    def unsubscribe(undo):
+        return handlers.pop(undo.key)
+
+    run_undo(unsubscribe)
     assert not caplog.text
 
 

@@ -12,6 +12,7 @@ from unittest.mock import Mock
 import pytest
 
 from epochfence.agents import Fence, NotDone, Undo, fenced
+from epochfence.clients import CompensationRun
 from epochfence.errors import UsageError
 from epochfence.testing import MemoryCluster, run
 
@@ -94,6 +95,24 @@ def test_a_function_that_takes_an_undo_passes_in_silence(function, caplog):
     assert not caplog.text
 
 
+def test_a_record_that_the_tool_returns_or_whose_own_field_is_read_is_refused():
+    def rent() -> Theatre: ...
+
+    def leave(place: Theatre):
+        seats.discard(place.number)
+
+    for undo, tool in ((annotated_as(Theatre), rent), (leave, book)):
+        with pytest.raises(UsageError, match="gets an Undo"):
+            fenced(undo=undo)(tool)
+
+
+theatre = Theatre()
+
+
+def forward_to_client(seat: int):
+    theatre.read(seat)
+
+
 def ignore(seat: int):
     seats.clear()
 
@@ -103,6 +122,8 @@ def ignore(seat: int):
     [
         lambda seat: release(int(seat)),
         ignore,
+        forward_to_client,
+        *map(annotated_as, (CompensationRun, Theatre | None, dict[str, Any])),
         Theatre().delegate,
         wraps(release)(lambda *given: release(**given[0].args)),
     ],
