@@ -308,6 +308,28 @@ def test_a_partial_copy_does_not_replace_the_archive(path, tmp_path, lost, why):
         assert log.archive(tmp_path / "archive", 5).segments == [tmp_path / "archive" / "000004"]
 
 
+def test_erasure_keeps_its_original_if_another_host_ignores_the_lock(path, tmp_path, monkeypatch):
+    folder = tmp_path / "archive"
+
+    def verify_and_be_overtaken(source):
+        proof = prove(source)
+        other = segments.SegmentWriter(FileSource(path), folder)
+        other._remove_leftovers()
+        other._temp_path.mkdir()
+        return proof
+
+    with FastLog(path, 100) as log:
+        archive_more(log, folder, "first")
+        with monkeypatch.context() as patch:
+            patch.setattr(segments, "prove", verify_and_be_overtaken)
+            with pytest.raises(UsageError, match="cannot write"):
+                log.archive(folder, 5, without_bodies=True)
+        (folder / ".unfinished" / "manifest.json").touch()  # as 0.7 leaves it
+        log.archive(folder, 5)
+    assert list(folder.iterdir()) == [folder / "000001"]
+    assert_verified(whole(path))
+
+
 def test_the_archive_of_a_copied_log_is_refused(path, tmp_path):
     with FastLog(path, 100):
         pass

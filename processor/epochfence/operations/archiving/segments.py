@@ -7,8 +7,9 @@ prefer, before deleting the original. A crash therefore never leaves a gap in th
 
 import os
 import shutil
+import uuid
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import zip_longest
 from pathlib import Path
@@ -76,7 +77,7 @@ def concurrent_run_error(directory: Path) -> UsageError:
 def read_checkpoints(log: LogSource, partition: int, start: int, end: int) -> Iterator[tuple[int, Checkpoint]]:
     """Yield (next offset, checkpoint) for the end of each processor transaction in a range of `decisions`."""
     decoder = OutputDecoder(log.lookup)
-    for record in read_checkpointed_records(log, partition, Bounds(start, end)):
+    for record in read_checkpointed_records(log, partition, Bounds(start, end)).read_or_raise(partition):
         try:
             checkpoint = decoder.peek(record.value).checkpoint
         except DecodeError:
@@ -95,6 +96,8 @@ class SegmentWriter:
         self._log, self.directory = log, directory.absolute()
         self._decisions_topic = log.facts.decisions_topic
         self._start_over = start_over
+        # Unique, because a network file system may not share the directory's lock between hosts.
+        self._temp_path = self.directory / TEMP_NAME / uuid.uuid4().hex
         self.last_segment: Path | None = None  # as validated or written. The volume may be unmounted at any time
         self._next_offsets: dict[int, int] = {}  # where the next segment must begin in `decisions`
 
@@ -128,17 +131,27 @@ class SegmentWriter:
                     yield
                 finally:
                     # If the disk filled up, a partial segment would keep it full.
-                    shutil.rmtree(self.directory / TEMP_NAME, ignore_errors=True)
+                    self._remove_temp_path()
             finally:
                 os.close(descriptor)
         except OSError as error:
             raise UsageError(f"cannot write {error.filename or self.directory}: {error.strerror}") from None
 
+    def _remove_temp_path(self) -> None:
+        with suppress(OSError):
+            if self._temp_path.exists():
+                shutil.rmtree(self._temp_path, ignore_errors=True)
+            self._temp_path.parent.rmdir()
+
     def _remove_leftovers(self) -> None:
         """Delete the partial and superseded segments. Their records are in the log or in a replacement."""
-        for path in (self.directory / TEMP_NAME, *list_superseded_segments(self.directory)):
-            if path.exists():
-                shutil.rmtree(path)
+        for path in list(self._temp_path.parent.glob("*")):
+            # Move it first: if its writer still runs, it must not turn a half-deleted export into a segment.
+            self._temp_path.mkdir()
+            path.rename(self._temp_path / path.name)
+            shutil.rmtree(self._temp_path)
+        for path in list_superseded_segments(self.directory):
+            shutil.rmtree(path)
 
     def write_next(
         self, max_offsets: Mapping[int, int], extents: Mapping[int, Extent], progress: ProgressCallback
@@ -174,15 +187,15 @@ class SegmentWriter:
         def on_progress(partition: int, topic: str, count: int) -> None:
             progress(f"segment {name}, partition {partition}: {count:,} of {topic}")
 
-        temp_path = self.directory / TEMP_NAME
-        export(log, temp_path, RequestedRange(to_offset=max(read_end_offsets(log).values())), on_progress)
+        export(log, self._temp_path, RequestedRange(to_offset=max(read_end_offsets(log).values())), on_progress)
         progress(f"segment {name}: verifying")
-        contradiction = prove(ExportSource(temp_path)).contradiction
+        contradiction = prove(ExportSource(self._temp_path)).contradiction
         if contradiction is not None:
             raise LogError(f"the old records failed verification and were not archived: {contradiction}")
 
     def _rename_export(self, name: str) -> Path:
-        path = (self.directory / TEMP_NAME).rename(self.directory / name)
+        path = self._temp_path.rename(self.directory / name)
+        self._remove_temp_path()
         sync_to_disk(self.directory)
         return path
 
