@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlencode
+from urllib.parse import quote
 
 from epochfence.log.kafka.oauth_tokens import get_token_cache
 
@@ -160,10 +160,11 @@ def _fetch_oidc_token(oauth: Mapping[str, str], context: ssl.SSLContext) -> str:
         form["assertion"] = Path(oauth["assertion.file"]).read_text("utf-8").strip()
     else:  # the standard library cannot sign an assertion
         raise _unsupported_error(f"{_OAUTH}assertion.private.key.*")
-    if oauth.get("scope"):
-        form["scope"] = oauth["scope"]
+    if scope := oauth.get("scope"):
+        form["scope"] = quote(scope, safe="") if "assertion" in form else scope  # librdkafka escapes it only there
+    data = "&".join(map("=".join, form.items()))
     try:
-        with urlopen(request, urlencode(form).encode(), _TOKEN_TIMEOUT_S, context=context) as response:
+        with urlopen(request, data.encode(), _TOKEN_TIMEOUT_S, context=context) as response:
             body = json.loads(response.read(_MAX_RESPONSE_BYTES))
         return str(body["access_token" if "access_token" in body else "id_token"])
     except (OSError, HTTPException, ValueError, KeyError, TypeError) as error:
