@@ -20,6 +20,7 @@ from epochfence.wire.schemas import INPUT_TOPICS, load_schema
 from tests.support.logs.builders import Log, call, result
 from tests.support.markdown import blocks, section
 from tests.support.processes.faust_worker import FaustWorker
+from tests.support.processes.verbs import run_verb
 from tests.support.servers.cluster import Cluster
 from tests.support.servers.fenced import Fenced
 from tests.support.servers.sandbox import Sandbox
@@ -151,10 +152,31 @@ def test_an_agent_that_is_exactly_once_answers_dispatches(fenced: Fenced, tmp_pa
     assert {each.committed_outcome for each in committed} == {Outcome.SUCCESS}
 
 
-def test_the_reader_of_the_manual_prints_a_decision(sandbox, tmp_path):
-    (program,) = blocks(section(PAGE.read_text(), "Faust"), "python")
+def save_reader_of_the_manual(index, sandbox, directory):
+    program = blocks(section(PAGE.read_text(), "Faust"), "python")[index]
     program = program.replace("localhost:9092", sandbox.bootstrap).replace('"epochfence.', f'"{sandbox.prefix}')
-    (tmp_path / "reader.py").write_text(program)
+    (directory / "reader.py").write_text(program)
+
+
+def test_the_plain_view_of_the_manual_prints_and_commits_published_decisions(sandbox, tmp_path):
+    save_reader_of_the_manual(0, sandbox, tmp_path)
+    sandbox.processor().start()
+    where = "--bootstrap-servers", sandbox.bootstrap, "--prefix", sandbox.prefix, "--state", str(tmp_path / "state")
+    call_ids = [sandbox.call_id_in(0, name) for name in ("first", "second")]
+    for count, call_id in enumerate(call_ids, 1):
+        sandbox.send(result(1, call_id=call_id))
+        until(lambda count=count: len(sandbox.read("decisions")[0]) == count, "it is decided", 90)
+        assert run_verb("publish", "--decisions", "--once", *where).returncode == 0
+    last = sandbox.read("published-decisions")[0][-1]
+    place = TopicPartition(f"{sandbox.prefix}published-decisions", 0)
+    config = {"bootstrap.servers": sandbox.bootstrap, "group.id": f"{place.topic}.audit"}
+    with FaustWorker(sandbox, "reader", tmp_path) as worker, closing(Consumer(config)) as group:
+        until(lambda: all(f"{call_id} REJECT" in worker.said() for call_id in call_ids), "both are printed", 90)
+        until(lambda: group.committed([place], 30)[0].offset > last.offset, "both are committed", 90)
+
+
+def test_the_reader_of_the_manual_prints_a_decision(sandbox, tmp_path):
+    save_reader_of_the_manual(1, sandbox, tmp_path)
     sandbox.send_raw("decisions", [(b"k", value_of(committed_of("order-7")))])
     with FaustWorker(sandbox, "reader", tmp_path) as worker:
         until(lambda: "order-7 COMMIT" in worker.said(), "the decision is printed", 90)
