@@ -5,6 +5,8 @@ existing cluster). Tests are skipped if a prerequisite is missing, or fail if `E
 """
 
 import os
+import subprocess
+import sys
 import uuid
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -26,6 +28,12 @@ NO_SKIPS_VARIABLE = "EPOCHFENCE_REQUIRE_ALL_RINGS"
 START_TIMEOUT_S = 120.0
 SHORT_LIVED_JVM_OPTIONS = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"
 """A test broker runs for only minutes, so the C2 JIT compiler would cost more time than it saves."""
+_REMOVE_AT_END_OF_INPUT = """
+import sys
+sys.stdin.read()
+from testcontainers.core.docker_client import DockerClient
+DockerClient().client.api.remove_container(sys.argv[1], force=True, v=True)
+"""
 
 
 @dataclass(frozen=True)
@@ -102,30 +110,47 @@ def run_container_broker() -> Iterator[Cluster]:
             broker.with_env(name, value)
         broker.with_env("KAFKA_JVM_PERFORMANCE_OPTS", SHORT_LIVED_JVM_OPTIONS)
         broker.with_env("KAFKA_LOG4J_ROOT_LOGLEVEL", "WARN")  # INFO has many lines for each new partition
-        with _without_reaper():
-            broker.start()
+        _start_container(broker)
     except (engine_error, OSError) as error:
         reason = str(error).splitlines()[0]
         skip_or_fail(
             f"cannot start {image}: {reason}. Start Docker, or set {CLUSTER_KIND_VARIABLE}=local to run Kafka on Java"
         )
     try:
-        wait_until_ready(f"127.0.0.1:{port}", START_TIMEOUT_S, lambda: _raise_if_exited(broker))
-        yield Cluster(f"127.0.0.1:{port}", "container")
+        with _remove_if_killed(broker.get_wrapped_container().id):
+            wait_until_ready(f"127.0.0.1:{port}", START_TIMEOUT_S, lambda: _raise_if_exited(broker))
+            yield Cluster(f"127.0.0.1:{port}", "container")
     finally:
         broker.stop()
 
 
-@contextmanager
-def _without_reaper() -> Iterator[None]:
-    """Switch off testcontainers' reaper, which needs another image. This module removes its container itself."""
+def _start_container(container: Any) -> None:
+    """Start it with testcontainers' reaper, Ryuk, if possible. Ryuk needs another image and the engine's socket."""
     config: Any = import_module("testcontainers.core.config").testcontainers_config
-    was_disabled = config.ryuk_disabled
-    config.ryuk_disabled = was_disabled or "TESTCONTAINERS_RYUK_DISABLED" not in os.environ
     try:
-        yield
-    finally:
-        config.ryuk_disabled = was_disabled
+        container.start()
+    except Exception:  # Ryuk's failures share no class. Any other failure happens again below
+        if config.ryuk_disabled:
+            raise
+        config.ryuk_disabled = True
+        try:
+            container.start()
+        finally:
+            config.ryuk_disabled = False
+
+
+@contextmanager
+def _remove_if_killed(container_id: str) -> Iterator[None]:
+    """Cover for a missing Ryuk: a detached process removes the container if this one's death closes its pipe."""
+    command = [sys.executable, "-P", "-c", _REMOVE_AT_END_OF_INPUT, container_id]
+    quiet = subprocess.DEVNULL
+    with subprocess.Popen(
+        command, stdin=subprocess.PIPE, stdout=quiet, stderr=quiet, start_new_session=True
+    ) as remover:
+        try:
+            yield
+        finally:
+            remover.kill()
 
 
 def _raise_if_exited(broker: Any) -> None:

@@ -10,14 +10,9 @@ from testcontainers.core.container import DockerContainer
 from epochfence.testing.brokers import run_container_broker
 
 
-@pytest.mark.parametrize(("told", "reaper"), [(None, False), ("false", True)])
-def test_only_its_own_container_does_without_the_reaper(
-    monkeypatch: pytest.MonkeyPatch, told: str | None, reaper: bool
-) -> None:
-    monkeypatch.delenv("TESTCONTAINERS_RYUK_DISABLED", raising=False)
-    if told is not None:
-        monkeypatch.setenv("TESTCONTAINERS_RYUK_DISABLED", told)
-    monkeypatch.setattr(testcontainers_config, "ryuk_disabled", False)
+@pytest.mark.parametrize(("is_disabled", "attempts"), [(False, [True, False]), (True, [False])])
+def test_the_reaper_is_tried_unless_the_user_has_disabled_it(monkeypatch, is_disabled, attempts):
+    monkeypatch.setattr(testcontainers_config, "ryuk_disabled", is_disabled)
     variables, seen = dict(os.environ), []
 
     def start(_self: Any) -> None:
@@ -31,6 +26,6 @@ def test_only_its_own_container_does_without_the_reaper(
     variables.pop("EPOCHFENCE_REQUIRE_ALL_RINGS", None)
     with pytest.raises(pytest.skip.Exception, match="no engine"), run_container_broker():
         pass
-    assert seen == [reaper]
-    assert not testcontainers_config.ryuk_disabled
+    assert seen == attempts
+    assert testcontainers_config.ryuk_disabled == is_disabled
     assert dict(os.environ) == variables
