@@ -15,7 +15,7 @@ from epochfence.agents import Fence, NotDone, fenced, this_call
 from epochfence.calls import PersonNeeded
 from epochfence.clients import Compensator, MemoryJournal, Planner, connect
 from epochfence.clients.confluent import SealedConsumer, consumer_config
-from epochfence.errors import LogError
+from epochfence.errors import LogError, UsageError
 from epochfence.settings import load_settings
 from epochfence.wire.codec import NoLookup, OutputDecoder, encode_body, encode_event, get_frame
 from tests.support.logs import builders
@@ -235,3 +235,29 @@ def test_an_idle_group_passes_markers_and_aborted_records_but_no_unsealed_decisi
         write(values[5:])
         assert [committed.decision.call_id for committed in decisions.poll(60)] == ["2a", "2b"]
         assert committed_after_reading_to(13) == 13
+
+
+def test_a_plain_config_commits_only_on_request(cluster, prefix, tmp_path):
+    archive = MemoryArchive()
+    archive.say(builders.call(call_id="a"), builders.call(call_id="b"))
+    place = TopicPartition(prefix + "decisions", 0)
+    create_topic(Sandbox(cluster, prefix, tmp_path).admin, place.topic)
+    brokers = {"bootstrap.servers": cluster.bootstrap_servers}
+    producer = Producer(brokers | {"transactional.id": prefix})
+    producer.init_transactions(60)
+    producer.begin_transaction()
+    for record in archive.topics[DECISIONS]:
+        producer.produce(place.topic, record.value)
+    producer.commit_transaction(60)
+    config, settings = brokers | {"group.id": prefix}, load_settings(topic_prefix=prefix, log="file:unrelated")
+    with SealedConsumer(config, settings) as decisions:  # auto commit would commit as it closes
+        assert len(decisions.poll(60)) == 2
+    with SealedConsumer(config, settings) as decisions, closing(Consumer(config)) as group:
+        assert len(decisions.poll(60)) == 2
+        producer.begin_transaction()
+        producer.send_offsets_to_transaction(decisions.offsets(), decisions.consumer_group_metadata(), 60)
+        producer.commit_transaction(60)
+        assert group.committed([place], 60)[0].offset == 2
+    for name, value in ("enable.auto.commit", "true"), ("isolation.level", "read_uncommitted"), ("group.id", ""):
+        with pytest.raises(UsageError, match=name):
+            SealedConsumer(config | {name: value}, settings)

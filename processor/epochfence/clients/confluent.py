@@ -13,7 +13,7 @@ import time
 import uuid
 from collections.abc import Collection, Mapping
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any, NoReturn, Self
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 from confluent_kafka.serialization import Deserializer, SerializationContext, SerializationError, Serializer
@@ -26,7 +26,7 @@ from epochfence.clients.misuse import (
     warn_of_unit,
 )
 from epochfence.clients.option_rules import check_options
-from epochfence.errors import LogError
+from epochfence.errors import LogError, UsageError
 from epochfence.log.committed_decision import CommittedDecision, decode_committed
 from epochfence.log.discovery import find_cluster
 from epochfence.log.gap_watch import lost_decisions_error
@@ -55,6 +55,7 @@ from epochfence.wire.routing import key_of, partition_for_key
 from epochfence.wire.schemas import EVENT_SCHEMAS, INPUT_TOPICS, TOPIC_BY_EVENT_CLASS
 
 _GAP_POLL_S = 1.0
+_SECURITY_PREFIXES = ("security.", "sasl.", "ssl.", "https.", "enable.ssl.", "enable.sasl.", "oauth_cb")
 _REBALANCE_ERRORS = (
     KafkaError.REBALANCE_IN_PROGRESS,
     KafkaError.ILLEGAL_GENERATION,
@@ -266,17 +267,47 @@ class RecordDeserializer(Deserializer):
         return decoded
 
 
-class SealedConsumer:
-    """Subscribes a `Consumer` to `decisions`, and returns only sealed decisions about calls.
+def _adopt_cluster(settings: Settings, config: Mapping[str, Any]) -> Settings:
+    """Return settings for the config's brokers and credentials, so that schemas come from the same cluster."""
+    security = {name: value for name, value in config.items() if name.startswith(_SECURITY_PREFIXES)}
+    changes: dict[str, Any] = {"kafka": settings.kafka | security}
+    if bootstrap := config.get("bootstrap.servers") or config.get("metadata.broker.list"):
+        changes["kafka"].pop("bootstrap.servers", None)
+        changes |= {"bootstrap_servers": bootstrap, "log": None}
+    return settings.model_copy(update=changes)
 
-    The consumer needs `read_committed` and no auto commit, as in `consumer_config`. Do not poll, seek or subscribe it
-    directly, but close it when you are done. Not thread-safe.
+
+def _complete_config(config: Mapping[str, Any], settings: Settings) -> dict[str, Any]:
+    """Fill in the rest from `consumer_config`. Raises UsageError for a property that would defeat the seal."""
+    if not config.get("group.id"):
+        raise UsageError('the config has no group.id: pass consumer_config("GROUP_ID")')
+    completed = consumer_config(config["group.id"], settings) | dict(config)
+    if str(completed["enable.auto.commit"]).lower() not in ("false", "f", "0"):
+        raise UsageError(
+            "enable.auto.commit would skip decisions that wait for their seal: remove it, and call commit()"
+        )
+    if str(completed["isolation.level"]).lower() != "read_committed":
+        raise UsageError("isolation.level must be read_committed, or aborted decisions would be returned: remove it")
+    return completed
+
+
+class SealedConsumer:
+    """Subscribes to `decisions`, and returns only sealed decisions about calls. Not thread-safe.
+
+    Pass a config with a `group.id`, such as `consumer_config(group_id)`. Auto commit is off, so call `commit`. Raises
+    UsageError if the config asks for auto commit or uncommitted records.
+
+    A `Consumer` is accepted too, but its config cannot be checked: with librdkafka's default of auto commit, it loses
+    decisions. Do not poll, seek or subscribe it directly.
     """
 
-    @explain_arguments('SealedConsumer(Consumer(consumer_config("GROUP_ID"))), which subscribes by itself')
-    def __init__(self, consumer: Consumer, settings: Settings | None = None) -> None:
+    @explain_arguments('SealedConsumer(consumer_config("GROUP_ID")), which subscribes by itself')
+    def __init__(self, consumer: Mapping[str, Any] | Consumer, settings: Settings | None = None) -> None:
         settings = _resolve_settings(settings)
-        require_attribute(consumer, "subscribe", "consumer", "confluent_kafka.Consumer(consumer_config(group_id))")
+        if isinstance(consumer, Mapping):
+            settings = _adopt_cluster(settings, consumer)
+            consumer = Consumer(_complete_config(consumer, settings))
+        require_attribute(consumer, "subscribe", "consumer", "consumer_config(group_id)")
         self._consumer = consumer
         self._topic = topic_name(settings.topic_prefix, DECISIONS)
         self._decoder = OutputDecoder(_LazySchemaLookup(settings))
@@ -341,8 +372,22 @@ class SealedConsumer:
         def __getattr__(self, name: str) -> NoReturn:
             raise AttributeError(
                 f"{type(self).__name__!r} object has no attribute {name!r}. It subscribes by itself, and has poll(), "
-                "commit() and offsets(). To finish, call close() on the Consumer"
+                "commit(), offsets() and close()"
             )
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Close the consumer and leave its group, without a commit."""
+        self._consumer.close()
+
+    def consumer_group_metadata(self) -> Any:
+        """Return the second argument of `Producer.send_offsets_to_transaction`."""
+        return self._consumer.consumer_group_metadata()
 
     def offsets(self) -> list[TopicPartition]:
         """Return the offsets to commit for everything polled so far, for `Producer.send_offsets_to_transaction`."""

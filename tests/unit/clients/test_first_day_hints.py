@@ -37,7 +37,7 @@ def test_a_filter_that_matches_nothing_warns(verdicts, fix):
         (lambda _: clients.SqlJournal("postgresql://"), AttributeError, "create_engine"),
         (lambda _: clients.FileJournal("no-such-directory/a"), UsageError, "create it first"),
         (lambda _: confluent.Partitioner("order-7"), AttributeError, "partition_of"),
-        (lambda _: confluent.SealedConsumer(Mock()).close(), AttributeError, "on the Consumer"),
+        (lambda _: confluent.SealedConsumer(Mock()).subscribe([]), AttributeError, "subscribes by itself"),
         (lambda _: confluent.EventSerializer("a")({"type": "result", "call_id": "a"}), Exception, "epoch"),
         (lambda _: pickle.loads(pickle.dumps(clients.Unknown("a", ""))).payload, AttributeError, "isinstance"),
     ],

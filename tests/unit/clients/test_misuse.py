@@ -46,7 +46,7 @@ def gateway(connection, tools, **options):
         (lambda log: ToolGateway(log, {}, journal="a.db").run(), AttributeError, "FileJournal"),
         (lambda log: Compensator(log, {}, journal="a.db").run(), AttributeError, "FileJournal"),
         (lambda _: confluent.producer_config(CONFIG), AttributeError, "load_settings"),
-        (lambda _: confluent.SealedConsumer(CONFIG), AttributeError, "consumer_config"),
+        (lambda _: confluent.SealedConsumer("group"), AttributeError, "consumer_config"),
         (lambda _: confluent.EventSerializer()({}, "results"), AttributeError, "SerializationContext"),
         (lambda _: confluent.RecordDeserializer()(object()), AttributeError, "message.value"),
     ],
