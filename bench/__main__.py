@@ -19,7 +19,7 @@ from bench.calls import catch_up, file_log, fleet, mcp_latency, release_comparis
 from bench.calls.durable import compare
 from bench.harness import earlier_release, java_program, machine, report, stage
 from bench.harness.workload import HUGE, LARGE, SMALL
-from bench.processor import latency, publishing, rebalance, release, scale, throughput
+from bench.processor import latency, publishing, rebalance, release, scale, standby_cost, throughput
 from bench.turns import counts
 from bench.turns import latency as turn_latency
 from epochfence.engine.hot_path import is_compiled
@@ -51,7 +51,8 @@ SECTIONS = {
     "huge": Section(partial(throughput.section, HUGE), 1),
     "scale": Section(scale.section, 1),
     "publish": Section(publishing.section, 1),
-    "rebalance": Section(rebalance.section, 3),
+    "rebalance": Section(rebalance.section, 5),
+    "standby": Section(standby_cost.section, 5),
     "fleet": Section(fleet.section, 3),
     "counts": Section(counts.section, 1),
 }
@@ -61,9 +62,10 @@ SECTIONS = {
 def prepare(sections: list[str]) -> None:
     """Build what the sections would build at their first run, into build/."""
     stage.broker_jars()
-    if {"small", "framing", "large", "latency", "rebalance"} & set(sections):
+    if {"small", "framing", "large", "latency", "rebalance", "standby"} & set(sections):
         java_program.command([])
-    if {"latency", "small", "framing", "release", "start", "call", "rollback", "mcp", "rebalance"} & set(sections):
+    with_release = {"latency", "small", "framing", "release", "start", "call", "rollback", "mcp"}
+    if {*with_release, "rebalance", "standby"} & set(sections):
         earlier_release.compiled_package()
     if "durable" in sections:
         compare.python_of_peers()

@@ -1,5 +1,6 @@
 """The regression guard: a short run whose ratios to the pass-through are held against those of bench/expected.json.
-Events with Confluent's framing are compared with those in the default framing instead.
+Events with Confluent's framing are compared with those in the default framing instead, and the stall of a failover
+to a standby with that on a tenth of the table.
 
 It compares ratios of one run and the bytes of a closed call, never times. They are much the same on another machine,
 but with large bodies they depend on its speed of SHA-256. Rates and latencies feel every other program, so on a busy
@@ -28,7 +29,7 @@ from bench.harness.contestants import ours, pass_through, with_registry
 from bench.harness.processes import ROOT, running
 from bench.harness.stage import Stage, broker, new_stage
 from bench.harness.workload import HUGE, LARGE, REGISTERED, SMALL
-from bench.processor import latency
+from bench.processor import latency, rebalance
 from bench.processor.throughput import Run, measure
 from bench.turns import counts
 
@@ -36,6 +37,7 @@ EXPECTED = ROOT / "bench" / "expected.json"
 _EVENTS = {SMALL: 300_000, LARGE: 80_000, HUGE: 20_000}
 _CLOSED_CALLS = 500_000
 _FENCED_CALLS = 200
+_HANDOVERS = 5
 _ATTEMPTS = 3
 _LATENCY_S = 4.0
 _WARM_UP_S = 8.0
@@ -56,6 +58,7 @@ TOLERANCES = {
     "rate": Tolerance(None, 0.65),
     "framing": Tolerance(None, 0.9),
     "latency": Tolerance(1.75, None),
+    "stall": Tolerance(1.5, None),
     "memory": Tolerance(1.15, None),
     "function": Tolerance(1.15, None),
     "round": Tolerance(1.0, None),
@@ -84,6 +87,7 @@ def attempts(bootstrap: str, directory: Path, *, few: bool = False) -> Iterator[
                 found |= _framing_ratios(registered, mine, directory)
         if few or machine.was_quiet(busy):
             found |= _latency_ratios(bootstrap, directory, share)
+            found |= _stall_ratios(bootstrap, directory, share)
         else:
             found = {name: value for name, value in found.items() if "rate" not in name.split()}
         ratios = ", ".join(f"{name} {value:.2f}" for name, value in found.items())
@@ -130,6 +134,18 @@ def _latency_ratios(bootstrap: str, directory: Path, share: float) -> Ratios:
     return {"latency p50": middles[1] / middles[0], "latency fenced call": call / middles[0]}
 
 
+def _stall_ratios(bootstrap: str, directory: Path, share: float) -> Ratios:
+    """The stall of a handover to a standby, by SIGTERM or a join, with many closed calls and with a tenth of them."""
+    rows = list(made_table.rows(int(share * _CLOSED_CALLS), closed=True, body_bytes=SMALL.body_bytes))
+    medians = []
+    for table in (rows, rows[: len(rows) // 10]):
+        case = rebalance.Case(rebalance.STANDBY, len(table))
+        program = rebalance.prepare(case, table, bootstrap, directory)
+        stalls = rebalance.measure(case, program, directory, max(1, int(share * _HANDOVERS)))
+        medians.append(max(statistics.median(stalls[event]) for event in (rebalance.SIGTERM, rebalance.JOIN)))
+    return {"stall growth": medians[0] / medians[1]}
+
+
 def worse(expected: Ratios, found: Ratios) -> dict[str, str]:
     """A line for each ratio that is worse than its tolerance; a ratio that was not expected says nothing."""
     lines = {}
@@ -165,7 +181,8 @@ def _expected() -> Ratios:
 def _write(tried: list[Ratios]) -> None:
     names = sorted(set.intersection(*map(set, tried)))
     medians = {name: round(statistics.median(found[name] for found in tried), 2) for name in names}
-    medians.pop("framing rate", None)  # it is a requirement, not a baseline
+    for requirement in ("framing rate", "stall growth"):  # not baselines
+        medians.pop(requirement, None)
     EXPECTED.write_text(json.dumps(_expected() | medians, indent=2, sort_keys=True) + "\n")
 
 

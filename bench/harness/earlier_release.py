@@ -11,8 +11,8 @@ from pathlib import Path
 
 from bench.harness.processes import ROOT
 
-RELEASE = "0.6.0"
-COMMIT = "d7918b0"
+RELEASE = "0.7.1"
+COMMIT = "8356b535"
 
 
 def unpack(commit: str, folder: Path, *paths: str) -> Path:

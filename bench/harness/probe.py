@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
 
-from confluent_kafka import Consumer, Producer, TopicPartition
+from confluent_kafka import Consumer, Message, Producer, TopicPartition
 
 from bench.harness.backlog import WrongRunError
 from bench.harness.stage import Stage
@@ -23,6 +23,7 @@ from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import NoLookup, OutputDecoder, encode_event
 
 _ASK_EVERY_S = 0.05
+_READ_S = 0.01
 _LAST_ANSWERS_S = 60.0
 
 
@@ -32,6 +33,7 @@ class Probe:
     def __init__(self, stage: Stage, call_ids: Mapping[int, str]) -> None:
         self._stage = stage
         self._call_ids = call_ids
+        self._keys = {call_id.encode() for call_id in call_ids.values()}
         self._decoder = OutputDecoder(NoLookup())
         self._answered_at_s = dict.fromkeys(call_ids, 0.0)
         self._longest_s = dict.fromkeys(call_ids, 0.0)
@@ -65,8 +67,13 @@ class Probe:
         self._asked += 1
 
     def _read(self, consumer: Consumer) -> None:
-        for message in consumer.consume(10_000, _ASK_EVERY_S):
-            if message.error() is None and message.key():  # the decision that seals a made table has no key
+        until_s = time.monotonic() + _ASK_EVERY_S
+        while time.monotonic() < until_s:
+            self._note(consumer.consume(10_000, _READ_S))
+
+    def _note(self, messages: list[Message]) -> None:
+        for message in messages:
+            if message.error() is None and message.key() in self._keys:
                 number, now_s = message.partition() or 0, time.monotonic()
                 self._answers[number].append(self._decoder.decode_decision(message.value()))
                 self._longest_s[number] = max(self._longest_s[number], now_s - self._answered_at_s[number])

@@ -120,9 +120,9 @@ def test_a_failover_with_a_lost_table_or_a_lost_or_repeated_answer_does_not_coun
 
 def test_a_join_of_kafka_streams_has_no_figure() -> None:
     stalls = {"SIGTERM": [1.0], "`kill -9`": [11.0], "join": [2.0], "kept partitions": [0.5]}
-    text = rebalance.render({"epochfence": stalls, "Kafka Streams, no standby": stalls})
-    assert "| epochfence | 1.0 | 11 | 2.0 | 0.50 |" in text
-    assert "| Kafka Streams, no standby | 1.0 | 11 | – | 0.50 |" in text
+    text = rebalance.render(dict.fromkeys(rebalance.CASES[:2], stalls))
+    assert "| standbys | 1,000,000 | 1.00 | 2.00 | 11.00 | 0.50 |" in text
+    assert "| Kafka Streams with a standby | 1,000,000 | 1.00 | – | 11.00 | 0.50 |" in text
 
 
 def test_the_fenced_calls_are_decided_as_they_tell_and_no_request_is_refused() -> None:
