@@ -4,7 +4,7 @@ from typing import Annotated, Any
 
 import typer
 
-from epochfence.cli._parser_errors import explain_unknown_command
+from epochfence.cli._parser_errors import describe_unknown_command
 
 
 def register(app: typer.Typer) -> None:
@@ -22,6 +22,6 @@ def print_help(
             break
         command = current.command.get_command(current, name)
         if command is None:
-            current.fail(explain_unknown_command(name, current))
+            current.fail(describe_unknown_command(name, current))
         current = typer.Context(command, parent=current, info_name=name)
     typer.echo(current.get_help())

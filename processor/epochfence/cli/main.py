@@ -23,10 +23,9 @@ from typer.main import get_group
 
 from epochfence.cli._location_hints import explain_location
 from epochfence.cli._options import COMPLETION_VARIABLE, ConfigFile, LogFile
-from epochfence.cli._parser_errors import report_parser_errors
+from epochfence.cli._parser_errors import CheckedCommand, describe_unknown_command, report_parser_errors
 from epochfence.cli._shared_options import HELP_OPTIONS, move_shared_options
 from epochfence.cli._streams import ReaderLeftError, flush_output, install_streams
-from epochfence.cli._typed_words import ExplainingCommand
 from epochfence.errors import EpochfenceError, SettingsError, UsageError, get_missing
 from epochfence.text.input import CONFIG_VARIABLE, expand_home
 from epochfence.text.printable import printable
@@ -166,7 +165,7 @@ def _prepare_commands(sub_app: typer.Typer) -> None:
     for command in sub_app.registered_commands:
         assert command.callback is not None
         command.callback = _add_common_options(command.callback)
-        command.cls = ExplainingCommand
+        command.cls = CheckedCommand
         command.help = unwrap_paragraphs(inspect.getdoc(command.callback) or "")
     for group in sub_app.registered_groups:
         assert group.typer_instance is not None
@@ -230,6 +229,11 @@ class _LazyGroup(TyperGroup):
     def invoke(self, ctx: Any) -> Any:
         with report_parser_errors(ctx):
             return super().invoke(ctx)
+
+    def resolve_command(self, ctx: Any, args: list[str]) -> Any:
+        if args[0] not in GROUP_BY_COMMAND and not ctx.resilient_parsing:  # Typer suggests only imported subcommands
+            ctx.fail(describe_unknown_command(args[0], ctx))
+        return super().resolve_command(ctx, args)
 
     def get_command(self, ctx: Any, cmd_name: str) -> Any:
         if cmd_name not in GROUP_BY_COMMAND:

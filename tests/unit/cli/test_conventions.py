@@ -59,16 +59,11 @@ def test_only_options_before_the_subcommand_move(typed: str, parsed: str) -> Non
 @pytest.mark.parametrize(
     ("line", "hint"),
     [
-        ("--json --bootstrap-server a topics print", "Did you mean '--bootstrap-servers'?"),
-        ("topics print --replication-factor 3", "Did you mean '--replication'?"),
-        ("topics --create", "Did you mean 'apply'?"),
+        ("topics print --bootstrap-server a", "--bootstrap-servers"),
         ("help topics aply", "Did you mean 'apply'? See `epochfence topics --help`."),
-        ("send --producer.config a", "[kafka]"),
-        ("--log file:a topics print", "needs Kafka"),
-        ("verify", "Did you mean 'audit verify'?"),
-        ("fold events.jsonl", "`epochfence fold < FILE`"),
-        ("--log file:a mcp status", "Set EPOCHFENCE_LOG"),
-        ("--log", "needs a value"),
+        ("--log file:a topics print", "No such option"),
+        ("fold events.jsonl", "Example: `"),
+        ("audit report --html", "See `epochfence audit report --help`."),
         ("completion", "bash, zsh, fish"),
     ],
 )

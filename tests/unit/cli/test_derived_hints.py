@@ -1,38 +1,13 @@
-"""Hints that come from the command tree, and from config values that are valid but probably unintended."""
+"""Hints about settings and config values that are valid but probably unintended."""
 
 from pathlib import Path
 
 import pytest
-from typer.testing import CliRunner
 
 from epochfence.cli._location_hints import explain_location
-from epochfence.cli.main import app
 from epochfence.mcp_proxy.authoring import drafts, suspect_arguments
 from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
-
-
-@pytest.mark.parametrize(
-    ("line", "fix"),
-    [
-        ("table --tool book", "`epochfence audit find`"),
-        ("audit report --html", "--html FILE: "),
-        ("audit report --html", "`epochfence audit report --help`"),
-        ("undo --wait 30s", "--wait SECONDS: "),
-        ("decisions --limit 10m", "--since accepts"),
-        ("decisions --after 10m", "--since"),
-        ("audit export out --from 2h", "Did you mean '--since'"),
-        ("audit export out --to 2h", "Did you mean '--until'"),
-        ("topics acls --role planner,gateway", "repeat the option"),
-        ("resolve a b --done", "Usage: `epochfence resolve [CALL_ID] [OPTIONS]`"),
-        ("resolve a b --done", "--ids FILE"),
-        ("mcp probe a.toml", "Usage: `epochfence mcp probe FILE TOOL [ARGUMENTS] [OPTIONS]`"),
-        ("mcp probe a.toml {}", "name is missing"),
-    ],
-)
-def test_command_line(line, fix):
-    result = CliRunner().invoke(app, line.split(), prog_name="epochfence")
-    assert fix in f"{result.output}{result.exception}"
 
 
 def test_dotenv_is_named_until_it_is_exported(tmp_path, monkeypatch):

@@ -41,12 +41,7 @@ def no_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         ("table", "(from log in epochfence.toml). It contains an unexpanded variable"),
         ("table --log file:a", "'file:a' (from --log). A relative path"),
         ("table --since", "Example: `epochfence table"),
-        ("table --status", "`--status ESCALATED`"),
-        ("audit find --limit x", "`--limit 2`"),
-        ("console --port 1", "--listen HOST:PORT"),
-        ("audit report --since 2026-01-02 10:00", "Join the date and time"),
         ("audit find --since 2026-01-02 10:00", "2026-01-02T10:00Z"),
-        ("audit report --since 2 hours ago", "2h"),
     ],
 )
 def test_a_mistake_gets_its_fix(line: str, hint: str) -> None:

@@ -15,6 +15,7 @@ MISTAKES_BY_FORM = {
     ],
     "--ignore list_files --ignore": ["probe a.toml set {} --ignore a b"],
     "--apply takes no value": ["probe a.toml set {} --apply true"],
+    "name is missing": ["probe a.toml {}"],
     "Leave it out to see all": ["status desk"],
     "mcp FILE OPTIONS": ["--observe a.toml", "--listen=127.0.0.1:0 a.toml"],
     "mcp URL OPTIONS": ["serve --observe http://127.0.0.1:0/mcp"],

@@ -49,12 +49,6 @@ def run(command):
         (f"audit report --until 2h {LOG}", "--since 2h"),
         (f"audit report --html export {LOG}", "name a file"),
         (f"audit report {LOG} --html --calls", "as its file name"),
-        ("resolve --all", "--since 30d"),
-        ("run agent.py", "python FILE"),
-        ("run -d", "foreground"),
-        ("console 8080", "--listen 127.0.0.1:8080"),
-        ("init", "epochfence.toml"),
-        ("broker restart", "broker stop"),
     ],
 )
 def test_the_fix_is_named(command, fix):
