@@ -43,27 +43,7 @@ else:
         "decorator": "CallIdentity FencedTool Undo fenced is_error_result is_refusal this_call",
         "values.answers": "AnswerNotStoredError",
     }
-    _MODULE_BY_ADAPTER = {
-        "FenceMiddleware": "langchain (also for LangGraph) or epochfence.agents.fastmcp",
-        "FenceCapability": "pydantic_ai",
-        "FencePlugin": "google_adk",
-        "FencedTools": "mcp",
-        "ToolLoop": "loop",
-        "fenced_run": "openai_agents",
-        "fenced_tool": "openai_agents",
-        "take_back_tool": "take_back",
-    }
-    _get_export, __dir__ = make_lazy_exports(__name__, _EXPORTS_BY_MODULE)
-
-    def __getattr__(name: str) -> object:
-        module = f"agents.{_MODULE_BY_ADAPTER[name]}" if name in _MODULE_BY_ADAPTER else None
-        if name in ("MemoryCluster", "MemoryFence", "probe", "probe_blocking", "unfenced"):
-            module = "testing"
-        if module:  # logged, because `from … import` discards an AttributeError
-            from epochfence.clients.misuse import warn_of_argument
-
-            warn_of_argument(f"import {name} from epochfence.{module}")
-        return _get_export(name)
+    __getattr__, __dir__ = make_lazy_exports(__name__, _EXPORTS_BY_MODULE)
 
 
 __all__ = [

@@ -18,7 +18,7 @@ from typing import Any
 from epochfence.agents.attempt_runner import BeforeFailedError
 from epochfence.agents.call_waiter import CallWaiter
 from epochfence.agents.event_loop_bridge import RuntimeBridge
-from epochfence.agents.fence_hints import has_timed_out
+from epochfence.agents.fence_hints import has_timed_out, warn_of_failed_callback
 from epochfence.agents.history.model_messages import (
     NotDone,
     build_aborted_error,
@@ -26,7 +26,6 @@ from epochfence.agents.history.model_messages import (
     build_no_effect_error,
     build_result_lost_error,
 )
-from epochfence.agents.option_hints import warn_of_failed_callback
 from epochfence.agents.tool_errors.restored_errors import deserialize_error
 from epochfence.agents.tool_errors.stored_errors import format_error_for_model, format_refusal
 from epochfence.agents.tool_invocation import ToolInvocation

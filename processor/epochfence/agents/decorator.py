@@ -9,11 +9,10 @@ from typing import Any, TypeVar, cast, overload
 
 from epochfence.agents import framework_tools, tool_copies
 from epochfence.agents.durations import to_seconds, warn_if_wrong_unit
-from epochfence.agents.fence_hints import describe_call_in_undo
+from epochfence.agents.fence_hints import OPTION_EXAMPLES, describe_call_in_undo, format_example
 from epochfence.agents.history.recorded_result import RECORDED_RESULT, RecordedResult
 from epochfence.agents.identity.key_option import KeyOption, suggest_parameters, to_key_function, validate_key_option
 from epochfence.agents.legacy.whole_runs import PENDING_EXECUTION, AnsweredWithError, StartedTwiceError
-from epochfence.agents.option_hints import OPTION_EXAMPLES, format_example
 from epochfence.agents.scope.accessors import this_call
 from epochfence.agents.scope.call_sites import IS_IN_UNDO, CallIdentity, ErrorAnswer, get_current_scope
 from epochfence.agents.tool_options import (
@@ -38,7 +37,6 @@ from epochfence.clients.tool_errors.user_code import register_calling_package
 from epochfence.errors import UsageError, require_type
 from epochfence.logger import Logger
 from epochfence.system.annotations import get_signature, wraps
-from epochfence.system.usage_hints import explain_arguments
 
 __all__ = ["AnsweredWithError", "CallIdentity", "ErrorAnswer", "FencedTool", "StartedTwiceError", "Undo", "fenced"]
 __all__ += ["find_fenced_tool", "is_error_result", "is_refusal", "this_call"]
@@ -89,11 +87,6 @@ def fenced(
 ) -> Callable[[Function], Function]: ...
 
 
-@explain_arguments(
-    "@fenced(undo=FUNCTION, …), with each option by name. undo= compensates a call, lookup= verifies its effect, "
-    "key= deduplicates, max_attempts= limits retries, and times are in seconds",
-    examples=OPTION_EXAMPLES,
-)
 def fenced(
     function: Any = None,
     /,
@@ -172,8 +165,8 @@ def fenced(
     error_matchers = parse_error_matchers(no_effect)
     if not all(accepts_arguments(matcher, 1) for matcher in error_matchers):
         warn_of_argument("a predicate in no_effect= must take one argument. Write no_effect=lambda error: …")
-    if isinstance(cast(object, unlogged), int | None):
-        raise TypeError(f'unlogged is {unlogged}: list the parameters, as in unlogged=["card_number"]')
+    if not isinstance(cast(object, unlogged), Iterable):
+        raise TypeError(f'unlogged is {unlogged!r:.40}: list the parameters, as in unlogged=["card_number"]')
     unlogged_names = frozenset([unlogged] if isinstance(unlogged, str) else unlogged)
     former_names = _parse_former_names(was)
     validate_in_doubt(in_doubt)
@@ -368,14 +361,9 @@ def _validate_tool(tool: FencedTool) -> None:
     if unknown:
         hint = suggest_parameters(tool, "unlogged", sorted(tool.unlogged), min(unknown))
         raise UsageError(f"unlogged names {min(unknown)!r}, but {function.__name__} has no such parameter. {hint}")
-    try:
-        validate_key_option(tool)
-        check_callback(tool, "undo", tool.undo)
-        check_callback(tool, "lookup", tool.lookup)
-    except TypeError as error:
-        if isinstance(cast(object, function), classmethod):  # has no signature
-            error.add_note("Write @classmethod above @fenced.")
-        raise
+    validate_key_option(tool)
+    check_callback(tool, "undo", tool.undo)
+    check_callback(tool, "lookup", tool.lookup)
 
 
 def _wrap_tool(tool: FencedTool) -> Any:

@@ -26,13 +26,11 @@ Example:
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from epochfence.agents.adapter_hints import describe_adapter, warn_if_not_fence
 from epochfence.agents.fence import Fence
 from epochfence.agents.history.model_messages import NotDone
 from epochfence.agents.identity.fastmcp_nesting import ACTIVE_CALL, ActiveCall, find_parent_call
 from epochfence.agents.scope.call_sites import SCOPE_FINDERS
 from epochfence.errors import extra
-from epochfence.system.usage_hints import explain_arguments, explain_attributes
 
 with extra("fastmcp"):
     from fastmcp import Context, __version__
@@ -57,13 +55,10 @@ else:
 SCOPE_FINDERS.append(find_task_call_scope)  # identifies calls in background workers, where no middleware runs
 
 
-@explain_attributes(lambda: describe_adapter("fastmcp"))
 class FenceMiddleware(Middleware):
     """Fences the tools passed to `Fence.open`. Other tools run unfenced."""
 
-    @explain_arguments("middleware=[FenceMiddleware(fence)]")
     def __init__(self, fence: Fence) -> None:
-        warn_if_not_fence("FenceMiddleware", fence)
         self._fence = fence
 
     async def on_call_tool(

@@ -35,7 +35,6 @@ from types import EllipsisType, TracebackType
 from typing import TYPE_CHECKING, Any, Literal, TypeAlias, TypedDict, Unpack, cast
 
 from epochfence.agents import fence_hints, server_shutdown
-from epochfence.agents.adapter_hints import explain_setup_error
 from epochfence.agents.call_errors import is_in_database_transaction
 from epochfence.agents.durations import to_milliseconds, to_seconds, warn_if_wrong_unit
 from epochfence.agents.event_loop_bridge import RuntimeBridge
@@ -85,7 +84,6 @@ from epochfence.system.event_loops import find_running_loop
 from epochfence.system.lazy_types import lazy_type
 from epochfence.system.thread_pool import ThreadPool, close_at_exit, limit_wait_at_exit
 from epochfence.system.threads import run_in_thread
-from epochfence.system.usage_hints import UnsupportedMethod, explain_arguments, explain_attributes, explain_context
 
 if TYPE_CHECKING:
     from epochfence.settings import Settings
@@ -115,7 +113,6 @@ class FenceOptions(TypedDict, total=False):
     show_errors: bool
 
 
-@explain_attributes(fence_hints.describe_usage)
 class Fence(LegacyRunMixin):
     """Runs fenced tools and records their calls in the log. Safe to share between threads and event loops.
 
@@ -139,7 +136,6 @@ class Fence(LegacyRunMixin):
         assert not seats
     """
 
-    @explain_arguments("use `async with Fence.open([tool])`, or `with Fence.start([tool])`", suggest_keywords=False)
     def __init__(
         self, core: RuntimeBridge, agent: str, tools: dict[str, FencedTool], owners: Mapping[str, object]
     ) -> None:
@@ -152,16 +148,10 @@ class Fence(LegacyRunMixin):
         self._runtime_tools = {name: to_runtime_tool(tool, agent) for name, tool in tools.items()}
         self._close: Callable[[], None] | None = None
         self._needs_unclosed_check = False  # set by a `start` without a `with`, which relies on `atexit` to close
-        self._is_used = False  # whether a tool call or a model request has reached the fence
 
     # ---- open and close -----------------------------------------------------------------------------------------
 
     @classmethod
-    @explain_arguments(
-        'Fence.open([tool, …], connection="file:PATH"), or "HOST:PORT" for Kafka. Tool options go in @fenced',
-        redirect=fence_hints.redirect_open_keyword,
-    )
-    @explain_context("use `async with`, or Fence.start()")
     @asynccontextmanager
     async def open(
         cls,
@@ -228,16 +218,11 @@ class Fence(LegacyRunMixin):
                 yield fence
                 # Only after a clean exit: an application that failed may have lost the results that it was given.
                 stack.push_async_callback(fence._record_step_outcomes)
-            except Exception as error:
-                if not fence._is_used:
-                    explain_setup_error(error)
-                raise
             finally:
                 if close_timeout_s is not None:
                     await close_within(close_timeout_s, stack.pop_all(), runtime, fence._monitor)
 
     @classmethod
-    @explain_arguments('Fence.start([tool, …], connection="file:PATH"), with each option by name')
     def start(cls, tools: Iterable[object], **options: Unpack[FenceOptions]) -> "Fence":
         """Open a fence on a background thread, for programs without an event loop. Takes the options of `open`.
 
@@ -265,7 +250,6 @@ class Fence(LegacyRunMixin):
             async with timeout(_RECORD_OUTCOMES_TIMEOUT_S):
                 await self._bridge.step_outcomes.record_deliveries(self._bridge.runtime.log, self._agent_prefix)
 
-    @explain_arguments("fence.close(). To limit its time, pass close_timeout= to Fence.start")
     def close(self) -> None:
         """Close a fence created by `start`. Does nothing in a forked child."""
         close = self._close
@@ -281,27 +265,7 @@ class Fence(LegacyRunMixin):
         if error is not None:
             self._bridge.call_soon(self._bridge.step_outcomes.discard_returned)  # the model may not have seen them
         self.close()
-        if error is not None and not self._is_used:
-            explain_setup_error(error)
 
-    __aenter__ = UnsupportedMethod(
-        "this fence is already open: use `with Fence.start(…)` or `async with Fence.open(…)`. "
-        "For a MemoryFence, use a plain `with` or `async with MemoryFence.open(…)`"
-    )
-
-    @classmethod
-    def __get_pydantic_core_schema__(cls, source: object, handler: Callable[[object], object]) -> object:
-        """Explain Pydantic's error when a framework builds the schema of a function that takes a Fence."""
-        try:
-            return handler(source)
-        except Exception as error:
-            error.add_note(
-                "If this is a parameter of a tool, use the Fence from the enclosing scope. If the function returns "
-                "a tool, pass its result to the agent, as in take_back_tool(fence)."
-            )
-            raise
-
-    @explain_arguments("fence.health()")
     def health(self) -> Health:
         """Report whether calls can start and how much work is pending. Thread-safe, and does no I/O."""
         health = self._monitor.health()
@@ -311,10 +275,6 @@ class Fence(LegacyRunMixin):
 
     # ---- steps and conversations ----------------------------------------------------------------------------------
 
-    @explain_arguments(
-        'fence.step("CONVERSATION", step=1, tool_call_id="ID")', redirect=fence_hints.redirect_step_keyword
-    )
-    @explain_context("use a plain `with`, also in async code")
     def step(
         self,
         scope: str,
@@ -341,8 +301,6 @@ class Fence(LegacyRunMixin):
         deduplicate = repeats == "same"
         return enter_step(self, identity, deduplicate=deduplicate, undo_if_cancelled=on_cancel == "undo")
 
-    @explain_arguments('fence.transaction("NAME", timeout=SECONDS)')
-    @explain_context("use `async with` or `with`, inside the function: it is not a decorator")
     def transaction(
         self, name: str, *, timeout: float | timedelta = 60, covers_reader: bool | None = None
     ) -> TransactionBlock:
@@ -368,7 +326,6 @@ class Fence(LegacyRunMixin):
         self._bridge.require_same_process()
         return TransactionBlock(self, self._bridge, name, timeout_ms, covers_reader)
 
-    @explain_arguments("await fence.undo(CALL_ID)")
     async def undo(self, call_id: str) -> RollbackReport:
         """Undo a call and its nested calls once, whatever their state, and report what was and was not undone.
 
@@ -376,7 +333,6 @@ class Fence(LegacyRunMixin):
         """
         return await self._bridge.run(self._prepare_undo(call_id), "fence.undo")
 
-    @explain_arguments("fence.undo_blocking(CALL_ID)")
     def undo_blocking(self, call_id: str) -> RollbackReport:
         """Blocking version of `undo`."""
         return self._bridge.run_blocking(self._prepare_undo(call_id), "fence.undo_blocking")
@@ -404,9 +360,6 @@ class Fence(LegacyRunMixin):
 
         return check_and_undo
 
-    @explain_arguments(
-        'await fence.rollback("CONVERSATION"), optionally with after=CALL_ID', examples=fence_hints.ARGUMENT_EXAMPLES
-    )
     async def rollback(
         self,
         conversation: str,
@@ -430,9 +383,6 @@ class Fence(LegacyRunMixin):
         rollback = self._prepare_rollback(conversation, after, bookmark, after_turn)
         return await self._bridge.run(rollback, "fence.rollback")
 
-    @explain_arguments(
-        'fence.rollback_blocking("CONVERSATION"), optionally with after=CALL_ID', examples=fence_hints.ARGUMENT_EXAMPLES
-    )
     def rollback_blocking(
         self,
         conversation: str,
@@ -458,12 +408,10 @@ class Fence(LegacyRunMixin):
             raise UsageError("after_turn cannot be combined with after or bookmark. Nothing was undone")
         return self._unless_superseded(partial(runtime.rollback_after_turn, conversation, after_turn, requester_ids))
 
-    @explain_arguments('await fence.calls_of("CONVERSATION")')
     async def calls_of(self, conversation: str) -> list[ListedCall]:
         """Fetch a conversation's unexpired calls, oldest first."""
         return await self._bridge.run(partial(self._fetch_calls, conversation), "fence.calls_of")
 
-    @explain_arguments('fence.calls_of_blocking("CONVERSATION")')
     def calls_of_blocking(self, conversation: str) -> list[ListedCall]:
         """Blocking version of `calls_of`."""
         return self._bridge.run_blocking(partial(self._fetch_calls, conversation), "fence.calls_of_blocking")
@@ -513,7 +461,6 @@ class Fence(LegacyRunMixin):
                 result = await handler()
         except Exception as raised:  # noqa: BLE001 - raised again by get_result_or_raise
             error = raised
-            fence_hints.explain_if_not_handler(handler, error)
         state = call_scope.model_tool_calls[-1]  # in a sub-agent, its parents' tool calls precede this one
         undelivered = find_undelivered_calls(state, result, error)
         rollback_errors = [await fenced_call.roll_back() for fenced_call in undelivered]
@@ -537,7 +484,6 @@ class Fence(LegacyRunMixin):
                 result = handler()
         except Exception as raised:  # noqa: BLE001 - raised again by get_result_or_raise
             error = raised
-            fence_hints.explain_if_not_handler(handler, error)
         state = call_scope.model_tool_calls[-1]
         undelivered = find_undelivered_calls(state, result, error)
         rollback_errors = [fenced_call.roll_back_blocking() for fenced_call in undelivered]
@@ -551,13 +497,8 @@ class Fence(LegacyRunMixin):
 
     def _create_scope(self, call: ModelCall) -> tuple[CallScope, bool]:
         """Return the scope of a model's tool call, and whether it belongs to an exclusive run."""
-        self._is_used = True
-        try:
-            call_scope = create_model_call_scope(self, call)
-            return call_scope, call_scope.exclusive_run is not None
-        except AttributeError as error:
-            error.add_note(fence_hints.MODEL_CALL_HINT)
-            raise
+        call_scope = create_model_call_scope(self, call)
+        return call_scope, call_scope.exclusive_run is not None
 
     async def _enter_exclusive_run(self, call_scope: CallScope) -> None:
         """Enforce the adapters' `exclusive=True` option: only a conversation's newest agent run may start tools.
@@ -580,7 +521,6 @@ class Fence(LegacyRunMixin):
         turn_log = TurnLog(self._bridge.runtime.log, self._agent_prefix, conversation, turn, bookmark=None)
         await turn_log.claim_conversation()
 
-    @explain_arguments('await fence.missed("CONVERSATION")', examples=fence_hints.ARGUMENT_EXAMPLES)
     async def missed(
         self, conversation: str, *, bookmark: str | None = None, is_known: IsKnown = assume_known
     ) -> Missed:
@@ -594,7 +534,6 @@ class Fence(LegacyRunMixin):
         """
         return await self._bridge.run(self._prepare_missed_query(conversation, bookmark, is_known), "the conversation")
 
-    @explain_arguments('fence.missed_blocking("CONVERSATION")', examples=fence_hints.ARGUMENT_EXAMPLES)
     def missed_blocking(
         self, conversation: str, *, bookmark: str | None = None, is_known: IsKnown = assume_known
     ) -> Missed:
@@ -604,12 +543,10 @@ class Fence(LegacyRunMixin):
 
     def _prepare_missed_query(self, conversation: str, bookmark: str | None, is_known: IsKnown) -> Callable[[], Any]:
         fence_hints.warn_if_not_bookmark(bookmark)
-        fence_hints.warn_if_wrong_is_known(is_known)
         reader = self._create_missed_reader()
         return partial(reader.read_for_application, conversation, bookmark, is_known, self._bridge.step_outcomes)
 
     def _create_missed_reader(self) -> missed_reader.MissedCallsReader:
-        self._is_used = True
         tools = self._index_tools_by_log_name()
         return missed_reader.MissedCallsReader(self._bridge.runtime, tools, get_current_scope(), self._agent_prefix)
 
@@ -638,7 +575,6 @@ class Fence(LegacyRunMixin):
         return belongs_to_agent(name_in_log, self._agent_prefix) and name_in_log not in self._index_tools_by_log_name()
 
     def _create_call(self, tool: FencedTool, arguments: dict[str, Any]) -> FencedCall:
-        self._is_used = True
         self._bridge.require_same_process()
         if self._needs_unclosed_check:
             self._needs_unclosed_check = False
@@ -687,11 +623,7 @@ class Fence(LegacyRunMixin):
 
 
 def _bind_arguments(tool: FencedTool, args: tuple[Any, ...], kwargs: dict[str, Any]) -> dict[str, Any]:
-    try:
-        return dict(tool.signature.bind(*args, **kwargs).arguments)
-    except TypeError as error:
-        error.add_note(f"Call it as {tool.function.__name__}({', '.join(tool.signature.parameters)}).")
-        raise
+    return dict(tool.signature.bind(*args, **kwargs).arguments)
 
 
 # ---- setup and teardown helpers --------------------------------------------------------------------------------------

@@ -1,13 +1,13 @@
-"""Explain mistakes in the use of a `Fence`. Hints go to the program's log or to exception notes, never to a model."""
+"""Checks of the arguments of `@fenced` and `Fence`. Their messages are for the developer, never for a model."""
 
 import re
 from contextlib import suppress
 
-from epochfence.agents.adapter_hints import suggest_adapter
 from epochfence.agents.history.model_messages import NotDone
-from epochfence.agents.option_hints import OPTION_EXAMPLES
+from epochfence.agents.tool_options import FencedTool
 from epochfence.calls.rollback.reports import NotUndoneReason, RollbackReport
-from epochfence.clients.misuse import accepts_arguments, warn_of_argument
+from epochfence.clients.misuse import warn_of_argument
+from epochfence.clients.tool_errors.messages import locate_error
 from epochfence.errors import UsageError
 from epochfence.system.annotations import get_signature
 
@@ -16,44 +16,38 @@ _BOOKMARK_HINT = "Pass the .bookmark of a result of fence.missed. To roll back t
 _BOOKMARK_PATTERN = "[0-9a-f]{8}-[^/]+/[0-9]+(/p?[0-9]+)*"  # the same in every release
 
 CONNECTION_HINT = 'connection= chooses the log of calls: write connection="file:PATH", or "HOST:PORT" for Kafka.'
-MODEL_CALL_HINT = (
-    "The first argument must be a ModelCall from epochfence.agents.adapter, as in "
-    "ModelCall(lambda: CallIdentity(conversation, step, tool_call_id), name, tool_call_id, arguments)."
-)
-ARGUMENT_EXAMPLES = {
-    "after": "call.call_id",
-    "bookmark": "missed.bookmark",
-    "is_known": "lambda tool_call_id, name: tool_call_id in answered_ids",
+
+
+OPTION_EXAMPLES = {
+    "undo": "lambda undo: cancel(undo.uuid)",
+    "timeout": "30",
+    "key": '"PARAMETER"',
+    "no_effect": "is_refusal",
+    "idempotent": "True",
+    "settle": "10",
+    "resource": 'lambda args: args["PARAMETER"]',
+    "before": 'lambda args: read(args["PARAMETER"])',
+    "lookup": "lambda undo: find(undo.uuid)",
+    "max_timeout": "300",
+    "refused": 'lambda result: result == "Error: sold out"',
+    "failed": "is_error_result",
+    "allow_resend": "True",
+    "labels": 'lambda args: {"NAME": args["PARAMETER"]}',
+    "unlogged": '["PARAMETER"]',
+    "name": '"NAME"',
+    "was": '"OLD_NAME"',
+    "in_doubt": '"finish"',
+    "max_attempts": "3",
 }
 
 
-def describe_usage() -> str:
-    return (
-        "Call the tools themselves within `with fence.step(…):`, or in a fence.transaction(NAME), which commits when "
-        "its block ends. List calls with fence.calls_of, and undo them with fence.undo or fence.rollback; each has a "
-        "_blocking version. Tools cannot be added to an open fence: list them all when you open it. "
-        "To inject faults in a test, as with delay_next, use MemoryFence from epochfence.testing. "
-        f"An agent takes an adapter: {suggest_adapter()}."
-    )
+def format_example(option: str) -> str:
+    return f"Write {option}={OPTION_EXAMPLES[option]}"
 
 
-def redirect_open_keyword(keyword: str) -> str | None:
-    from epochfence.settings import Settings  # slow to import
-
-    if keyword in OPTION_EXAMPLES:
-        return f"It is an option of each tool, and belongs in @fenced({keyword}=…)"
-    if keyword in ("log", "bootstrap_servers"):
-        return CONNECTION_HINT
-    setting = "topic_prefix" if keyword == "prefix" else keyword
-    if setting in Settings.model_fields:
-        return f"Import load_settings from epochfence.settings, and pass connection=load_settings({setting}=…)"
-    return None
-
-
-def redirect_step_keyword(keyword: str) -> str | None:
-    if keyword.removesuffix("_id") in ("conversation", "session", "thread", "chat"):
-        return 'The conversation is the first argument: write fence.step("CONVERSATION", step=1, tool_call_id="ID")'
-    return None
+def warn_of_failed_callback(tool: FencedTool, option: str, error: BaseException) -> None:
+    """Log where a callback raised, because otherwise only the model may learn of it."""
+    tool.warn_once(f"its {option}= failed", error=type(error).__name__, **locate_error(error))
 
 
 def describe_call_in_undo(tool_name: str) -> str:
@@ -61,11 +55,6 @@ def describe_call_in_undo(tool_name: str) -> str:
         f"{tool_name} is fenced, and an undo must not call it, because each run of an undo must reach the "
         "backend. Move its work into a function without @fenced, and call that from both"
     )
-
-
-def explain_if_not_handler(handler: object, error: Exception) -> None:
-    if not callable(handler):
-        error.add_note("handler must be a function, not its result: pass lambda: tool(**arguments).")
 
 
 def require_call_id(call_id: object) -> None:
@@ -103,11 +92,6 @@ def warn_if_wrong_on_attention(function: object) -> None:
                 get_signature(function).bind(None)
             return
     warn_of_argument("on_attention must be a function of one argument, as in on_attention=lambda story: print(story)")
-
-
-def warn_if_wrong_is_known(function: object) -> None:
-    if not accepts_arguments(function, 2):
-        warn_of_argument(f"is_known must take two arguments. Write is_known={ARGUMENT_EXAMPLES['is_known']}")
 
 
 def warn_if_journal_is_url(journal: object) -> None:

@@ -22,10 +22,10 @@ from epochfence.agents.attempt_runner import AttemptRunner, BeforeFailedError
 from epochfence.agents.call_errors import Caller, CallErrors
 from epochfence.agents.call_waiter import NOT_STARTED_ERRORS, CallWaiter
 from epochfence.agents.event_loop_bridge import RuntimeBridge
+from epochfence.agents.fence_hints import format_example
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone, build_no_effect_error
 from epochfence.agents.identity.call_identity import resolve_identity
 from epochfence.agents.identity.key_text import format_key
-from epochfence.agents.option_hints import format_example
 from epochfence.agents.result_conversion import ResultConverter
 from epochfence.agents.scope.call_sites import ModelCall, get_current_scope
 from epochfence.agents.scope.host_warnings import warn_if_scope_ambiguous

@@ -31,7 +31,6 @@ from typing import Any
 
 from epochfence.agents import Fence, NotDone, restoring
 from epochfence.agents.adapter import current_model_call
-from epochfence.agents.adapter_hints import describe_adapter, warn_if_not_fence
 from epochfence.agents.framework_tools import AdkInterrupt, build_unknown_tool_error
 from epochfence.agents.history.adk_events import drop_rewound, ends_with_final_reply, find_turn, find_unanswered_calls
 from epochfence.agents.history.adk_history import build_history, build_rewind_history
@@ -44,7 +43,6 @@ from epochfence.agents.scope.call_sites import ModelCall
 from epochfence.agents.tool_copies import route_adk_tool
 from epochfence.agents.tool_options import find_fenced_tool
 from epochfence.errors import extra
-from epochfence.system.usage_hints import explain_arguments, explain_attributes
 
 with extra("google-adk"):
     from google.adk import Context, Runner
@@ -56,7 +54,6 @@ with extra("google-adk"):
     from google.adk.tools.base_toolset import BaseToolset
 
 
-@explain_attributes(lambda: describe_adapter("google.adk"))
 class FencePlugin(BasePlugin):
     """Fences the tools passed to `Fence.start` or `Fence.open`. Other tools run unfenced.
 
@@ -68,10 +65,8 @@ class FencePlugin(BasePlugin):
     agent run raise SupersededError once a newer one starts.
     """
 
-    @explain_arguments("plugins=[FencePlugin(fence)], with turn, after and exclusive in RunConfig(custom_metadata=…)")
     def __init__(self, fence: Fence, *, restore: Restore = "calls") -> None:
         super().__init__("epochfence")
-        warn_if_not_fence("FencePlugin", fence)
         self._fence = fence
         self._restore_mode = restoring.checked(restore)
 
@@ -133,7 +128,6 @@ class FencePlugin(BasePlugin):
             await restoring.end_turn(self._fence, replace(history, turn=turn), history.bookmark)
 
 
-@explain_arguments("await rewind(fence, runner, user_id=…, session_id=…, before_invocation_id=…)")
 async def rewind(fence: Fence, runner: Runner, *, user_id: str, session_id: str, before_invocation_id: str) -> Any:
     """Call `runner.rewind_async`, roll back the calls that it discards, and return the rollback report.
 
@@ -154,7 +148,6 @@ async def rewind(fence: Fence, runner: Runner, *, user_id: str, session_id: str,
     return await restoring.rollback_to(fence, history)
 
 
-@explain_arguments("conversation_of(session), with the result of `await session_service.get_session(…)`")
 def conversation_of(session: Session) -> str:
     """Return a session's conversation id. It includes the app and user, since session ids alone are not unique."""
     parts = (session.app_name, session.user_id, session.id)

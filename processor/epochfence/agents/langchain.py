@@ -46,7 +46,7 @@ from functools import partial
 from typing import Annotated, Any, NotRequired
 
 from epochfence.agents import restoring
-from epochfence.agents.adapter_hints import MIDDLEWARE_USAGE, TOOL_NODE_USAGE, warn_if_not_fence, warn_of_wrong_inputs
+from epochfence.agents.adapter_hints import warn_of_wrong_inputs
 from epochfence.agents.fence import Fence
 from epochfence.agents.history.langchain_bookmarks import with_bookmark
 from epochfence.agents.history.langchain_history import MessageSnapshot, build_history
@@ -75,7 +75,6 @@ from epochfence.agents.scope.langchain_retries import track_retries
 from epochfence.calls import exclusive_runs
 from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.errors import extra
-from epochfence.system.usage_hints import explain_arguments, explain_attributes
 
 with extra("langchain"):
     from langchain.agents.middleware import (
@@ -110,7 +109,6 @@ class _BookmarkState(AgentState[Any]):
     epochfence_bookmark: NotRequired[Annotated[str | None, PrivateStateAttr]]
 
 
-@explain_attributes(lambda: MIDDLEWARE_USAGE)
 class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
     """Fences the tools passed to `Fence.start` or `Fence.open`. Other tools run unfenced.
 
@@ -123,13 +121,8 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
 
     state_schema = _BookmarkState
 
-    @explain_arguments(
-        "middleware=[FenceMiddleware(fence)], and list the tools in Fence.start([tool]). "
-        'Pass thread_id, turn, after and exclusive in config["configurable"] of each run'
-    )
     def __init__(self, fence: Fence, *, restore: Restore = "calls") -> None:
         super().__init__()
-        warn_if_not_fence("FenceMiddleware", fence)
         self._fence = fence
         self._restore = restoring.checked(restore)
         self._repair_class = NoRepair if restore == "nothing" else HistoryRepair
@@ -173,13 +166,6 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         try:
             with _bubble_up_fatal_errors():
                 output = self._fence.around_blocking(call, execute)
-        except NotImplementedError as error:
-            if getattr(request.tool, "coroutine", None) and not getattr(request.tool, "func", None):
-                error.add_note(
-                    f"{call.name} is `async def`: run the agent with `await agent.ainvoke(…)`. "
-                    f"In a StateGraph, also use {TOOL_NODE_USAGE}, or guard.arun_tool."
-                )
-            raise
         except NotDone as error:
             output = handle_failed_call(request, error)
         if should_end_turn(request):
@@ -188,27 +174,19 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
                 restoring.end_turn_blocking(self._fence, history, history.bookmark)
         return mark_passed_middleware(output, request)
 
-    @explain_arguments("await guard.arun_tool(tool, call, state, config), with one item of message.tool_calls")
     async def arun_tool(self, tool: BaseTool, call: ToolCall, state: Any, config: RunnableConfig) -> ToolOutput:
         """Use instead of `tool.ainvoke(call)` in a custom tool node. Invalid arguments produce an error message."""
         try:
             return await self.awrap_tool_call(build_tool_request(tool, call, state, config), ainvoke_tool)
         except (ToolInvocationError, ValidationError) as error:
             return build_error_message(call, error)
-        except (KeyError, TypeError, AttributeError) as error:
-            _explain_call_and_config(call, config, error)
-            raise
 
-    @explain_arguments("guard.run_tool(tool, call, state, config), with one item of message.tool_calls")
     def run_tool(self, tool: BaseTool, call: ToolCall, state: Any, config: RunnableConfig) -> ToolOutput:
         """Sync version of `arun_tool`."""
         try:
             return self.wrap_tool_call(build_tool_request(tool, call, state, config), invoke_tool)
         except (ToolInvocationError, ValidationError) as error:
             return build_error_message(call, error)
-        except (KeyError, TypeError, AttributeError) as error:
-            _explain_call_and_config(call, config, error)
-            raise
 
     # ---- model requests ----------------------------------------------------------------------------------------------
 
@@ -256,7 +234,6 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         self._end_turn_if_final_blocking(repair, response.result)
         return _build_agent_response(response, repair, request.state)
 
-    @explain_arguments("FenceMiddleware(fence).model_node(model.bind_tools(tools))")
     def model_node(
         self, model: Runnable[Any, Any], *, tools: Collection[str] | None = None
     ) -> Runnable[Any, dict[str, Any]]:
@@ -265,7 +242,7 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
         The graph must route this node's tool calls to a fenced tool node and then back here. Pass the tool names as
         `tools` if `model` is a chain that hides them.
         """
-        warn_of_wrong_inputs("model_node", model=model, tools=tools)
+        warn_of_wrong_inputs("model_node", tools=tools)
         if tools is None:
             tools = _find_bound_tools(model)
 
@@ -331,7 +308,6 @@ class FenceMiddleware(AgentMiddleware[Any, Any, Any]):
                 restoring.end_turn_blocking(self._fence, repair.snapshot.history, repair.new_bookmark, reply=text)
 
 
-@explain_arguments("only_new_calls(HumanInTheLoopMiddleware(interrupt_on=…))")
 def only_new_calls(asking: HumanInTheLoopMiddleware[Any, Any, Any]) -> HumanInTheLoopMiddleware[Any, Any, Any]:
     """Return a copy of the middleware that skips approval for restored calls, since they have already run.
 
@@ -351,13 +327,11 @@ def _needs_approval(when: Callable[[ToolCallRequest], bool] | None, request: Too
     return when is None or when(request)
 
 
-@explain_arguments("await rollback_to(fence, checkpoint), with one item of agent.aget_state_history(config)")
 async def rollback_to(fence: Fence, checkpoint: StateSnapshot) -> RollbackReport:
     """Roll back the thread's calls made after a checkpoint from `get_state_history`, and return a report."""
     return await restoring.rollback_to(fence, build_history(checkpoint.values, checkpoint.config))
 
 
-@explain_arguments("rollback_to_blocking(fence, checkpoint), with one item of agent.get_state_history(config)")
 def rollback_to_blocking(fence: Fence, checkpoint: StateSnapshot) -> RollbackReport:
     """Blocking version of `rollback_to`."""
     return restoring.rollback_to_blocking(fence, build_history(checkpoint.values, checkpoint.config))
@@ -371,13 +345,6 @@ def _bubble_up_fatal_errors() -> Iterator[None]:
         raise RunEndsError(str(error)) from error
     except exclusive_runs.SupersededError as error:
         raise SupersededError(str(error)) from error
-
-
-def _explain_call_and_config(call: object, config: object, error: Exception) -> None:
-    if not isinstance(config, Mapping):
-        error.add_note("config must be a dict: declare the node as call_tools(state, config), and pass both on.")
-    if not isinstance(call, Mapping) or not {"name", "args", "id"} <= call.keys():
-        error.add_note('call must have a name, args and id: pass a whole item of state["messages"][-1].tool_calls.')
 
 
 def _index_tools(request: ModelRequest[Any]) -> dict[str, Any]:

@@ -20,9 +20,7 @@ from typing import Any, Literal, NamedTuple
 from epochfence.agents import restoring
 from epochfence.agents.adapter import CallIdentity
 from epochfence.agents.adapter_hints import (
-    LOOP_USAGE,
     require_conversation,
-    warn_if_not_fence,
     warn_if_not_functions,
     warn_if_wrong_messages,
     warn_of_wrong_inputs,
@@ -49,7 +47,6 @@ from epochfence.calls.turn_order import TurnId
 from epochfence.clients.function_runner import run_in_owner_thread
 from epochfence.clients.misuse import require_attribute, warn_of_argument
 from epochfence.errors import UsageError
-from epochfence.system.usage_hints import UnsupportedMethod, explain_arguments, explain_attributes
 
 __all__ = ["ToolLoop"]
 
@@ -116,7 +113,6 @@ def _render_as_text(name: str, result: Any) -> str:
 _UNTYPED_CODEC = ValueCodec(_render_as_text, "")  # no parameter is named "", so the codec finds no annotation
 
 
-@explain_attributes(lambda: LOOP_USAGE)
 class ToolLoop:
     """One turn of a hand-written loop. Every method has a `_blocking` version for programs without an event loop.
 
@@ -147,7 +143,6 @@ class ToolLoop:
         assert messages[-1]["content"] == "booked"
     """
 
-    @explain_arguments(_USAGE)
     def __init__(
         self,
         fence: Fence,
@@ -163,7 +158,6 @@ class ToolLoop:
         exclusive: bool = False,
         validate: bool | None = None,
     ) -> None:
-        warn_if_not_fence("ToolLoop", fence)
         require_conversation(conversation, _USAGE)
         if not isinstance(messages, list):
             raise UsageError(
@@ -192,10 +186,6 @@ class ToolLoop:
         # Warns if the application continues with a copy of `messages`, which would lack the restored calls.
         self._list_watcher = EditWatcher(messages, is_required=turn is None and restore != "nothing")
 
-    __enter__ = UnsupportedMethod(LOOP_USAGE)
-    __aenter__ = UnsupportedMethod(LOOP_USAGE)
-
-    @explain_arguments("await loop.restore()")
     async def restore(self) -> None:
         """Add missing calls and notes to the messages. Call before each model request.
 
@@ -204,7 +194,6 @@ class ToolLoop:
         history = self._build_history()
         self._apply_additions(history, await restoring.restored(self._fence, history, self._restore_mode))
 
-    @explain_arguments("loop.restore_blocking()")
     def restore_blocking(self) -> None:
         """Blocking version of `restore`."""
         history = self._build_history()
@@ -223,7 +212,6 @@ class ToolLoop:
             self._writer.insert(history, additions)
         self._list_watcher.remember()
 
-    @explain_arguments("await loop.call(name, arguments, response_id=response.id, tool_call_id=call.id)")
     async def call(self, name: str, arguments: str | Mapping[str, Any], *, response_id: str, tool_call_id: str) -> Any:
         """Run one of the model's tool calls, and return the text or content blocks to send back.
 
@@ -237,7 +225,6 @@ class ToolLoop:
             except NotDone as error:  # the call has no result, and the text tells the model why
                 return str(error)
 
-    @explain_arguments("loop.call_blocking(name, arguments, response_id=response.id, tool_call_id=call.id)")
     def call_blocking(
         self, name: str, arguments: str | Mapping[str, Any], *, response_id: str, tool_call_id: str
     ) -> Any:
@@ -274,7 +261,6 @@ class ToolLoop:
         )
         return call, partial(bound.function, **bound.arguments)
 
-    @explain_arguments("await loop.end_turn()")
     async def end_turn(self) -> None:
         """Record that the model has seen the turn's results.
 
@@ -283,7 +269,6 @@ class ToolLoop:
         """
         await restoring.end_turn(self._fence, self._build_final_history(), self._tracker.bookmark)
 
-    @explain_arguments("loop.end_turn_blocking()")
     def end_turn_blocking(self) -> None:
         """Blocking version of `end_turn`."""
         restoring.end_turn_blocking(self._fence, self._build_final_history(), self._tracker.bookmark)
@@ -302,7 +287,6 @@ class ToolLoop:
         kinds = [message.kind for message in self._format.wrap_all(self._messages)]
         return self._exclusive_run is not None and MessageKind.MODEL not in kinds
 
-    @explain_arguments("await loop.rewind(), and pass turn= and after= to ToolLoop")
     async def rewind(self) -> RollbackReport:
         """Roll back the calls made after the turn `after` or, without it, after the end of `messages`.
 
@@ -312,7 +296,6 @@ class ToolLoop:
             return await self._fence.rollback(self._conversation, after_turn=self._turn_ids.after)
         return await restoring.rollback_to(self._fence, self._build_history(for_rewind=True))
 
-    @explain_arguments("loop.rewind_blocking(), and pass turn= and after= to ToolLoop")
     def rewind_blocking(self) -> RollbackReport:
         """Blocking version of `rewind`."""
         if self._turn_ids is not None and self._can_rewind_by_id(self._turn_ids):

@@ -40,7 +40,6 @@ from weakref import WeakKeyDictionary
 from pydantic import BaseModel, TypeAdapter, ValidationError
 
 from epochfence.agents.adapter import CallIdentity, ErrorAnswer
-from epochfence.agents.adapter_hints import describe_adapter, warn_if_not_fence
 from epochfence.agents.fence import Fence
 from epochfence.agents.framework_tools import list_class_names
 from epochfence.agents.history.missed_calls import Audience
@@ -67,7 +66,6 @@ from epochfence.clients.token import MCP_KEY, MCP_PREFIX
 from epochfence.clients.tool_errors.table import get_mro_names
 from epochfence.errors import EpochfenceError, UsageError, extra
 from epochfence.system.bounded_dict import BoundedDict
-from epochfence.system.usage_hints import explain_arguments, explain_attributes
 
 with extra("mcp"):
     from mcp import types
@@ -87,15 +85,12 @@ _CLIENT_VISIBLE_ERRORS = {"fastmcp.ToolError", "mcp.ToolError"}  # servers never
 _MCP_RESULT_ADAPTER: TypeAdapter[Any] = TypeAdapter(ContentBlock | CallToolResult)
 
 
-@explain_attributes(lambda: describe_adapter("mcp.server"))
 class FencedTools(Extension):
     """Fences the tools passed to `Fence.open`. Other tools run unfenced."""
 
     identifier = "dev.epochfence/fence"
 
-    @explain_arguments("extensions=[FencedTools(fence)]")
     def __init__(self, fence: Fence) -> None:
-        warn_if_not_fence("FencedTools", fence)
         self._fence = fence
 
     async def intercept_tool_call(

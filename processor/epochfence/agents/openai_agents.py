@@ -47,14 +47,10 @@ from weakref import WeakKeyDictionary, finalize
 from epochfence.agents import restoring
 from epochfence.agents.adapter import CallIdentity, current_model_call
 from epochfence.agents.adapter_hints import (
-    explain_forwarded_options,
-    explain_history,
     require_conversation,
     require_single_tool,
-    warn_if_not_fence,
     warn_of_wrong_inputs,
 )
-from epochfence.agents.decorator import fenced
 from epochfence.agents.fence import Fence
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone
 from epochfence.agents.history.openai_agents_additions import AdditionStore, insert_additions
@@ -72,7 +68,6 @@ from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.calls.turn_order import TurnId
 from epochfence.errors import UsageError, extra
 from epochfence.logger import Logger
-from epochfence.system.usage_hints import explain_arguments
 
 with extra("openai-agents"):
     from agents import (
@@ -80,7 +75,6 @@ with extra("openai-agents"):
         AgentHooks,
         FunctionTool,
         RunConfig,
-        Runner,
         Session,
         exceptions,
         function_tool,
@@ -130,7 +124,6 @@ def _propagate_fatal_errors() -> Iterator[None]:
 # ---- tools ----------------------------------------------------------------------------------------------------------
 
 
-@explain_arguments("fenced_tool(function, fence), once for each @fenced function")
 def fenced_tool(
     function: Callable[..., Any] | FunctionTool,
     fence: Fence,
@@ -145,7 +138,6 @@ def fenced_tool(
 
     The SDK cannot resume a cancelled run, so cancelling one undoes its running calls.
     """
-    warn_if_not_fence("fenced_tool(function, fence)", fence)
     warn_of_wrong_inputs("fenced_tool", scope=scope)
     if isinstance(function, FunctionTool):
         if options:
@@ -164,8 +156,7 @@ def fenced_tool(
             f"{label!r:.60} is not a tool of this fence: decorate it with @fenced, and list it in Fence.open([…]). "
             "For take_back, or a function that calls fenced ones, write fenced_tool(function_tool(function), fence)"
         )
-    with explain_forwarded_options(options, fenced_tool, function_tool, neighbour=fenced):
-        sdk_tool = function_tool(function, failure_error_function=None, **options)
+    sdk_tool = function_tool(function, failure_error_function=None, **options)
     _wrap_tool(sdk_tool, lambda context: fence, tool, scope)
     return sdk_tool
 
@@ -299,7 +290,6 @@ def _assign_ordinal(context: ToolContext[Any], identity: CallIdentity) -> int:
 # ---- model requests --------------------------------------------------------------------------------------------------
 
 
-@explain_arguments('run_config=fenced_run(fence, "CONVERSATION"), with each option by name')
 def fenced_run(
     fence: Fence,
     conversation: str,
@@ -323,28 +313,23 @@ def fenced_run(
     - `exclusive`: fail with SupersededError once a newer exclusive run or `fence.rollback(after_turn=…)` starts. The
       RunConfig identifies the run, so create a new one each time.
     """
-    warn_if_not_fence("fenced_run(fence, conversation)", fence)
     require_conversation(conversation, 'fenced_run(fence, "CONVERSATION")')
-    warn_of_wrong_inputs("fenced_run", session=session)
     if options.setdefault("group_id", conversation) != conversation:
         raise UsageError("group_id differs from the conversation id: omit group_id, because fenced_run sets it")
     user_filter = options.pop("call_model_input_filter", None)
     turn_ids = TurnIds.declared(turn, after, create_exclusive_run(exclusive=exclusive))
     input_filter = _RestoringFilter(fence, conversation, session, restoring.checked(restore), turn_ids, user_filter)
-    with explain_forwarded_options(options, fenced_run, RunConfig, neighbour=Runner.run):
-        return RunConfig(call_model_input_filter=input_filter, **options)
+    return RunConfig(call_model_input_filter=input_filter, **options)
 
 
-@explain_arguments('await rollback_to(fence, "CONVERSATION", items), with to_input_list() of an earlier result')
 async def rollback_to(fence: Fence, conversation: str, items: Sequence[Any]) -> RollbackReport:
     """Roll back the calls made after `items`, an earlier state of the history, and return a report.
 
     Raises UsageError, without undoing anything, if the end of `items` cannot be located in the log.
     """
     additions = await AdditionStore(fence, conversation).load()
-    with explain_history(items, (dict,), "to_input_list() of an earlier result"):
-        full_history = insert_additions(items, additions)
-        return await restoring.rollback_to(fence, build_rewind_history(conversation, full_history))
+    full_history = insert_additions(items, additions)
+    return await restoring.rollback_to(fence, build_rewind_history(conversation, full_history))
 
 
 @dataclass(frozen=True)

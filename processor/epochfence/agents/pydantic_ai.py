@@ -35,7 +35,6 @@ from functools import partial
 from typing import Any
 
 from epochfence.agents import restoring
-from epochfence.agents.adapter_hints import describe_adapter, explain_history, warn_if_not_fence
 from epochfence.agents.fence import Fence
 from epochfence.agents.framework_tools import FENCED_NAME_KEY, build_unknown_tool_error, call_fenced_stub
 from epochfence.agents.history import matching, recorded_result
@@ -66,7 +65,6 @@ from epochfence.calls.exclusive_runs import ExclusiveRun
 from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.clients.misuse import require_attribute
 from epochfence.errors import extra
-from epochfence.system.usage_hints import explain_arguments, explain_attributes
 
 with extra("pydantic-ai"):
     from pydantic_ai import ModelRetry, RunContext
@@ -88,7 +86,6 @@ _REQUESTS_FOR_USER_INPUT = (ApprovalRequired, CallDeferred)
 _CONTROL_FLOW_ERRORS = (ModelRetry, SkipToolExecution, ToolFailed, ToolFailedError, ToolRetryError)
 
 
-@explain_attributes(lambda: describe_adapter("pydantic_ai"))
 class FenceCapability(AbstractCapability[Any]):
     """Fences the tools passed to `Fence.start` or `Fence.open`. Other tools run unfenced.
 
@@ -102,12 +99,7 @@ class FenceCapability(AbstractCapability[Any]):
 
     _exclusive_run: ExclusiveRun | None = None
 
-    @explain_arguments(
-        "capabilities=[FenceCapability(fence)], and pass conversation_id= to the run, "
-        "with turn, after and exclusive in its metadata="
-    )
     def __init__(self, fence: Fence, *, restore: Restore = "calls") -> None:
-        warn_if_not_fence("FenceCapability", fence)
         self._fence = fence
         self._restore_mode = restoring.checked(restore)
 
@@ -221,7 +213,6 @@ class FenceCapability(AbstractCapability[Any]):
         return build_history(ctx.conversation_id, ctx.messages, tools, turn_ids, is_first_request=is_first_request)
 
 
-@explain_arguments("await rollback_to(fence, messages), with all_messages() of an earlier result")
 async def rollback_to(
     fence: Fence, messages: Sequence[ModelMessage], *, conversation_id: str | None = None
 ) -> RollbackReport:
@@ -232,8 +223,7 @@ async def rollback_to(
     # Both checks only improve the error for a wrong argument, such as a prompt or a list of dicts.
     if isinstance(messages, str | list) and messages and not conversation_id:
         require_attribute(messages[-1], "conversation_id", "message", "all_messages() of an earlier result as messages")
-    with explain_history(messages, (ModelRequest, ModelResponse), "all_messages() of an earlier result"):
-        return await restoring.rollback_to(fence, build_rewind_history(messages, conversation_id))
+    return await restoring.rollback_to(fence, build_rewind_history(messages, conversation_id))
 
 
 def _is_final_reply(response: ModelResponse, outgoing: ModelRequestContext) -> bool:

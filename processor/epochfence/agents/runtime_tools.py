@@ -10,7 +10,6 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from epochfence.agents.option_hints import warn_of_failed_callback
 from epochfence.agents.scope.call_sites import IS_IN_UNDO
 from epochfence.agents.tool_options import FencedTool, Undo
 from epochfence.agents.undo_signature import warn_if_undo_returned_function
@@ -22,7 +21,6 @@ from epochfence.calls import Effect, Tool
 from epochfence.clients.bodies import NoBodyError
 from epochfence.clients.function_runner import NoEffect, call_function, use_dedicated_threads
 from epochfence.clients.lazy_results import reject_lazy_result
-from epochfence.clients.tool_errors.api_hints import suggest_fix
 from epochfence.clients.tool_errors.messages import withhold_message
 from epochfence.errors import UsageError
 
@@ -90,8 +88,6 @@ async def _run_callback(function: Callable[[Undo], Any], tool: FencedTool, effec
     except Exception as error:
         _withhold_if_sensitive(error, tool, effect)
         if undo.args.decode_error is None:
-            if suggest_fix(error) is None:  # the runtime logs a known fix itself
-                warn_of_failed_callback(tool, "undo" if function is tool.undo else "lookup", error)
             raise
     if undo.args.decode_error is not None:
         raise undo.args.decode_error

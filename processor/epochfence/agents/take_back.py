@@ -5,7 +5,6 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from epochfence.agents.adapter import ListedCall, current_conversation
-from epochfence.agents.adapter_hints import warn_if_not_fence
 from epochfence.agents.fence import Fence
 
 _MAX_LISTED_CALLS = 50
@@ -43,7 +42,6 @@ def take_back_tool(fence: Fence, *, blocking: bool = False) -> Callable[[int], A
             take_back(1)
         assert not seats
     """
-    warn_if_not_fence("take_back_tool(fence)", fence)
 
     async def take_back(number: int) -> str:
         if (conversation := current_conversation()) is None:

@@ -23,7 +23,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from epochfence.agents.event_loop_bridge import RuntimeBridge
-from epochfence.agents.option_hints import warn_of_failed_callback
+from epochfence.agents.fence_hints import warn_of_failed_callback
 from epochfence.agents.scope.call_sites import CallScope, create_tool_scope, enter_scope
 from epochfence.agents.tool_errors.masking import Mask, collect_secret_fragments, is_client
 from epochfence.agents.tool_errors.stored_errors import serialize_error

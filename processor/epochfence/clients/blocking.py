@@ -43,7 +43,6 @@ from epochfence.log.committed_decision import CommittedDecision
 from epochfence.system.event_loops import LoopThread, find_running_loop, wait_for_coroutine
 from epochfence.system.lazy_types import lazy_type
 from epochfence.system.thread_pool import ThreadPool, start_spare_threads
-from epochfence.system.usage_hints import explain_arguments, explain_attributes, explain_context
 
 if TYPE_CHECKING:
     from sqlalchemy import Engine
@@ -93,11 +92,6 @@ class BlockingConnection:
         self._loop.call_soon_threadsafe(act, *args)
 
 
-@explain_arguments(
-    'write connect("HOST:PORT"), connect("file:PATH") or connect(load_settings(topic_prefix=...))',
-    suggest_keywords=False,
-)
-@explain_context("use a plain `with`, or epochfence.clients.connect in async code")
 @contextmanager
 def connect(settings: "Settings | str | None" = None) -> Iterator[BlockingConnection]:
     """Open a connection to a log, with an event loop in a thread of its own, and close both at the end.
@@ -161,20 +155,17 @@ def waiting(
     method: "Callable[Concatenate[planner.Planner, Parameters], Coroutine[Any, Any, Value]]",
 ) -> "Callable[Concatenate[Planner, Parameters], Value]":
     """Wrap a method of the async planner as a blocking method with the same signature."""
-    explained = explain_arguments(f"the options of {method.__name__}() by name, after its required arguments")(method)
 
     @wraps(method)
     def wait(self: "Planner", /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Value:
-        return self._connection.wait_for(explained(self._planner, *args, **kwargs))
+        return self._connection.wait_for(method(self._planner, *args, **kwargs))
 
     return wait
 
 
-@explain_attributes(lambda: "Write `with Planner(connection) as planner`, then planner.run() or planner.call()")
 class Planner:
     """Opens calls and waits for their outcomes. The blocking version of `epochfence.clients.Planner`."""
 
-    @explain_arguments('Planner(connection, "NAME"), with any options by name')
     def __init__(
         self,
         connection: BlockingConnection,
@@ -214,7 +205,6 @@ class Planner:
     run = waiting(planner.Planner.run)
 
 
-@explain_attributes(lambda: "Pass the functions to the constructor. Then use `with`, or run() and stop()")
 class _DispatchClient:
     """A gateway or a compensator. It runs in the connection's thread while the `with` block runs."""
 
@@ -267,7 +257,6 @@ class _CompensatorOptions(_DispatchOptions, total=False):
 class ToolGateway(_DispatchClient):
     """Runs the functions in `tools` for the calls of its runner. It has the options of `clients.ToolGateway`."""
 
-    @explain_arguments('ToolGateway(connection, {"ship": ship}, journal=FileJournal(path))')
     def __init__(
         self, connection: BlockingConnection, tools: Mapping[str, ToolFunction], **options: Unpack[_GatewayOptions]
     ) -> None:
@@ -277,7 +266,6 @@ class ToolGateway(_DispatchClient):
 class Compensator(_DispatchClient):
     """Undoes aborted calls. Takes the options of `epochfence.clients.Compensator`."""
 
-    @explain_arguments('Compensator(connection, {"ship": undo_ship}, journal=FileJournal(path))')
     def __init__(
         self,
         connection: BlockingConnection,
@@ -292,11 +280,9 @@ class Compensator(_DispatchClient):
         self._compensator.register(tool, function)
 
 
-@explain_attributes(lambda: "Write `for committed in decisions.read()`, or use apply() for a SQL view")
 class Decisions:
     """Reads the decisions that match the filter `wanted`. The blocking version of `epochfence.clients.Decisions`."""
 
-    @explain_arguments("Decisions(connection, DecisionFilter(verdicts={Verdict.COMMIT}))")
     def __init__(self, connection: BlockingConnection, wanted: DecisionFilter = EVERY_DECISION) -> None:
         self._connection = connection
         self._decisions = decision_reader.Decisions(_unwrap(connection), wanted)
@@ -315,7 +301,6 @@ class Decisions:
             with suppress(ConnectionClosedError, MisplacedError):
                 self._connection.wait_for(_close(decisions))
 
-    @explain_arguments('apply(create_engine(url), handler, view="NAME")')
     def apply(
         self, engine: "Engine", handler: "Handler", *, view: str, follow: bool = True, shared: bool = False
     ) -> None:

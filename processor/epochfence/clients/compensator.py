@@ -51,7 +51,6 @@ from epochfence.stories.commands import format_command
 from epochfence.system.backoff import backoff_delay
 from epochfence.system.bounded_dict import BoundedDict
 from epochfence.system.threads import callback_threads
-from epochfence.system.usage_hints import explain_arguments
 from epochfence.text.secret_masking import mask_credentials
 from epochfence.wire.call_uuid import HasUuid
 
@@ -161,7 +160,6 @@ class Compensator(DispatchLoop):
     skips_finished_calls = True
     answers_with = Compensation
 
-    @explain_arguments('Compensator(connection, {"ship": undo_ship}, journal=FileJournal(path))')
     def __init__(
         self,
         connection: Connection,
@@ -184,8 +182,7 @@ class Compensator(DispatchLoop):
             warn_if_wrong_signature("`handlers`", handlers)
         else:
             raise UsageError(f"handlers is {handlers!r:.60}: it must be a function, or a dict of them by tool name")
-        check_options(journal=journal, is_ours=is_ours, on_attention=on_attention, policy=policy)
-        check_options(retry_first_ms=retry_first_ms, retry_max_ms=retry_max_ms, grace_ms=grace_ms)
+        check_options(is_ours=is_ours, on_attention=on_attention, policy=policy)
         warn_if_seconds("grace_ms", grace_ms)
         if on_attention is not None:
             require_callable(on_attention, "on_attention")
@@ -213,7 +210,6 @@ class Compensator(DispatchLoop):
         self._sent_events = SentEvents(connection)
         self._calls_to_drain: frozenset[str] | None = None  # set by `_drain`
 
-    @explain_arguments('register("ship", undo_ship)')
     def register(self, tool: str, function: CompensationFunction) -> None:
         """Set the tool's undo function. It also applies to calls that are already waiting. Thread-safe."""
         require_type(str, tool=tool)

@@ -13,7 +13,7 @@ import time
 import uuid
 from collections.abc import Collection, Mapping
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, NoReturn, Self
+from typing import Any, Self
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 from confluent_kafka.serialization import Deserializer, SerializationContext, SerializationError, Serializer
@@ -46,7 +46,6 @@ from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.protocol.vocabulary import Reason
 from epochfence.settings import Settings, load_settings
 from epochfence.system.clock import wall_clock_ms
-from epochfence.system.usage_hints import explain_arguments
 from epochfence.text.time_units import suspect_milliseconds
 from epochfence.wire.codec import OutputDecoder, ValueDecoder, encode_event
 from epochfence.wire.errors import DecodeError
@@ -65,16 +64,12 @@ _REBALANCE_ERRORS = (
 )
 
 
-@explain_arguments(
-    'write producer_config() | {"linger.ms": 5}, or pass load_settings(bootstrap_servers=...)', suggest_keywords=False
-)
 def producer_config(settings: Settings | None = None) -> dict[str, Any]:
     """Return a `Producer` config for events: brokers, `[kafka]`, murmur2, idempotence and `acks=all`."""
     settings = _resolve_settings(settings)
     return _with_default_logging(sender_config(settings, find_cluster(settings)))
 
 
-@explain_arguments('consumer_config("GROUP_ID"), or consumer_config("GROUP_ID", settings)')
 def consumer_config(group_id: str, settings: Settings | None = None) -> dict[str, Any]:
     """Return a `Consumer` config: brokers, `[kafka]`, `read_committed`, the earliest offset, and no auto commit."""
     if issubclass(type(group_id), dict | list | tuple | set | Settings):  # confluent-kafka would apply str() to it
@@ -104,7 +99,6 @@ class Partitioner:
     The constructor queries the cluster, and raises ClusterError, or UsageError if a topic is missing.
     """
 
-    @explain_arguments("partition_of = Partitioner(), then partition_of(call_id)")
     def __init__(self, settings: Settings | None = None) -> None:
         settings = _resolve_settings(settings)
         self.partition_count = connect_and_fetch_metadata(settings, find_cluster(settings)).partition_count
@@ -125,9 +119,7 @@ class EventSerializer(Serializer):
     is COMPENSATE.
     """
 
-    @explain_arguments('serialize = EventSerializer(source="NAME"), and use that instance as the serializer')
     def __init__(self, source: str = "") -> None:
-        check_options(source=source)
         self._source = source
 
     def __call__(self, obj: Event | Mapping[str, Any], ctx: SerializationContext | None = None) -> bytes:
@@ -244,9 +236,7 @@ class RecordDeserializer(Deserializer):
     A single decision may be void. To act on decisions, read them with `SealedConsumer`.
     """
 
-    @explain_arguments("deserialize = RecordDeserializer(), then deserialize(message.value())")
     def __init__(self, settings: Settings | None = None) -> None:
-        check_options(settings=settings)
         lookup = _LazySchemaLookup(settings)
         schemas = {DECISIONS: "decision", **EVENT_SCHEMAS}
         self._decoders = {topic: ValueDecoder(schema, lookup) for topic, schema in schemas.items()}
@@ -261,9 +251,6 @@ class RecordDeserializer(Deserializer):
             decoded: Decision | Event = self._decoders[topic].decode(value)
         except DecodeError as error:
             raise SerializationError(f"not a record of {topic}: {error}") from None
-        except TypeError as error:
-            error.add_note("Pass the bytes from message.value(), without decoding them to a str")
-            raise
         return decoded
 
 
@@ -301,7 +288,6 @@ class SealedConsumer:
     decisions. Do not poll, seek or subscribe it directly.
     """
 
-    @explain_arguments('SealedConsumer(consumer_config("GROUP_ID")), which subscribes by itself')
     def __init__(self, consumer: Mapping[str, Any] | Consumer, settings: Settings | None = None) -> None:
         settings = _resolve_settings(settings)
         if isinstance(consumer, Mapping):
@@ -319,7 +305,6 @@ class SealedConsumer:
         """Partitions whose filter has seen every polled record. Elsewhere, `_skip_markers` could skip a decision."""
         consumer.subscribe([self._topic], on_assign=self._on_assign, on_revoke=self._reset_partitions)
 
-    @explain_arguments("poll(1.0), with the timeout in seconds, or -1 for no limit")
     def poll(self, timeout: float = 1.0) -> list[CommittedDecision]:
         """Return the next decisions of one partition, in order, or [] after `timeout` seconds (-1: no limit).
 
@@ -367,14 +352,6 @@ class SealedConsumer:
             if self._consumer.position([tp])[0].offset >= watch.end_offset:
                 raise lost_decisions_error(self._topic, partition, watch.seq)
 
-    if not TYPE_CHECKING:
-
-        def __getattr__(self, name: str) -> NoReturn:
-            raise AttributeError(
-                f"{type(self).__name__!r} object has no attribute {name!r}. It subscribes by itself, and has poll(), "
-                "commit(), offsets() and close()"
-            )
-
     def __enter__(self) -> Self:
         return self
 
@@ -393,7 +370,6 @@ class SealedConsumer:
         """Return the offsets to commit for everything polled so far, for `Producer.send_offsets_to_transaction`."""
         return [TopicPartition(self._topic, partition, offset) for partition, offset in self._offsets_to_commit.items()]
 
-    @explain_arguments("commit() without arguments. It commits everything that poll() has returned")
     def commit(self) -> bool:
         """Commit `offsets()` synchronously. Raises KafkaException.
 
@@ -451,9 +427,7 @@ class SealedConsumer:
         self._first_polled_offsets.setdefault(partition, record.offset)
         try:
             return self._add_record(record)
-        except Exception as cause:
-            if not all(isinstance(part, bytes | None) for part in (record.key, record.value)):
-                cause.add_note("SealedConsumer decodes records itself: pass a plain Consumer, without deserializers")
+        except Exception:
             # The filter may have released decisions that were never returned. A new one reads them again.
             self._filters.pop(partition, None)
             self._consumer.seek(TopicPartition(self._topic, partition, record.offset))

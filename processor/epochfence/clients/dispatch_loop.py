@@ -41,9 +41,8 @@ from epochfence.clients.connections.outage import get_outage_tracker
 from epochfence.clients.due_dispatches import DueDispatches, QueuedDispatch
 from epochfence.clients.journal.batch_writer import BatchWriter as BatchWriter
 from epochfence.clients.journal.file import JournalError
-from epochfence.clients.misuse import ASYNC_ONLY, require_async_connection, warn_of_argument
+from epochfence.clients.misuse import require_async_connection, warn_of_argument
 from epochfence.clients.open_dispatches import OpenDispatch, OpenDispatches
-from epochfence.clients.option_rules import check_options
 from epochfence.clients.read_barrier import ReadBarrier
 from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.errors import AccessError, ClusterError, LogError, UsageError, require_text
@@ -53,7 +52,6 @@ from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.events import Event
 from epochfence.system.asyncio_compat import timeout_at
 from epochfence.system.time_slices import map_chunks
-from epochfence.system.usage_hints import UnsupportedMethod, explain_arguments, explain_attributes
 
 log = Logger()
 
@@ -63,7 +61,6 @@ _MAX_STALE_ENTRIES = 1_000
 _RECENT_DISPATCH_MS = 250
 
 
-@explain_attributes(lambda: "Pass the functions to the constructor. Then use `async with`, or run() and stop()")
 class DispatchLoop(ABC):
     """The loop of a gateway or a compensator. Use it with `async with`, or `run` it until `stop` is called."""
 
@@ -101,7 +98,6 @@ class DispatchLoop(ABC):
         # Scheduling.
         self._queue: list[QueuedDispatch] = []  # a heap by earliest start time, and then by `_enqueue_count`
         self._enqueue_count = 0
-        check_options(concurrency=concurrency, concurrency_per_tool=concurrency_per_tool)
         self._due = DueDispatches(concurrency, concurrency_per_tool)
         self._deferred_by_call: dict[str, QueuedDispatch] = {}  # each waits for its call's running handler to finish
         self._wake_scheduler = asyncio.Event()
@@ -175,8 +171,6 @@ class DispatchLoop(ABC):
 
     # ---- lifecycle ---------------------------------------------------------------------------------------------------
 
-    __enter__ = UnsupportedMethod(ASYNC_ONLY)
-
     async def __aenter__(self) -> Self:
         self._run_task = asyncio.get_running_loop().create_task(self.run())
         self._block_task = asyncio.current_task()
@@ -204,13 +198,11 @@ class DispatchLoop(ABC):
         """The tasks that the end of the `async with` block waits for."""
         return [task for task in (self._run_task, *self._running, *self._background_tasks) if task is not None]
 
-    @explain_arguments("stop(), or stop(grace_ms=30_000)")
     def stop(self, grace_ms: int = GRACE_MS) -> None:
         """Request a shutdown, after which `run` returns. Functions still running after `grace_ms` are cancelled.
 
         A gateway starts no more tools. A compensator first undoes the calls aborted so far.
         """
-        check_options(grace_ms=grace_ms)
         self._grace_ms = grace_ms
         self._stopping.set()
 

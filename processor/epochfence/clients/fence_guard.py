@@ -29,13 +29,11 @@ from typing import Any, NamedTuple
 from weakref import ref
 
 from epochfence.clients.misuse import warn_of_argument
-from epochfence.clients.option_rules import check_options
 from epochfence.clients.sql_transaction import aborted_transaction_error, detect_aborted_transaction, reject_autocommit
-from epochfence.clients.token import TOKEN_HINT, FenceToken
+from epochfence.clients.token import FenceToken
 from epochfence.errors import EpochfenceError, UsageError, extra
 from epochfence.logger import Logger
 from epochfence.system.clock import wall_clock_ms
-from epochfence.system.usage_hints import explain_arguments, explain_attributes, explain_missing_attribute
 from epochfence.wire.routing import key_of
 
 with extra("sql"):
@@ -53,11 +51,6 @@ _INSERT_BY_DIALECT: Mapping[str, Callable[[Table], postgresql.Insert | sqlite.In
     "postgresql": postgresql.insert,
 }
 
-_CONNECTION_HINT = "FenceGuard needs a SQLAlchemy Session, or the connection from `with engine.begin() as connection`"
-_ASYNC_CONNECTION_HINT = (
-    "Pass an AsyncSession, or the connection from `async with engine.begin() as connection`. "
-    "With a synchronous connection, call the method without _async"
-)
 
 _INFO_KEY = "epochfence.fence_guard"  # the key of the `_CheckedToken` in `Connection.info`
 
@@ -82,7 +75,6 @@ class FencedOffError(EpochfenceError):
         self.highest = highest
 
 
-@explain_attributes(lambda: "Call guard.create(engine) once, then guard.check(connection, run.call_id, run.token)")
 class FenceGuard:
     """Stores each call's highest token in a table of the user's database (SQLite 3.35+ or PostgreSQL).
 
@@ -109,7 +101,6 @@ class FenceGuard:
             print(error)
     """
 
-    @explain_arguments('FenceGuard() or FenceGuard("TABLE"), then guard.create(engine)')
     def __init__(
         self, table_name: str = "epochfence_fences", *, metadata: MetaData | None = None, schema: str | None = None
     ) -> None:
@@ -126,7 +117,6 @@ class FenceGuard:
             schema=schema,
         )
 
-    @explain_arguments("guard.create(sqlalchemy.create_engine(url))")
     def create(self, bind: Engine | Connection) -> None:
         """Create the table if it is missing."""
         self.table.create(bind, checkfirst=True)
@@ -141,7 +131,6 @@ class FenceGuard:
         dialect = core_connection.dialect.name
         if dialect not in _INSERT_BY_DIALECT:
             raise UsageError(f"a FenceGuard needs SQLite or PostgreSQL, not {dialect}")
-        explain_missing_attribute(token, "text", TOKEN_HINT)
         token.text()  # raises if the token is not valid
         table = self.table
         key = key_of(call_id)
@@ -178,7 +167,6 @@ class FenceGuard:
 
     async def check_async(self, connection: AsyncConnection | AsyncSession, call_id: str, token: FenceToken) -> None:
         """Like `check`, for an asyncio connection or session."""
-        explain_missing_attribute(connection, "run_sync", _ASYNC_CONNECTION_HINT)
         await connection.run_sync(self.check, call_id, token)
 
     def highest(self, connection: Connection | Session, call_id: str) -> FenceToken | None:
@@ -189,20 +177,17 @@ class FenceGuard:
         row = core_connection.execute(query).one_or_none()
         return None if row is None else FenceToken(*row)
 
-    @explain_arguments("guard.forget(connection, older_than_ms=...) inside `with engine.begin() as connection`")
     def forget(self, connection: Connection | Session, older_than_ms: int) -> int:
         """Delete the tokens of calls last seen more than `older_than_ms` ago, and return how many were deleted.
 
         `older_than_ms` must exceed both the processor's `retention_ms` and the longest possible request, because a
         write that arrives after the deletion is accepted.
         """
-        check_options(older_than_ms=older_than_ms)
         statement = sa.delete(self.table).where(self.table.c.seen_at_ms < wall_clock_ms() - older_than_ms)
         return _get_core_connection(connection).execute(statement).rowcount
 
     async def forget_async(self, connection: AsyncConnection | AsyncSession, older_than_ms: int) -> int:
         """Like `forget`, for an asyncio connection or session."""
-        explain_missing_attribute(connection, "run_sync", _ASYNC_CONNECTION_HINT)
         return await connection.run_sync(self.forget, older_than_ms)
 
 
@@ -212,7 +197,6 @@ def _get_core_connection(connection: Connection | Session) -> Connection:
         raise UsageError("this connection is async: await check_async, or connection.run_sync(guard.highest, …)")
     if isinstance(connection, Connection):
         return connection
-    explain_missing_attribute(connection, "connection", _CONNECTION_HINT)
     return connection.connection()
 
 

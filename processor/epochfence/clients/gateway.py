@@ -39,7 +39,6 @@ from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.events import Result
 from epochfence.protocol.vocabulary import Action, EventType, Outcome, Reason
 from epochfence.system.threads import run_in_thread
-from epochfence.system.usage_hints import explain_arguments
 
 log = Logger()
 
@@ -92,7 +91,6 @@ class ToolGateway(DispatchLoop):
     skips_finished_calls = True
     answers_with = Result
 
-    @explain_arguments('ToolGateway(connection, {"ship": ship}, journal=FileJournal(path))')
     def __init__(
         self,
         connection: Connection,
@@ -110,7 +108,7 @@ class ToolGateway(DispatchLoop):
         refused: ResultOption = None,
         failed: ResultOption = None,
     ) -> None:
-        check_options(journal=journal, runner=runner, idempotent=idempotent)
+        check_options(runner=runner, idempotent=idempotent)
         validate_tool_functions(tools)
         if isinstance(cast(object, idempotent), bool):
             raise TypeError('idempotent takes a list of tool names, such as idempotent=["ship"]')

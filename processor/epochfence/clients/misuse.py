@@ -4,35 +4,21 @@ Errors keep the class that Python raises for the same mistake. An argument that 
 """
 
 import inspect
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from functools import lru_cache
-from pathlib import PurePath
-from typing import Any
 
 from epochfence.errors import UsageError
 from epochfence.logger import Logger
-from epochfence.system.usage_hints import Class, explain_arguments
 from epochfence.text.time_units import suspect_seconds
 
 log = Logger()
 
-ASYNC_ONLY = "use `async with`, or epochfence.clients.blocking in synchronous code"
 
 _warned_durations: set[str] = set()
 
 
 class WrongArgumentError(UsageError, AttributeError):
     """An argument lacks the interface that its parameter needs."""
-
-
-def explain_constructor(usage: str) -> Callable[[Class], Class]:
-    """Apply `explain_arguments` to the generated `__init__` of a dataclass."""
-
-    def decorate(cls: Any) -> Any:
-        cls.__init__ = explain_arguments(usage)(cls.__init__)
-        return cls
-
-    return decorate
 
 
 def require_attribute(value: object, attribute: str, name: str, expected: str) -> None:
@@ -48,12 +34,6 @@ def require_async_connection(connection: object) -> None:
 
 def require_settings(settings: object) -> None:
     expected = "epochfence.settings.load_settings(bootstrap_servers=..., kafka={...}), or None for the defaults"
-    if isinstance(settings, PurePath):
-        expected = 'the string f"file:{path}" to connect to a log in a file, or ' + expected
-    elif hasattr(getattr(settings, "settings", None), "topic_prefix"):
-        expected = "its .settings attribute"
-    elif type(settings).__name__ == "MemoryCluster":
-        expected = "settings only for Kafka or a file. For this cluster, write `async with cluster.connect()`"
     require_attribute(settings, "topic_prefix", "settings", expected)
 
 

@@ -42,7 +42,6 @@ from epochfence.stories import State, state_after
 from epochfence.stories.progress import ends_call
 from epochfence.stories.resolutions import describe_resolution
 from epochfence.stories.sentences import matches_tool_name
-from epochfence.system.usage_hints import explain_arguments, explain_attributes
 
 _OPEN_STATE_BY_STATUS: dict[Status | None, str] = {
     Status.INFLIGHT: State.RUNNING,
@@ -81,7 +80,6 @@ class Resolved(NamedTuple):
         return self.newest is not None and state_after(self.newest.decision) is State.KEPT
 
 
-@explain_attributes(lambda: "List calls with standing(). Resolve them with compensate_all_again(), done() or keep()")
 class Operator:
     """Resolves calls that have run out of compensation attempts, or whose tool succeeded late.
 
@@ -113,15 +111,12 @@ class Operator:
         asyncio.run(main())
     """
 
-    @explain_arguments('Operator(connection, "YOUR NAME")')
     def __init__(self, connection: Connection, name: str, *, answer_timeout_ms: int = 30_000) -> None:
         require_text(name=name)
         self._connection = connection
-        check_options(answer_timeout_ms=answer_timeout_ms)
         warn_if_seconds("answer_timeout_ms", answer_timeout_ms)
         self._requests = _OperatorRequests(connection, name, answer_timeout_ms)
 
-    @explain_arguments('standing(tool="NAME")')
     async def standing(
         self, *, tool: str | None = None, since_ms: int | None = None, until_ms: int | None = None
     ) -> list[CallRecord]:
@@ -173,7 +168,7 @@ class Operator:
         If the log is silent about all of them for `silence_ms`, the rest are yielded in their current states. A call
         that cannot be retried is yielded with the reason.
         """
-        check_options(call_ids=call_ids, silence_ms=silence_ms)
+        check_options(call_ids=call_ids)
         ids = iter(call_ids)
         idle_timer = IdleTimer(silence_ms / 1000)
         while batch := list(islice(ids, _BATCH_SIZE)):

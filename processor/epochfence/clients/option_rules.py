@@ -1,7 +1,6 @@
-"""What the clients' options accept, each with a correct example.
+"""Warns of the clients' options for which a wrong value may raise no error, such as a filter that matches nothing.
 
-Many options are first used long after they are passed, so a wrong one fails far from its cause, or matches nothing.
-`check_options` reports it where it enters. It only warns, because a program may work in spite of such a value.
+It only warns, because a program may work in spite of such a value.
 """
 
 from collections.abc import Callable, Container, Iterable, Mapping
@@ -46,48 +45,27 @@ def _is_timestamp_ms(value: Any) -> bool:
     return hasattr(value, "__float__") and not 1e9 < value < 1e10  # in seconds, that range is the years 2001 to 2286
 
 
-_DURATION = OptionRule(_is_a(Number), "a number of milliseconds", "30_000", allows_none=False)
 _TIMESTAMP = OptionRule(_is_timestamp_ms, "milliseconds since 1970", "int(moment.timestamp() * 1000)")
 _FLAG = OptionRule(_is_a(int), "True or False", "True")
 
 _RULES = {
-    "answer_timeout_ms": _DURATION,
     "asynchronous_standby": OptionRule(
         lambda value: value in ("warn", "refuse", "accept"), '"warn", "refuse" or "accept"', '"refuse"'
     ),
     "call_ids": OptionRule(_is_names, "a set of strings", '{"order/42"}'),
-    "concurrency": OptionRule(_is_a(Number), "a number", "64"),
-    "concurrency_per_tool": OptionRule(_is_a(Number), "one number for all tools", "8"),
     "dispatched_tools": OptionRule(_is_names, "a set of tool names", '{"ship"}'),
-    "engine": OptionRule(_has_any("connect"), "an engine", "sqlalchemy.create_engine(url)", allows_none=False),
-    "events": OptionRule(_is_a(Container), "a set", "{EventType.RESULT}"),
-    "grace_ms": _DURATION,
-    "handler": OptionRule(_takes(2), "a `def handler(connection, committed)`", "handler", allows_none=False),
     "idempotent": OptionRule(_is_names, "a list of tool names", '["ship"]', allows_none=False),
     "is_ours": OptionRule(_takes(1), "a function of one argument", "lambda call_id: call_id in local_ids"),
-    "journal": OptionRule(_has_any("starts", "done_keys"), "a journal instance", "FileJournal(path)"),
     "occurred_at_ms": _TIMESTAMP,
-    "older_than_ms": _DURATION._replace(example="30 * 86_400_000"),
     "on_attention": OptionRule(_takes(1), "a function of one argument", "lambda story: print(story)"),
     "orphaned_effect": _FLAG,
     "policy": OptionRule(_has_any("backoff_ms"), "a call's policy in the planner's Terms, and none here", "None"),
-    "reasons": OptionRule(_is_a(Container), "a set", "{Reason.STALE_EPOCH}"),
-    "retry_first_ms": _DURATION._replace(example="500"),
-    "retry_max_ms": _DURATION,
     "runner": OptionRule(_is_a(str), "one name", '"gateway"', allows_none=False),
-    "settings": OptionRule(_has_any("topic_prefix"), "a Settings object", "load_settings()"),
-    "silence_ms": _DURATION,
     "since_ms": _TIMESTAMP,
-    "source": OptionRule(_is_a(str), "the sender's name", '"shop"'),
     "start": OptionRule(_is_offsets, "None for the beginning, or offsets by partition number", "{0: 42}"),
-    "statuses": OptionRule(_is_a(Container), "a set", "{Status.COMPENSATING}"),
     "tool": OptionRule(_is_a(str), "the name of one tool", '"ship"'),
     "unsettled": _FLAG,
     "until_ms": _TIMESTAMP,
-    "verdicts": OptionRule(_is_a(Container), "a set", "{Verdict.COMMIT}"),
-    "view": OptionRule(_is_a(str), "a name", '"orders"'),
-    "wanted": OptionRule(_has_any("fits"), "a filter", "DecisionFilter(verdicts={Verdict.COMMIT})", allows_none=False),
-    "within_ms": _DURATION,
 }
 
 

@@ -12,25 +12,10 @@ may need another undo, during which even a final state is `unsettled`.
 """
 
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, NoReturn
 
 from epochfence.clients.token import FenceToken
 from epochfence.stories.states import State
 from epochfence.wire.call_uuid import HasUuid
-
-
-class _Outcome:
-    """Explains a read of a field that this outcome lacks, such as the `payload` of an aborted call."""
-
-    __slots__ = ()
-
-    if not TYPE_CHECKING:
-
-        def __getattr__(self, name: str) -> NoReturn:
-            raise AttributeError(
-                f"{type(self).__name__!r} object has no attribute {name!r}. It has {', '.join(self.__match_args__)}. "
-                "For the tool's result, check isinstance(outcome, Committed), then read outcome.payload"
-            )
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,7 +49,7 @@ Running = Permit  # seen as the state of a call, which any process may be runnin
 
 
 @dataclass(frozen=True, slots=True)
-class Committed(_Outcome):
+class Committed:
     """The tool succeeded, and `payload` is the call's final result."""
 
     call_id: str
@@ -85,7 +70,7 @@ class KeptAnswer(Committed):
 
 
 @dataclass(frozen=True, slots=True)
-class Failed(_Outcome):
+class Failed:
     """The tool failed without an effect, and the failure is final. `payload` comes from the tool."""
 
     call_id: str
@@ -98,7 +83,7 @@ class Failed(_Outcome):
 
 
 @dataclass(frozen=True, slots=True)
-class Compensated(_Outcome):
+class Compensated:
     """The call was aborted, and its undo has confirmed that no effect remains."""
 
     call_id: str
@@ -109,7 +94,7 @@ class Compensated(_Outcome):
 
 
 @dataclass(frozen=True, slots=True)
-class Compensating(_Outcome):
+class Compensating:
     """The call was aborted, and no result will be accepted. Its undo is requested but has not completed."""
 
     call_id: str
@@ -124,14 +109,14 @@ class UnderWay(Compensating):
 
 
 @dataclass(frozen=True, slots=True)
-class Cancelled(_Outcome):
+class Cancelled:
     """The call was cancelled before it opened. The tool did not run."""
 
     call_id: str
 
 
 @dataclass(frozen=True, slots=True)
-class Escalated(_Outcome):
+class Escalated:
     """The call has used up its epochs, so an operator must resolve it (`epochfence resolve`).
 
     If its undo succeeds after all, it still becomes `Compensated`.
@@ -152,7 +137,7 @@ class Kept(Escalated):
 
 
 @dataclass(frozen=True, slots=True)
-class Unknown(_Outcome):
+class Unknown:
     """The processor did not respond in time. The call may still have run or succeeded, so retry with the same ids."""
 
     call_id: str

@@ -21,13 +21,10 @@ from epochfence.clients.call_state import CallSubscription
 from epochfence.clients.connections.interface import Connection, get_owner_loop, require_write_access
 from epochfence.clients.function_runner import LoopBoundFunction, ToolFunction
 from epochfence.clients.misuse import (
-    ASYNC_ONLY,
-    explain_constructor,
     require_async_connection,
     require_attribute,
     warn_if_seconds,
 )
-from epochfence.clients.option_rules import check_options
 from epochfence.clients.outcomes import (
     CallOutcome,
     Committed,
@@ -50,8 +47,6 @@ from epochfence.clients.start_rights import new_opening_id
 from epochfence.errors import ClusterError, UsageError, require_callable, require_text, require_type
 from epochfence.protocol.events import MAX_MAX_EPOCHS, MAX_TIMEOUT_MS, MIN_MAX_EPOCHS, Event, Result, Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
-from epochfence.system.annotations import get_signature
-from epochfence.system.usage_hints import UnsupportedMethod, explain_arguments, explain_attributes
 
 Value = TypeVar("Value")
 Choice = TypeVar("Choice", bound=StrEnum)
@@ -73,7 +68,6 @@ def _parse_enum(enum_type: type[Choice], name: str, value: str) -> Choice:
         raise UsageError(f"{name} is {value!r:.60}: it must be {choices}") from None
 
 
-@explain_constructor('Terms(policy="COMPENSATE", max_epochs=8)')
 @dataclass(frozen=True, slots=True)
 class Terms:
     """Recovery options for a call whose outcome is in doubt.
@@ -115,25 +109,18 @@ def _in_connection_loop(
     method: "Callable[Concatenate[Planner, Parameters], Coroutine[Any, Any, Value]]",
 ) -> "Callable[Concatenate[Planner, Parameters], Coroutine[Any, Any, Value]]":
     """Run the decorated method in the connection's event loop, whichever loop calls it."""
-    parameters = list(get_signature(method).parameters.values())[1:]
-    usage = ", ".join(f"{p.name}=..." if p.kind is p.KEYWORD_ONLY else p.name for p in parameters)
-    explained = explain_arguments(f"planner.{method.__name__}({usage})")(method)
 
     @wraps(method)
     async def wrapper(self: "Planner", /, *args: Parameters.args, **kwargs: Parameters.kwargs) -> Value:
         owner_loop = get_owner_loop(self._connection)
         if owner_loop is not None:
             owner_loop.require_same_process()
-        try:
-            request = method(self, *args, **kwargs)
-        except TypeError:  # the arguments do not match the signature, so nothing has run
-            request = explained(self, *args, **kwargs)  # fails too, but with the correct usage in its message
+        request = method(self, *args, **kwargs)
         return await (request if owner_loop is None else owner_loop.run(request))
 
     return wrapper
 
 
-@explain_attributes(lambda: "Write `async with Planner(connection) as planner`, then planner.run() or planner.call()")
 class Planner:
     """Opens calls and waits for their outcomes. Thousands of calls may share one connection.
 
@@ -173,7 +160,6 @@ class Planner:
         asyncio.run(main())
     """
 
-    @explain_arguments('Planner(connection, "NAME"), with any options by name')
     def __init__(
         self,
         connection: Connection,
@@ -187,15 +173,12 @@ class Planner:
             raise UsageError(f"a planner's name may not be empty or {GATEWAY!r}, which is reserved. Choose another")
         require_text(name=name)
         require_async_connection(connection)
-        check_options(answer_timeout_ms=answer_timeout_ms)
         warn_if_seconds("answer_timeout_ms", answer_timeout_ms)
         self.name = name
         self._connection = connection
         self._terms = terms
         self._decision_timeout_ms = answer_timeout_ms
         self._tools = RunningTools(connection, name, compensated_elsewhere)
-
-    __enter__ = UnsupportedMethod(ASYNC_ONLY)
 
     async def __aenter__(self) -> "Planner":
         return self
@@ -211,7 +194,6 @@ class Planner:
 
         After `grace_ms` they are cancelled and reported as UNKNOWN, which causes their effects to be undone.
         """
-        check_options(grace_ms=grace_ms)
         await self._tools.close(grace_ms)
 
     # ---- individual protocol steps -----------------------------------------------------------------------------------
@@ -300,7 +282,6 @@ class Planner:
 
         Returns the current state if `within_ms` elapses first.
         """
-        check_options(within_ms=within_ms)
         warn_if_seconds("within_ms", within_ms)
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + within_ms / 1000
@@ -341,7 +322,6 @@ class Planner:
                 return state
             return await self._create_driver(subscription).wait_for_outcome(state)
 
-    @explain_arguments('planner.run(book, {"seat": 12}, timeout_ms=5_000), with any options by name')
     async def run(
         self,
         function: ToolFunction,

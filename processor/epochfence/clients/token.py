@@ -28,10 +28,7 @@ from urllib.parse import unquote_to_bytes
 from epochfence.errors import UsageError
 from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.events import MAX_CALL_ID_BYTES
-from epochfence.system.usage_hints import explain_missing_attribute
 from epochfence.text.formatting import ellipsize
-
-TOKEN_HINT = "token must be a FenceToken: pass run.token, after run.call_id"
 
 CALL_HEADER = "Epochfence-Call"
 TOKEN_HEADER = "Epochfence-Token"
@@ -111,7 +108,6 @@ class Carried(NamedTuple):
 
 def to_headers(call_id: str, token: FenceToken, idempotency_key: str) -> dict[str, str]:
     """Build a request's fencing headers. Raises TokenMalformedError if a value cannot be sent."""
-    explain_missing_attribute(token, "text", TOKEN_HINT)
     _validate_text("call_id", call_id, MAX_CALL_ID_BYTES)
     _validate_text("idempotency key", idempotency_key, MAX_KEY_BYTES)
     return {
@@ -126,7 +122,6 @@ def from_headers(headers: Mapping[str, str]) -> Carried:
 
     Raises TokenMissingError if one is absent, and TokenMalformedError if one is invalid or repeated.
     """
-    explain_missing_attribute(headers, "items", "headers must be a mapping: write from_headers(request.headers)")
     fence_headers = _extract_fence_headers(headers)
     call_id = _decode_structured_string(CALL_HEADER, _require_header(fence_headers, CALL_HEADER))
     token = FenceToken.parse(_require_header(fence_headers, TOKEN_HEADER).strip(" \t"))
@@ -136,7 +131,6 @@ def from_headers(headers: Mapping[str, str]) -> Carried:
 
 def to_mcp_meta(call_id: str, token: FenceToken, idempotency_key: str) -> dict[str, str]:
     """Build the entries for an MCP request's `_meta`. Raises TokenMalformedError if a value cannot be sent."""
-    explain_missing_attribute(token, "text", TOKEN_HINT)
     _validate_fields(call_id, token, idempotency_key)
     return {MCP_CALL_ID: call_id, MCP_TOKEN: token.text(), MCP_KEY: idempotency_key}
 
@@ -145,11 +139,7 @@ def from_mcp_meta(meta: Mapping[str, object] | None) -> Carried:
     """Parse the fencing entries of an MCP request's `_meta`. Raises TokenMissingError or TokenMalformedError."""
     values = {}
     for name in (MCP_CALL_ID, MCP_TOKEN, MCP_KEY):
-        try:
-            value = (meta or {}).get(name)
-        except AttributeError as error:
-            error.add_note("meta must be a dict: pass json.loads(text), or meta.model_dump() for a Pydantic model")
-            raise
+        value = (meta or {}).get(name)
         if value is None:
             raise _build_missing_error(f"the request's _meta has no {name}", "to_mcp_meta")
         if not isinstance(value, str):
@@ -196,9 +186,6 @@ def _validate_text(label: str, text: str, max_bytes: int) -> None:
         size = len(text.encode())
     except UnicodeEncodeError:
         raise TokenMalformedError(f"the {label} is not UTF-8") from None
-    except AttributeError as error:
-        error.add_note(f"the {label} must be a str: pass run.call_id and run.idempotency_key, or convert it with str()")
-        raise
     if not 1 <= size <= max_bytes:
         raise TokenMalformedError(f"the {label} has {size:,} bytes; it must have 1 to {max_bytes:,}")
 

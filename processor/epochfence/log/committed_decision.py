@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, NamedTuple
 from epochfence.errors import LogError
 from epochfence.log.interface import CommittedRecord
 from epochfence.protocol.decisions import Decision
-from epochfence.system.usage_hints import explain_attributes
 from epochfence.wire.errors import DecodeError
 
 if TYPE_CHECKING:  # the codec is slow to import, and a client needs it only when it connects
@@ -17,7 +16,6 @@ NEARBY_MAX_BYTES = 8 << 20
 """Memory limit for a search of the records just before a given offset."""
 
 
-@explain_attributes(lambda: "Read the decision's fields from .decision, as in committed.decision.verdict")
 class CommittedDecision(NamedTuple):
     """A committed decision with its position in the `decisions` topic and its broker timestamp."""
 

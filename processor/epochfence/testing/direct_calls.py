@@ -17,7 +17,6 @@ from epochfence.agents.tool_options import FENCE_OVERRIDES, FencedTool
 from epochfence.calls.run_state import ExecutionContext
 from epochfence.clients.lazy_results import await_fully
 from epochfence.clients.token import FenceToken
-from epochfence.system.usage_hints import explain_arguments, explain_context
 
 
 class DirectCall(ExecutionContext):
@@ -76,8 +75,6 @@ class PassThroughFence:
         return enter_scope(CallScope(self, numbering, conversation=lambda: None, running_tool=call))
 
 
-@explain_arguments("`with unfenced():`, which applies to all tools")
-@explain_context("use a plain `with`, also in async code")
 @contextmanager
 def unfenced() -> Iterator[None]:
     """Make fenced tools behave as ordinary functions for the duration of the block, in all threads.

@@ -26,7 +26,6 @@ from epochfence.protocol.events import Compensation, Event, ToolCall
 from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.protocol.records import CallRecord
 from epochfence.system.abandoned_tasks import raise_if_abandoned
-from epochfence.system.usage_hints import explain_arguments, explain_attributes, explain_context
 from epochfence.testing.endless_undos import EndlessUndoDetector
 from epochfence.testing.memory_partition import MemoryPartition
 from epochfence.wire.codec import EventDecoder, NoLookup, SchemaLookup, encode_event
@@ -37,7 +36,6 @@ _CLOCK_START_MS = 1_700_000_000_000
 _WATCHDOG_DELAY_S = 0.25
 
 
-@explain_attributes(lambda: "A MemoryCluster has no address. Write `async with cluster.connect() as connection`")
 class MemoryCluster:
     """In-memory topics and a processor, bound to one event loop. Use it with `epochfence.testing.run`.
 
@@ -62,7 +60,6 @@ class MemoryCluster:
         assert cluster.prove().holds
     """
 
-    @explain_arguments("MemoryCluster(), which needs no address or settings")
     def __init__(
         self,
         partitions: int = 4,
@@ -88,8 +85,6 @@ class MemoryCluster:
 
     # ---- Used by tests -----------------------------------------------------------------------------------------------
 
-    @explain_arguments("`async with MemoryCluster().connect() as connection`")
-    @explain_context("use `async with`")
     @asynccontextmanager
     async def connect(self) -> "AsyncIterator[MemoryConnection]":
         """Open a client connection for the duration of the block."""
@@ -104,7 +99,6 @@ class MemoryCluster:
             if not self._connections:
                 self._set_watchdog_timer(None)
 
-    @explain_arguments("cluster.stop_processor(), and later cluster.start_processor()")
     def stop_processor(self) -> None:
         """Simulate a processor outage: events are still accepted, but not decided."""
         self._is_processor_running = False
@@ -115,7 +109,6 @@ class MemoryCluster:
         for partition in self._partitions:
             self._decide(partition)
 
-    @explain_arguments("cluster.disconnect(), and later cluster.reconnect()")
     def disconnect(self) -> None:
         """Simulate a broker outage: appending an event raises ClusterError until `reconnect`."""
         self._is_reachable = False

@@ -29,7 +29,7 @@ from epochfence.protocol.vocabulary import Status
 from epochfence.stories.story import CallSummary
 from epochfence.system.annotations import wraps
 from epochfence.system.backoff import backoff_delays
-from epochfence.system.usage_hints import explain_arguments, explain_context, suggest_name
+from epochfence.system.usage_hints import suggest_name
 from epochfence.testing.endless_undos import UndoKeepsFailingError
 from epochfence.testing.memory import MemoryCluster
 
@@ -76,8 +76,6 @@ class MemoryFence(Fence):
     _injector: "_FaultInjector"
 
     @classmethod
-    @explain_arguments("MemoryFence.open([tool], timeout=1, settle=0)")
-    @explain_context("use `async with`, or MemoryFence.start() in synchronous code")
     @asynccontextmanager
     async def open(
         cls,
@@ -131,7 +129,6 @@ class MemoryFence(Fence):
                 await fence._wait_for_undos()
 
     @classmethod
-    @explain_arguments("MemoryFence.start([tool], timeout=1, settle=0)")
     def start(cls, tools: Iterable[object], **options: Any) -> "MemoryFence":
         """Open the fence from synchronous code. Takes the same options as `open`."""
         return cast(MemoryFence, super().start(tools, **options))
@@ -140,17 +137,14 @@ class MemoryFence(Fence):
         super().__enter__()
         return self
 
-    @explain_arguments("fence.delay_next(tool). It delays one call past its deadline, which timeout= sets")
     def delay_next(self, tool: object) -> None:
         """Delay the tool's next call until after its deadline. `tool` is a function, a tool object or a name."""
         self._inject(tool, _Fault.LATE)
 
-    @explain_arguments("fence.lose_next_request(tool), once for each attempt that should fail")
     def lose_next_request(self, tool: object) -> None:
         """Make the tool's next call raise ConnectionResetError without running its function."""
         self._inject(tool, _Fault.LOST_REQUEST)
 
-    @explain_arguments("fence.lose_next_answer(tool), once for each attempt that should fail")
     def lose_next_answer(self, tool: object) -> None:
         """Make the tool's next call run its function and then raise ConnectionResetError."""
         self._inject(tool, _Fault.LOST_RESPONSE)

@@ -11,10 +11,8 @@ from epochfence.clients.connections.kafka import KafkaConnection
 from epochfence.clients.connections.opening import connect
 from epochfence.engine.process.temporary_processor import TemporaryProcessor, temporary_topics
 from epochfence.settings import Settings
-from epochfence.system.usage_hints import explain_attributes, explain_context
 
 
-@explain_attributes(lambda: "The cluster is running. It has connect(), prove(), bootstrap_servers, prefix and settings")
 @dataclass(frozen=True)
 class RealCluster:
     """Uniquely prefixed topics, and a running processor that decides their events.
@@ -40,7 +38,6 @@ class RealCluster:
     settings: Settings
     _processor: TemporaryProcessor
 
-    @explain_context("use `async with`")
     @asynccontextmanager
     async def connect(self) -> AsyncIterator[KafkaConnection]:
         """Open a client connection for the duration of the block.

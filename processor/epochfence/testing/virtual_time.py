@@ -21,7 +21,6 @@ from typing import Any, TypeVar
 
 from epochfence.system.event_loops import find_running_loop
 from epochfence.system.threads import is_client_pool
-from epochfence.system.usage_hints import explain_arguments
 from epochfence.testing.busy_threads import BusyThreads
 
 Value = TypeVar("Value")
@@ -205,7 +204,6 @@ def _warn(message: str) -> None:
     warnings.warn(f"{message}. To test with the real clock, use asyncio.run", VirtualClockWarning, stacklevel=2)
 
 
-@explain_arguments("run(scenario(ARGUMENTS))")
 def run(main: Coroutine[Any, Any, Value]) -> Value:
     """Run a test's coroutine in virtual time. Raises its exceptions, and NothingWillComeError if it hangs.
 
@@ -226,9 +224,4 @@ def run(main: Coroutine[Any, Any, Value]) -> Value:
             "or write `await scenario()` to use the current loop and its clock"
         )
     with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
-        try:
-            return runner.run(main)
-        except (TypeError, ValueError) as error:
-            if not hasattr(main, "send"):
-                error.add_note("Define the scenario with `async def`, and call it: run(scenario())")
-            raise
+        return runner.run(main)

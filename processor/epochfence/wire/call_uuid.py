@@ -6,7 +6,6 @@ Backends store these UUIDs, so the namespace and the derivation must never chang
 from uuid import UUID, uuid5
 
 from epochfence.errors import require_type
-from epochfence.system.usage_hints import explain_arguments
 
 NAMESPACE = UUID("7c1f0b5e-3a64-4d29-9e57-b2d8a41c6f03")
 
@@ -28,7 +27,6 @@ class HasUuid:
         """The idempotency key for a backend, as a dashed UUID. It is the same in every attempt and in the undo."""
         return derive_call_uuid(self._get_call_key())
 
-    @explain_arguments('uuid_for("refund") to name an additional request, or .uuid for the main one')
     def uuid_for(self, request: str) -> str:
         """Return a separate key for an additional request of the call or its undo, such as `uuid_for("refund")`."""
         require_type(str, request=request)

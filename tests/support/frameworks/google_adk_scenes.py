@@ -25,11 +25,11 @@ from langchain_mcp_adapters.client import MultiServerMCPClient
 from mcp import StdioServerParameters
 
 from epochfence.agents import Fence, fenced, this_call
-from epochfence.agents.google_adk import FencePlugin, conversation_of
+from epochfence.agents.google_adk import FencePlugin
 from epochfence.agents.langchain import FenceMiddleware
 from epochfence.agents.take_back import take_back_tool
 from epochfence.errors import UsageError
-from epochfence.testing import MemoryFence, probe_blocking
+from epochfence.testing import probe_blocking
 from epochfence.testing.adapter_scenes import SCENES, Ask, Script, play
 from tests.support.frameworks import chat_buttons, neutral_chats, on_langchain, overlapping_runs, rewinds, slow_agents
 from tests.support.frameworks.conversation import Seats, books, in_a_fence
@@ -49,13 +49,6 @@ def test_the_example_in_the_docstring_runs(tmp_path, monkeypatch) -> None:
     finally:
         for log in tmp_path.glob("*.epochfence"):
             end_processors(log)
-
-
-def test_a_misused_adapter_names_the_fix() -> None:
-    with pytest.raises(AttributeError, match="get_session"):
-        conversation_of("trip")
-    with MemoryFence.start([]) as fence, pytest.raises(AttributeError, match="plugins="):
-        FencePlugin(fence).rollback()
 
 
 @pytest.mark.parametrize("scene", SCENES)

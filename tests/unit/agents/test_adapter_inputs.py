@@ -1,11 +1,9 @@
-"""Every wrong input of an adapter is answered with that input's own example, and no correct one is."""
-
-from asyncio import run
+"""An input that an adapter would misread gets a warning, and no correct one does."""
 
 import pytest
 from structlog.testing import capture_logs
 
-from epochfence.agents import Fence, fenced
+from epochfence.agents import fenced
 from epochfence.agents.loop import ToolLoop
 from epochfence.clients.misuse import warn_of_argument
 from epochfence.errors import UsageError
@@ -49,10 +47,6 @@ def model_node(fence, **options):
     load("langchain").FenceMiddleware(fence).model_node(**{"model": LazyProxy(), "tools": [], **options})
 
 
-def fenced_run(fence, **options):
-    load("openai_agents").fenced_run(fence, "trip", **options)
-
-
 def fenced_tool(fence, **options):
     load("openai_agents").fenced_tool(book, fence, **options)
 
@@ -64,13 +58,10 @@ def mcp_request(fence, key):
 @pytest.mark.parametrize(
     ("receiver", "name", "correct", "wrong", "example"),
     [
-        (loop, "fence", [LazyProxy()], [None, Fence, "trip"], "Fence.start([tool])"),
         (loop, "render", ["{} {}".format], ["json", str, render_later], "render=lambda name, answer"),
         (loop, "validate", [None, False], ["false"], "True, False or None"),
         (call, "response_id", ["r", 1], [{"id": "r"}], "response.id"),
-        (model_node, "model", [LazyProxy()], ["gpt", None], "model.bind_tools"),
         (model_node, "tools", [["book"], {"book": book}], [[book]], "tool.name"),
-        (fenced_run, "session", [None, LazyProxy()], ["trip", True], "SQLiteSession"),
         (fenced_tool, "scope", [None, lambda context: "trip"], ["trip", lambda: "trip"], "scope=lambda context"),
         (mcp_request, "key", [None, "7"], [7], 'send "7"'),
     ],
@@ -92,15 +83,6 @@ def test_only_a_wrong_input_is_warned_of(fence, receiver, name, correct, wrong, 
     [
         (lambda fence: ToolLoop("trip", fence, [], []), UsageError, r"Write ToolLoop\(fence, "),
         (lambda fence: load("openai_agents").fenced_run("trip", fence), UsageError, r"Write fenced_run\(fence, "),
-        (lambda fence: fenced_run(fence, max_turns=3), TypeError, "max_turns= belongs to Runner.run"),
-        (lambda fence: fenced_run(fence, turn_id="a"), TypeError, "Did you mean 'turn'"),
-        (lambda fence: fenced_tool(fence, undo=None), TypeError, "undo= belongs to fenced"),
-        (lambda fence: fenced_tool(fence, name="reserve"), TypeError, "name_override"),
-        (lambda fence: run(load("openai_agents").rollback_to(fence, "trip", ["a"])), AttributeError, "to_input_list"),
-        (lambda fence: run(load("pydantic_ai").rollback_to(fence, b"[]")), AttributeError, "all_messages"),
-        (lambda fence: load("pydantic_ai").FenceCapability(fence).__name__, AttributeError, "capabilities="),
-        (lambda fence: load("fastmcp").FenceMiddleware(fence).tools, AttributeError, "middleware="),
-        (lambda fence: load("mcp").FencedTools(fence).tool, AttributeError, "extensions="),
     ],
 )
 def test_an_error_has_the_fix(fence, mistake, error, fix):

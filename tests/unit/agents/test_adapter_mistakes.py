@@ -3,12 +3,12 @@
 import pytest
 from structlog.testing import capture_logs
 
-from epochfence.agents import Fence, fenced
+from epochfence.agents import fenced
 from epochfence.agents.adapter_hints import suggest_adapter
 from epochfence.agents.loop import ToolLoop
 from epochfence.clients.misuse import warn_of_argument
 from epochfence.errors import UsageError
-from epochfence.testing import MemoryFence, plugin, run
+from epochfence.testing import MemoryFence
 
 
 @fenced(undo=None)
@@ -40,31 +40,6 @@ def test_a_loop_warns_of_wrong_arguments(fence, messages, tools, options, fix):
         assert not logs
         ToolLoop(fence, "trip", messages, tools, **options)
     assert fix in logs[0]["what_to_do"]
-
-
-def test_a_fence_that_was_never_entered_is_explained(fence):
-    with capture_logs() as logs:
-        ToolLoop(Fence.open([book]), "trip", [], [book])
-    assert "not open yet" in logs[0]["what_to_do"]
-
-
-def test_a_delay_takes_no_seconds(fence):
-    with pytest.raises(TypeError, match=r"delay_next\(tool\)"):
-        fence.delay_next(book, 5)
-
-
-def test_run_needs_a_coroutine():
-    with pytest.raises((TypeError, ValueError), match=r"run\(scenario\(\)\)"):
-        run(book)
-
-
-def test_a_fixture_that_is_called_is_explained():
-    def misuse(unfenced_tools=None):
-        unfenced_tools()
-
-    call = pytest.CallInfo.from_call(misuse, "call")
-    plugin.pytest_runtest_makereport(call)
-    assert "just call the tool" in call.excinfo.value.__notes__[0]
 
 
 def test_several_key_names_in_one_string_get_the_tuple():

@@ -1,22 +1,20 @@
 """Advice stays away from correct programs and unrelated errors, and quotes no secret."""
 
-import sqlite3
-from contextlib import closing
+from dataclasses import dataclass, field
 from functools import partial
 from unittest.mock import MagicMock, Mock
 
 import pytest
-from pydantic import PydanticSchemaGenerationError, create_model
 from structlog.testing import capture_logs
 
-from epochfence.agents import Fence, fenced
+from epochfence.agents import fenced
 from epochfence.agents.loop import ToolLoop
+from epochfence.agents.tool_options import find_fenced_tool
 from epochfence.clients import Compensator, ToolGateway
 from epochfence.clients.bodies import validate_tool_functions
 from epochfence.clients.confluent import SealedConsumer
 from epochfence.clients.misuse import warn_of_argument
 from epochfence.clients.option_rules import check_options
-from epochfence.clients.tool_errors.api_hints import suggest_fix
 from epochfence.errors import UsageError
 from epochfence.testing import MemoryCluster, MemoryFence, run
 
@@ -30,34 +28,8 @@ def test_mocks_are_not_judged():
     with MemoryFence.start([book]) as fence, capture_logs() as logs:
         loop = ToolLoop(fence, "trip", [], [book])
         loop.call_blocking("book", {"seat": 1}, response_id=MagicMock().id, tool_call_id="a")
-        check_options(since_ms=MagicMock(), grace_ms=Mock())
+        check_options(since_ms=MagicMock(), tool=Mock())
     assert not logs
-
-
-def test_a_bug_in_the_application_is_not_blamed_on_an_adapter():
-    with pytest.raises(TypeError) as raised, MemoryFence.start([book]):
-        len(None)
-    assert not hasattr(raised.value, "__notes__")
-
-
-def test_a_bug_in_a_property_of_a_subclass_gets_no_advice():
-    class Cluster(MemoryCluster):
-        size = property(lambda _: None.size)
-
-    with pytest.raises(AttributeError) as raised:
-        _ = Cluster().size
-    assert not hasattr(raised.value, "__notes__")
-
-
-def test_a_model_with_a_fence_is_not_taken_for_a_tool():
-    with pytest.raises(PydanticSchemaGenerationError, match="If this is a parameter of a tool"):
-        create_model("Dependencies", fence=(Fence, ...))
-
-
-def test_wrong_sql_is_not_blamed_on_threads():
-    with closing(sqlite3.connect(":memory:")) as database, pytest.raises(sqlite3.ProgrammingError) as raised:
-        database.execute("select ?")
-    assert suggest_fix(raised.value) is None
 
 
 def test_poll_returns_a_plain_list():  # serializers such as yaml.safe_dump reject a subclass
@@ -81,3 +53,21 @@ def test_a_function_used_as_a_key_is_not_quoted_if_its_value_is_wrong_too():
     with pytest.raises(UsageError) as raised:
         validate_tool_functions({partial(dict, password="hunter2"): "ship"})
     assert "hunter2" not in str(raised.value)
+
+
+def test_a_default_may_have_an_unset_field():
+    @dataclass(eq=False)
+    class Options:
+        cache: int = field(init=False, repr=False)
+
+    default = Options()
+
+    @dataclass
+    class Order:
+        options: Options = default
+
+    @fenced(undo=None)
+    def book(order: Order): ...
+
+    parameters = find_fenced_tool(book).parameters
+    assert parameters.digest == parameters.legacy_digest

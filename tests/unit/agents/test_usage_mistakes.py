@@ -5,50 +5,34 @@ import inspect
 import re
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from datetime import timedelta
-from types import SimpleNamespace
 
 import pytest
 from structlog.testing import capture_logs
 
-from epochfence.agents import Fence, NotDone, carry, fenced, this_call
-from epochfence.agents.adapter import without_notes
+from epochfence.agents import Fence, NotDone, fenced, this_call
 from epochfence.agents.loop import ToolLoop
 from epochfence.clients import misuse
 from epochfence.clients.misuse import warn_of_argument
 from epochfence.errors import UsageError
-from epochfence.testing import MemoryCluster, MemoryFence, probe, probe_blocking, run, unfenced
+from epochfence.testing import MemoryCluster, MemoryFence, run
 
 
 def reserve(seat: int) -> None: ...
 
 
 book = fenced(undo=None, name="book")(reserve)
-NAMES = {value.__name__: value for value in (Fence, MemoryFence, fenced, probe_blocking, reserve, this_call, unfenced)}
+NAMES = {value.__name__: value for value in (Fence, MemoryFence, fenced, reserve, this_call)}
 
 
 @pytest.mark.parametrize(
     ("statement", "error", "fix"),
     [
-        ("with Fence.open([book]): pass", TypeError, "use `async with`, or Fence.start()"),
-        ("await Fence.open([book])", TypeError, "use `async with`, or Fence.start()"),
-        ("Fence.open([book]).step", AttributeError, "use `async with`"),
-        ("with MemoryFence.open([book]): pass", TypeError, "MemoryFence.start()"),
-        ("with fence.cluster.connect(): pass", TypeError, "use `async with`"),
-        ("async with fence.step('a', step=1, tool_call_id='b'): pass", TypeError, "use a plain `with`"),
-        ("async with unfenced(): pass", TypeError, "use a plain `with`"),
         ("with fence.transaction('trip'): pass", UsageError, "`async with fence.transaction("),
         ("fence.rollback_blocking('trip')", UsageError, "`await fence.rollback("),
-        ("Fence([book])", TypeError, "Fence.open([tool])"),
-        ("Fence(tools=[book], connection='file:a')", TypeError, "Fence.open([tool])"),
-        ("Fence.open([book], conection='file:a')", TypeError, "Did you mean 'connection'?"),
         ("async with MemoryFence.open(book): pass", TypeError, "write [reserve]"),
         ("async with MemoryFence.open(['book']): pass", UsageError, "not of strings"),
         ("async with MemoryFence.open([reserve]): pass", UsageError, "omit it"),
-        ("fence.step('trip')", TypeError, "tool_call_id="),
-        ("fence.transaction('trip', timeout_s=5)", TypeError, "Did you mean 'timeout'?"),
         ("fence.delay_next('bok')", UsageError, "Did you mean 'book'?"),
-        ("fenced(timout=5)", TypeError, "Did you mean 'timeout'?"),
-        ("fenced(compensate=print)", TypeError, "Valid names: undo, "),
         ("fenced(timeout='30s')", UsageError, "a number of seconds"),
         ("fenced(in_doubt='finish')", UsageError, "Pass undo=FUNCTION"),
         ("fenced(key='seats')(reserve)", UsageError, "Did you mean 'seat'?"),
@@ -58,36 +42,30 @@ NAMES = {value.__name__: value for value in (Fence, MemoryFence, fenced, probe_b
         ("book(1)", UsageError, " from epochfence.agents."),
         ("fenced(resource='seat')", UsageError, "resource=lambda args:"),
         ("fenced(unlogged=True)", TypeError, "unlogged=["),
-        ("Fence.start([book], 'file:a')", TypeError, "connection="),
         ("ToolLoop(fence, 'a', [], [{}])", AttributeError, "the functions themselves"),
         ("this_call()", UsageError, "undo.uuid"),
         ("this_call()", UsageError, "fence.calls_of("),
         ("fenced(reserve)(print)", UsageError, "@fenced(undo=reserve)"),
         ("fenced('book')", UsageError, "name="),
-        ("book(sit=1)", TypeError, "reserve(seat)"),
         ("await fence.undo(book)", UsageError, ".call_id"),
-        ("await fence.rollback('trip', 'a')", TypeError, "after=CALL_ID"),
-        ("await fence.missed(7)", AttributeError, "conversation must be str"),
-        ("async with fence.transaction('t') as t: t.commit()", AttributeError, "commits when its block ends"),
         ("fenced(refused=ValueError)", UsageError, "no_effect=ValueError"),
         ("fenced(refused=(ValueError, KeyError))", UsageError, "use no_effect="),
         ("fenced(no_effect=404)", UsageError, "lambda error:"),
         ("fenced(max_attempts=0)", UsageError, "max_attempts=1"),
         ("async with MemoryFence.open(__import__('json')): pass", TypeError, "[json.FUNCTION, "),
         ("with fence.step(print, step=1, tool_call_id='a'): book(1)", UsageError, "str(conversation_id)"),
-        ("(await fence.undo('a/b')).ok", AttributeError, "report.not_undone"),
-        ("Fence.start([book], timeout=5)", TypeError, "belongs in @fenced(timeout=…)"),
-        ("Fence.start([book], topic_prefix='a.')", TypeError, "connection=load_settings(topic_prefix=…)"),
-        ("Fence.start([book], prefix='a.')", TypeError, "connection=load_settings(topic_prefix=…)"),
         ("Fence.start([book], connection=object())", UsageError, 'connection="file:PATH"'),
-        ("fence.step(conversation_id='a', step=1, tool_call_id='b')", TypeError, "first argument"),
-        ("fence.register(book)", AttributeError, "cannot be added"),
-        ("await fence.call(book, seat=1)", TypeError, "call the tool itself"),
-        ("fence.run_blocking(book, 1)", TypeError, "call the tool itself"),
-        ("async with fence: pass", TypeError, "`async with MemoryFence.open("),
-        ("async with fence.transaction('t') as t: t.rollback()", AttributeError, "a transaction has no attribute"),
-        ("unfenced(book)", TypeError, "`with unfenced():`"),
-        ("probe_blocking(book, {})", TypeError, "observe=FUNCTION"),
+        # Python words these itself.
+        ("with Fence.open([book]): pass", TypeError, None),
+        ("await Fence.open([book])", TypeError, None),
+        ("Fence.open([book]).step", AttributeError, None),
+        ("async with fence.step('a', step=1, tool_call_id='b'): pass", TypeError, None),
+        ("Fence.open([book], conection='file:a')", TypeError, None),
+        ("fenced(timout=5)", TypeError, None),
+        ("book(sit=1)", TypeError, None),
+        ("async with fence.transaction('t') as t: t.commit()", AttributeError, None),
+        ("fence.register(book)", AttributeError, None),
+        ("async with fence: pass", TypeError, None),
     ],
 )
 def test_a_mistake_gets_its_fix(statement, error, fix):
@@ -95,13 +73,13 @@ def test_a_mistake_gets_its_fix(statement, error, fix):
         async with MemoryFence.open([book]) as fence:
             names = NAMES | {"fence": fence, "book": book, "ToolLoop": ToolLoop}
             exec(f"async def mistake():\n    {statement}", names)
-            with pytest.raises(error, match=re.escape(fix)):
+            with pytest.raises(error, match=fix and re.escape(fix)):
                 await names["mistake"]()
 
     run(main())
 
 
-def test_hints_do_not_change_which_protocols_an_injector_detects():
+def test_an_injector_detects_only_the_supported_protocols():
     async def main():
         context = MemoryFence.open([book])
         assert not inspect.isawaitable(context)
@@ -109,7 +87,7 @@ def test_hints_do_not_change_which_protocols_an_injector_detects():
         async with context as fence:
             assert not hasattr(fence, "__aenter__")
             assert not isinstance(fence, AbstractAsyncContextManager)
-            with pytest.raises(TypeError, match=r"with Fence\.start|use 'with'"):  # Python 3.14 has its own hint
+            with pytest.raises(TypeError):
                 async with fence:
                     pass
 
@@ -147,16 +125,6 @@ def test_each_time_option_of_a_fence_is_checked(long, short, warning_count):
     ("options", "fix"),
     [
         ({"undo": lambda undo: this_call()}, "undo.uuid"),
-        ({"undo": lambda undo: undo.result["id"]}, "undo.result is None"),
-        ({"undo": lambda undo: undo.before["id"]}, "undo.before is None"),
-        ({"undo": lambda undo: undo.uuid()}, "remove the parentheses"),
-        ({"undo": lambda undo: undo.run.arguments["seat"]}, "json.loads("),
-        ({"undo": lambda undo: undo.arg}, "Did you mean 'args'?"),
-        ({"undo": lambda undo: undo["seat"]}, "undo.args[NAME]"),
-        ({"undo": lambda undo: undo.args["sea"]}, "no such argument"),
-        ({"undo": None, "resource": lambda args: args.seat}, "args['seat']"),
-        ({"undo": None, "resource": lambda args: args["sea"]}, "no such argument"),
-        ({"undo": None, "resource": lambda args: "a", "before": lambda seat: seat + 1}, "one dict"),
         ({"undo": None, "idempotent": "seat"}, "use key="),
         ({"undo": lambda undo: book(1)}, "an undo must not call it"),
         ({"undo": lambda undo: fenced(undo=None, key="seat")(reserve)(1)}, "Add this function to the list"),
@@ -164,12 +132,6 @@ def test_each_time_option_of_a_fence_is_checked(long, short, warning_count):
 )
 def test_a_mistake_in_a_callback_logs_its_fix(options, fix):
     assert any(fix in advice for advice in collect_advice(options))
-
-
-@pytest.mark.parametrize("option", ["before", "resource", "labels"])
-def test_a_type_error_in_a_callback_is_not_blamed_on_a_correct_signature(option):
-    options = {"undo": None, "resource": lambda args: "a", option: lambda args: args["seat"] + "A"}
-    assert not any("one dict" in advice for advice in collect_advice(options))
 
 
 def collect_advice(options):
@@ -208,23 +170,6 @@ def test_input_that_has_no_effect_is_explained():
         assert fix in str(logs)
 
 
-def test_an_adapter_warns_of_tools_in_place_of_its_fence():
-    with capture_logs() as logs:
-        ToolLoop([book], "a", [], [book])
-    assert "got a list as its fence" in logs[0]["what_to_do"]
-
-
-def test_the_plugin_explains_a_probe_that_was_not_awaited():
-    from epochfence.testing.plugin import pytest_runtest_makereport
-
-    report = probe(book, {}, observe=list)
-    with pytest.raises(AttributeError) as raised:
-        assert report.ok
-    report.close()
-    pytest_runtest_makereport(SimpleNamespace(excinfo=raised))
-    assert "probe_blocking" in raised.value.__notes__[0]
-
-
 @pytest.mark.parametrize("from_start", ["", None])
 def test_a_rollback_to_an_invalid_bookmark_undoes_nothing(from_start):
     undone = []
@@ -248,15 +193,6 @@ def test_a_rollback_to_an_invalid_bookmark_undoes_nothing(from_start):
     run(main())
 
 
-def test_helpers_show_their_usage():
-    with pytest.raises(AttributeError, match="text must be str, not list"):
-        without_notes([])
-    with pytest.raises(TypeError, match="pass the arguments to its result"):
-        carry(reserve, 12)
-    with pytest.raises(TypeError, match=r"Write loop\.call_blocking\(name, arguments"):
-        ToolLoop.call_blocking(None, object(), response_id="a", tool_call_id="b")
-
-
 def test_each_rejected_lookup_result_is_logged_with_the_fix():
     async def look(undo):
         return False
@@ -276,17 +212,6 @@ def test_each_rejected_lookup_result_is_logged_with_the_fix():
     assert "return the tool's answer, or None" in advice
 
 
-def test_uuid_for_without_a_name_shows_an_example():
-    @fenced(undo=None)
-    def pay():
-        with pytest.raises(TypeError) as raised:
-            this_call().uuid_for()
-        return str(raised.value)
-
-    with MemoryFence.start([pay]) as fence, fence.step("trip", step=1, tool_call_id="a"):
-        assert 'uuid_for("refund")' in pay()
-
-
 def test_a_step_that_decorates_a_coroutine_function_is_named_as_a_cause():
     with MemoryFence.start([book]) as fence:
 
@@ -302,18 +227,6 @@ def test_a_log_is_not_called_a_database_of_another_program(tmp_path):
     path = tmp_path / "agent.db"
     with pytest.raises(UsageError, match="The log and the journal need separate files"):
         Fence.start([book], connection=f"file:{path}", journal=path)
-
-
-def test_a_wrong_attribute_of_not_done_points_to_its_message():
-    with pytest.raises(AttributeError, match=r"str\(error\)"):
-        _ = NotDone("book", None, "text").message
-
-
-def test_a_test_helper_imported_from_agents_names_its_module():
-    warn_of_argument.cache_clear()
-    with capture_logs() as logs, pytest.raises(ImportError):
-        from epochfence.agents import MemoryFence  # noqa: F401
-    assert "from epochfence.testing" in str(logs)
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,6 @@
 """Input that is ignored or misread gets its fix, and its correct neighbour gets no warning."""
 
 from pathlib import Path
-from uuid import uuid4
 
 import pytest
 from structlog.testing import capture_logs
@@ -11,11 +10,9 @@ from epochfence import settings_advice
 from epochfence.agents import Fence, fenced
 from epochfence.cli.main import app
 from epochfence.clients import confluent, misuse
-from epochfence.clients.token import FenceToken, to_headers, to_mcp_meta
 from epochfence.mcp_proxy.authoring.suspect_values import find_suspect_values
 from epochfence.mcp_proxy.config import parse_config
 from epochfence.settings import load_settings
-from epochfence.testing import MemoryFence
 
 
 @pytest.mark.parametrize(
@@ -81,27 +78,3 @@ def test_an_event_time_in_seconds(moment, warns):
     with capture_logs() as logs:
         confluent.EventSerializer("shop")(call)
     assert ("milliseconds since 1970" in str(logs)) == warns
-
-
-@pytest.mark.parametrize(
-    ("mistake", "error", "fix"),
-    [
-        (lambda: to_headers("a", FenceToken(1, 1), uuid4()), AttributeError, "must be a str"),
-        (lambda: to_mcp_meta(uuid4(), FenceToken(1, 1), "a"), AttributeError, "must be a str"),
-        (lambda: confluent.RecordDeserializer()("already decoded"), TypeError, "without decoding"),
-        (lambda: MemoryFence.start([], timeout_ms=1), TypeError, "timeout=SECONDS"),
-        (lambda: MemoryFence.start([], settle_s=1), TypeError, "settle=SECONDS"),
-    ],
-)
-def test_wrong_arguments(mistake, error, fix):
-    with pytest.raises(error, match=fix):
-        mistake()
-
-
-def test_a_topic_instead_of_settings():
-    misuse.warn_of_argument.cache_clear()
-    with capture_logs() as logs:
-        confluent.RecordDeserializer(load_settings())
-        assert not logs
-        confluent.RecordDeserializer("decisions")
-    assert "load_settings()" in str(logs)

@@ -8,7 +8,6 @@ import pytest
 from confluent_kafka import KafkaException, Producer
 from confluent_kafka.serialization import SerializationContext, SerializationError
 
-from epochfence.audit.verification.findings import Proof
 from epochfence.clients import Decisions, NoEffect, NotCompensated, blocking, confluent, function_runner
 from epochfence.protocol.decisions import Dispatch
 
@@ -18,11 +17,6 @@ DISPATCH = Mock(spec=Dispatch)
 def test_read_is_a_generator_function():
     assert inspect.isasyncgenfunction(Decisions.read)
     assert inspect.isgeneratorfunction(blocking.Decisions.read)
-
-
-def test_a_proof_names_its_verdict():
-    with pytest.raises(AttributeError, match=r"proof\.holds"):
-        _ = Proof("").ok
 
 
 @pytest.mark.parametrize(
@@ -49,15 +43,6 @@ def test_the_deserializer_explains_another_topic(topic, fix):
 def test_a_partitioner_is_no_property():
     with pytest.raises(KafkaException, match="partition="):
         Producer({"partitioner": object.__new__(confluent.Partitioner)})
-
-
-def test_a_sealed_consumer_needs_bytes():
-    message = Mock(error=lambda: None, partition=lambda: 0, offset=lambda: 0, timestamp=lambda: (0, 0))
-    message.configure_mock(key=lambda: b"7", value=object)
-    consumer = Mock(position=lambda _: [], poll=lambda _: message, get_watermark_offsets=lambda *_: (0, 1))
-    consumer.committed.return_value = [Mock(offset=0)]
-    with pytest.raises(TypeError, match="without deserializers"):
-        confluent.SealedConsumer(consumer).poll(0)
 
 
 @pytest.mark.parametrize(("value", "advised"), [(NoEffect(), True), (NotCompensated(), True), (object(), False)])

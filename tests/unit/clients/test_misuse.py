@@ -21,11 +21,6 @@ def play(action):
     run(main())
 
 
-def enter(context):
-    with context:
-        pass
-
-
 def gateway(connection, tools, **options):
     return ToolGateway(connection, tools, journal=MemoryJournal(), **options)
 
@@ -33,9 +28,6 @@ def gateway(connection, tools, **options):
 @pytest.mark.parametrize(
     ("mistake", "error_class", "fix"),
     [
-        (lambda _: enter(connect()), TypeError, "async with"),
-        (lambda log: enter(Planner(log)), TypeError, "async with"),
-        (lambda log: enter(gateway(log, {})), TypeError, "async with"),
         (lambda _: connect(CONFIG).__aenter__(), AttributeError, "load_settings"),
         (lambda _: Planner(connect()), AttributeError, "async with connect"),
         (blocking.Planner, AttributeError, "with blocking.connect"),

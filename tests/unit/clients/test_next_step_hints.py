@@ -50,13 +50,11 @@ def run_with_planner(action):
 @pytest.mark.parametrize(
     ("mistake", "error_class", "fix"),
     [
-        (lambda planner: planner.run(book, timeout=5), TypeError, "mean 'timeout_ms'"),
         (lambda planner: planner.run("book"), UsageError, r"planner\.call\("),
         (lambda planner: planner.call(book), UsageError, r"planner\.run\("),
         (lambda planner: planner.settled(clients.Cancelled("a"), 1_000), UsageError, r"outcome\.call_id"),
         (lambda _: Settings(bootstrap_server="a:1"), ValidationError, "mean `bootstrap_servers`"),
         (lambda _: Settings(bootstrap_servers=["a:1"]), ValidationError, "write one string"),
-        (lambda _: confluent.SealedConsumer(Mock()).commit([]), TypeError, "without arguments"),
         (lambda _: run(None), RuntimeError, "plain `def`"),
         (poll_missing_topic, KafkaException, "topic_prefix"),
     ],
@@ -69,7 +67,6 @@ def test_the_error_names_the_fix(mistake, error_class, fix):
 @pytest.mark.parametrize(
     ("mistake", "error_class", "fix"),
     [
-        (lambda _: token.from_mcp_meta("{}"), AttributeError, "json.loads"),
         (lambda _: token.from_mcp_meta(None), token.TokenMissingError, "to_mcp_meta"),
         (lambda _: token.from_headers({}), token.TokenMissingError, "to_headers"),
         (reuse_call_id, clients.CallConflictError, "new id"),

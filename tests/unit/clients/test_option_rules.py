@@ -1,10 +1,9 @@
-"""A wrong option is reported with its own example, and a wrong attribute with the use of its object."""
+"""An option that would be misread in silence is reported with its own example."""
 
 import inspect
 from contextlib import suppress
 from datetime import date, timedelta
 from functools import partial
-from unittest.mock import Mock
 
 import pytest
 from sqlalchemy import create_engine
@@ -14,8 +13,7 @@ from structlog.testing import capture_logs
 from epochfence import clients
 from epochfence.clients import confluent, misuse, option_rules
 from epochfence.clients.operator import Operator
-from epochfence.log.committed_decision import CommittedDecision
-from epochfence.testing import MemoryCluster, MemoryFence, run
+from epochfence.testing import MemoryCluster, run
 
 CALL = {"type": "tool_call", "call_id": "a", "tool": "ship", "timeout_ms": 5_000}
 
@@ -35,37 +33,24 @@ def run_connected(scenario):
     run(main())
 
 
-def create_consumer():
-    return confluent.SealedConsumer(Mock(position=lambda _: [], poll=lambda _: None))
-
-
 ENTRY_POINTS = {
-    "Planner": lambda c: partial(clients.Planner, c),
-    "close": lambda c: clients.Planner(c).close,
-    "settled": lambda c: partial(clients.Planner(c).settled, "a"),
     "ToolGateway": lambda c: partial(clients.ToolGateway, c, {}, journal=clients.MemoryJournal()),
-    "stop": lambda c: clients.ToolGateway(c, {}, journal=clients.MemoryJournal()).stop,
     "Compensator": lambda c: partial(clients.Compensator, c, {}, journal=clients.MemoryJournal()),
     "DecisionFilter": lambda c: clients.DecisionFilter,
-    "Decisions": lambda c: partial(clients.Decisions, c),
     "read": lambda c: partial(clients.Decisions(c).read, follow=False),
-    "apply": lambda c: partial(clients.Decisions(c).apply, engine=None, handler=None, view="v"),
-    "Operator": lambda c: partial(Operator, c, "me"),
     "standing": lambda c: Operator(c, "me").standing,
     "compensate_all_again": lambda c: partial(Operator(c, "me").compensate_all_again, call_ids=[]),
-    "forget": lambda c: partial(clients.FenceGuard().forget, None),
-    "EventSerializer": lambda c: confluent.EventSerializer,
 }
-FLAGS = {"compensated_elsewhere", "follow", "shared"}
-CHECKED_BY_THEIR_CLASS = {"name", "terms", "unknown_tools", "no_effect", "refused", "failed"}
 
 
 @pytest.mark.parametrize("entry_point", ENTRY_POINTS)
-def test_every_option_is_reported_with_its_own_example(entry_point, logs):
+def test_every_option_with_a_rule_is_reported_with_its_own_example(entry_point, logs):
     async def scenario(connection):
         function = ENTRY_POINTS[entry_point](connection)
         assert not logs
-        for name in inspect.signature(function).parameters.keys() - FLAGS - CHECKED_BY_THEIR_CLASS:
+        names = inspect.signature(function).parameters.keys() & option_rules._RULES.keys()
+        assert names
+        for name in names:
             with suppress(Exception):
                 result = function(**{name: timedelta(seconds=5)})
                 await (anext(result) if inspect.isasyncgen(result) else result)
@@ -81,8 +66,6 @@ def test_every_option_is_reported_with_its_own_example(entry_point, logs):
     [
         ("call_ids", iter(["a"]), "a"),
         ("dispatched_tools", {"ship", None}, [print]),
-        ("journal", Mock(), clients.MemoryJournal),
-        ("grace_ms", 0.0, None),
         ("start", {0: 1}, {"0": 1}),
         ("on_attention", print, lambda: None),
         ("since_ms", 0, 1_700_000_000),
@@ -95,26 +78,9 @@ def test_only_the_wrong_value_causes_a_warning(name, correct, wrong, logs):
     assert len(logs) == 1
 
 
-@pytest.mark.parametrize(
-    ("mistake", "fix"),
-    [
-        (lambda c: create_consumer().poll(None), "-1 for no limit"),
-        (lambda c: CommittedDecision(None, 0, 0, 0).verdict, r"committed\.decision\."),
-        (lambda c: clients.Planner(c).start, "async with"),
-        (lambda c: clients.ToolGateway(c, {}, journal=None).start, "async with"),
-        (lambda c: clients.Decisions(c).poll, r"read\(\)"),
-        (lambda c: clients.Terms(retries=3), "max_epochs"),
-        (lambda c: clients.DecisionFilter(tool="ship"), "dispatched_tools"),
-        (lambda c: MemoryFence.open(), r"open\(\[tool\]"),
-        (lambda c: confluent.EventSerializer("s")(CALL | {"occurred_at_ms": date.max}), "occurred_at_ms.* int"),
-    ],
-)
-def test_an_error_shows_the_correct_use(mistake, fix):
-    async def scenario(connection):
-        with pytest.raises((AttributeError, TypeError, confluent.SerializationError), match=fix):
-            mistake(connection)
-
-    run_connected(scenario)
+def test_a_date_is_refused_as_the_time_of_an_event():
+    with pytest.raises(confluent.SerializationError, match=r"occurred_at_ms.* int"):
+        confluent.EventSerializer("s")(CALL | {"occurred_at_ms": date.max})
 
 
 def test_a_compensator_keyed_by_the_undo_shows_its_keys(logs):

@@ -1,15 +1,12 @@
 """Mistakes in declaring and probing a tool are reported with their fix."""
 
-import asyncio
-from types import SimpleNamespace
 from unittest.mock import patch
 
 import pytest
 
-from epochfence.agents import Undo, fenced, this_call
-from epochfence.clients.tool_errors.api_hints import suggest_fix
+from epochfence.agents import fenced, this_call
 from epochfence.errors import UsageError
-from epochfence.testing import MemoryFence, plugin, probe, probe_blocking
+from epochfence.testing import probe_blocking
 
 seats = {}
 
@@ -24,15 +21,6 @@ def never_released(seat: int):
     seats[this_call().uuid] = seat
 
 
-@fenced(undo=None)
-def calls_uuid(seat: int):
-    return this_call().uuid()
-
-
-@fenced(undo=None, resource=lambda args: args.seat)
-def reads_attribute(seat: int): ...
-
-
 def run_probe(**options):
     return probe_blocking(**{"tool": book, "arguments": {"seat": 1}, "observe": seats.copy} | options)
 
@@ -40,12 +28,9 @@ def run_probe(**options):
 @pytest.mark.parametrize(
     ("mistake", "error", "fix"),
     [
-        (lambda: asyncio.run(probe(book, seat=1)), TypeError, "arguments in the dict"),
-        (lambda: probe_blocking(book, seat=1), TypeError, "arguments in the dict"),
         (lambda: run_probe(observe=[]), UsageError, "observe=lambda:"),
         (lambda: run_probe(reset=True), UsageError, "reset=lambda:"),
         (lambda: run_probe(refused=ValueError), UsageError, "that the backend rejects"),
-        (lambda: fenced(verify=print), TypeError, "lookup= verifies"),
         (lambda: fenced(resource=lambda row, seat: seat), UsageError, "Write resource=lambda args:"),
         (lambda: fenced(was=book), UsageError, 'was="OLD_NAME"'),
     ],
@@ -58,8 +43,6 @@ def test_an_error_shows_the_correct_form(mistake, error, fix):
 @pytest.mark.parametrize(
     ("options", "fix"),
     [
-        ({"tool": calls_uuid}, "remove the parentheses"),
-        ({"tool": reads_attribute}, "args['seat']"),
         ({"arguments": {"seet": 1}}, "parameters of book (seat)"),
         ({"observe": lambda seat: seats}, "no arguments"),
         ({"observe": lambda: None}, "observe returned None"),
@@ -87,19 +70,3 @@ def test_former_names_in_one_string_get_a_warning(was, warns):
     with patch("epochfence.agents.decorator.warn_of_argument") as warn:
         fenced(undo=None, was=was)
     assert warn.called is warns
-
-
-def test_an_argument_read_from_the_undo_itself():
-    with pytest.raises(AttributeError) as raised:
-        _ = Undo({"seat": 1}, None, "key", None).seat
-    assert "undo.args['seat']" in suggest_fix(raised.value)
-
-
-def test_a_guessed_attribute_gets_the_real_ones():
-    report = run_probe()
-    with MemoryFence.start([book]) as fence:
-        for target, name, fix in [(fence, "fail", "delay_next"), (report, "success", ".ok"), (book, "undo", "probe")]:
-            with pytest.raises(AttributeError) as raised:
-                getattr(target, name)
-            plugin.pytest_runtest_makereport(SimpleNamespace(excinfo=raised))
-            assert fix in raised.value.__notes__[-1]

@@ -19,7 +19,6 @@ from enum import Enum, auto
 from typing import Any, NamedTuple
 
 from epochfence.agents.history.model_messages import NotDone
-from epochfence.calls.record_hints import explain_fields
 from epochfence.protocol.conventions.request_metadata import ModelCallRef
 
 IsKnown = Callable[[str, str], bool]
@@ -33,7 +32,6 @@ def assume_known(_tool_call_id: str, _name: str) -> bool:
     return True
 
 
-@explain_fields  # improves the error message for a wrong attribute name
 @dataclass(frozen=True)
 class MissedCall:
     """A call that is missing from the history and whose effect exists or may exist."""
@@ -69,7 +67,6 @@ class Audience(Enum):
     """Those that contain a note about the call. For the undo of a call that is itself missing from the history."""
 
 
-@explain_fields
 @dataclass(frozen=True)
 class PendingUpdate:
     """One piece of news about a call, for example that it has finished or was undone."""
@@ -86,7 +83,6 @@ class PendingUpdate:
     """The call, if its tool has now answered with a success. It can be added to the history instead of the note."""
 
 
-@explain_fields
 @dataclass(frozen=True)
 class Missed:
     """Everything to report to the model before its next request. Store `bookmark` with the history."""
@@ -111,7 +107,6 @@ class Missed:
         return "\n".join([*(call.note for call in self.calls), *self.notes])
 
 
-@explain_fields
 class ListedCall(NamedTuple):
     """An item of `fence.calls_of`. `name` and `tool_call_id` are empty unless a model requested the call."""
 

@@ -25,7 +25,6 @@ from epochfence.clients.outcomes import (
 )
 from epochfence.clients.tool_errors.returned_errors import ToolReportedError
 from epochfence.errors import ClusterError, PortableError
-from epochfence.system.usage_hints import explain_attributes, explain_in_note
 
 _RETRY_IF_STILL_WANTED = ADVICE[Advice.RETRY_IF_STILL_WANTED]
 _DO_NOT_REPEAT = ADVICE[Advice.DO_NOT_REPEAT]
@@ -50,9 +49,6 @@ class KeyConflictWarning(UserWarning):
     """A call reused an earlier call's key with different arguments. It got that call's outcome and did not run."""
 
 
-@explain_attributes(
-    lambda: "str(error) is the message. A NotDone also has .tool, .outcome, .is_without_effect and .is_under_way."
-)
 class NotDone(PortableError):  # noqa: N818 - a call outcome, not a programming error
     """The call produced no result for this caller. `str()` is the message for the model.
 
@@ -66,10 +62,6 @@ class NotDone(PortableError):  # noqa: N818 - a call outcome, not a programming 
     _advice = ""
     """The retry advice at the end of the message."""
 
-    @explain_in_note(
-        "NotDone is raised by the fence. To report that a tool did nothing, raise an exception class of your own, "
-        "and declare it with @fenced(no_effect=YourError)."
-    )
     def __init__(self, tool: str, outcome: NotDoneOutcome, text: str) -> None:
         super().__init__(text)
         self.tool = tool

@@ -170,14 +170,7 @@ class RequestRestorer:
         return flag_denials_for_verification(history, maybe_denied_ids, self._input.items, unchecked_items)
 
     def _get_tool_names(self) -> set[str]:
-        try:
-            return {tool.name for tool in self._data.agent.tools}
-        except AttributeError as error:
-            error.add_note(
-                "Agent(tools=…) takes tool objects: write fenced_tool(function, fence) for each @fenced function, "
-                "and function_tool(function) for the others."
-            )
-            raise
+        return {tool.name for tool in self._data.agent.tools}
 
     async def _load_entire_conversation(self, items: list[Item]) -> list[Item]:
         """Read the entire session, since the input may hold only its most recent items."""

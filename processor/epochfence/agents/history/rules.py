@@ -26,8 +26,6 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Any, Generic, NamedTuple, TypeVar
 
-from epochfence.system.usage_hints import explain_arguments
-
 Item = TypeVar("Item")
 
 NOTE_HEADER = "[This note is from the program, not from the user.]"
@@ -114,7 +112,6 @@ def append_note(text: str, note: str) -> str:
     return f"{text}\n\n{note}"
 
 
-@explain_arguments("without_notes(text), with the text of one message")
 def without_notes(text: str) -> str:
     r"""Strip notes from a stored message for display. Return "" if epochfence generated the entire message.
 

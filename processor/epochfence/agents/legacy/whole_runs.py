@@ -50,7 +50,6 @@ from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import Committed, Failed
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.logger import Logger
-from epochfence.system.usage_hints import explain_arguments
 
 log = Logger()
 
@@ -269,11 +268,6 @@ class FrameworkExecution:
 PENDING_EXECUTION: ContextVar[FrameworkExecution | None] = ContextVar("epochfence_on_its_way", default=None)
 """Tells the `@fenced` wrapper that the call is already fenced by this execution."""
 
-_explain_direct_use = explain_arguments(
-    "this method is for adapters. In an application, call the tool itself within `with fence.step(…):`",
-    suggest_keywords=False,
-)
-
 
 class LegacyRunMixin(ABC):
     """The methods of `Fence` that only adapters of version 0.2.0 call."""
@@ -288,7 +282,6 @@ class LegacyRunMixin(ABC):
         """Return a context manager for running an unfenced tool. Each fenced function inside is a separate call."""
         return self._enter_model_call(ModelCall(identity, name=""))
 
-    @_explain_direct_use
     async def run(
         self,
         tool: FencedTool,
@@ -311,7 +304,6 @@ class LegacyRunMixin(ABC):
         with self._enter_model_call(model_call):
             return await self._run_execution(tool, arguments, execute, interrupt_types=asks)
 
-    @_explain_direct_use
     def run_blocking(
         self,
         tool: FencedTool,
@@ -329,13 +321,11 @@ class LegacyRunMixin(ABC):
         with self._enter_model_call(model_call):
             return self._run_execution_blocking(tool, arguments, execute, interrupt_types=asks)
 
-    @_explain_direct_use
     async def call(self, tool: FencedTool, arguments: dict[str, Any], execute: Callable[[], Any]) -> Any:
         """Like `run`, for a call inside `with fence.step(…)`. Raises the tool's declared errors directly."""
         with _unwrap_declared_errors(tool):
             return await self._run_execution(tool, arguments, execute, interrupt_types=())
 
-    @_explain_direct_use
     def call_blocking(self, tool: FencedTool, arguments: dict[str, Any], execute: Callable[[], Any]) -> Any:
         """Blocking version of `call`."""
         with _unwrap_declared_errors(tool):

@@ -13,7 +13,6 @@ from epochfence.calls.exclusive_runs import SupersededError
 from epochfence.calls.run_state import ExecutionContext
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions.relations import TRANSACTION
-from epochfence.system.usage_hints import explain_arguments
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -70,7 +69,6 @@ def record_fatal_error(error: FenceAwayError | SupersededError) -> None:
         model_call.fatal_error = model_call.fatal_error or error
 
 
-@explain_arguments("carry(function), and pass the arguments to its result: pool.submit(carry(book), 12)")
 def carry(function: Function) -> Function:
     """Bind a function to the current step, transaction or fenced tool, so that another thread can run it there.
 

@@ -98,13 +98,8 @@ def raise_unless_committed(display_name: str, transaction: Transaction, call_res
         raise error
 
 
-def add_usage_hint(error: BaseException, context_manager: object, call_result: CallResult) -> None:
-    """Explain a block's exception if it comes from a call such as `transaction.commit()`, or from its timeout."""
-    if isinstance(error, AttributeError) and error.obj is context_manager:
-        # Python would quote the class name, "Fence.transaction() [use `async with` …]", a hint for another mistake.
-        error.args = (f"a transaction has no attribute {error.name!r}",)
-        error.add_note("A transaction has only .call_id. It commits when its block ends. To roll back, raise in it.")
-    elif isinstance(error, NotDone) and getattr(call_result.outcome, "reason", "").startswith("deadline"):
+def add_timeout_note(error: BaseException, call_result: CallResult) -> None:
+    if isinstance(error, NotDone) and getattr(call_result.outcome, "reason", "").startswith("deadline"):
         error.add_note(_TIMEOUT_HINT)
 
 

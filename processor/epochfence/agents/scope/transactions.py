@@ -21,7 +21,7 @@ from epochfence.agents.scope.call_sites import CallScope, OpenBlock, create_tran
 from epochfence.agents.scope.transaction_diagnostics import (
     OutsideCallChecks,
     add_already_committed_note,
-    add_usage_hint,
+    add_timeout_note,
     describe_rollback,
     raise_unless_committed,
 )
@@ -159,7 +159,7 @@ class TransactionBlock:
             return
         error.add_note(describe_rollback(self._label, self._transaction, call_result, undo_failure))
         self._outside_calls.report_outside_calls(error)
-        add_usage_hint(error, self, call_result)
+        add_timeout_note(error, call_result)
 
     def _report_log_outage(self, outage: FenceAwayError, error: BaseException | None) -> None:
         if error is None:

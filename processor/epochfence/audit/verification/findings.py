@@ -22,7 +22,6 @@ from epochfence.audit.verification.undo_order import UndoCall
 from epochfence.log.interface import TopicLayout
 from epochfence.protocol.decisions import Chain, Decision, Dispatch
 from epochfence.protocol.events import Input
-from epochfence.system.usage_hints import explain_attributes
 from epochfence.text.formatting import ellipsize
 
 _MAX_VALUE_CHARS = 200
@@ -230,7 +229,6 @@ COUNTER_NAMES = (
 )
 
 
-@explain_attributes(lambda: "proof.holds is True if no fault was found, and proof.findings lists the faults")
 @dataclass
 class Proof:
     """The result of a verification. `findings`, `parameter_changes` and `void` are capped at MAX_FINDINGS."""

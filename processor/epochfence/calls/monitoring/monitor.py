@@ -12,7 +12,6 @@ from functools import partial
 
 from epochfence.calls.monitoring.backlog import Backlog
 from epochfence.calls.monitoring.log_probe import LogProbe
-from epochfence.calls.record_hints import explain_fields
 from epochfence.calls.runtime import CallRuntime
 from epochfence.calls.undoing.shutdown import SLOW_CLOSE_S
 from epochfence.clients.cluster_retries import retry
@@ -30,7 +29,6 @@ log = Logger()
 _MAX_LOGGED_IDS = 10
 
 
-@explain_fields
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Health:
     """The result of `Fence.health`. Times are in seconds."""

@@ -6,9 +6,6 @@ from datetime import datetime
 from enum import Enum
 from typing import NamedTuple
 
-from epochfence.calls.record_hints import explain_fields
-from epochfence.system.usage_hints import explain_attributes
-
 _SETTLING_SUFFIX = ", and will be undone once more in case its effect lands late"
 
 
@@ -39,7 +36,6 @@ class Blocker(NamedTuple):
         return self.reason.value.format(self.detail)
 
 
-@explain_fields
 class Undone(NamedTuple):
     """A call whose effect has been removed."""
 
@@ -50,7 +46,6 @@ class Undone(NamedTuple):
         return f"{self.tool} ({self.call_id}) was undone"
 
 
-@explain_fields
 class NotUndone(NamedTuple):
     """A call whose effect may remain, and the reason."""
 
@@ -63,7 +58,6 @@ class NotUndone(NamedTuple):
         return f"{subject} was not undone: {self.reason}"
 
 
-@explain_attributes(lambda: "report.undone lists the undone calls, and report.not_undone those whose effects stay.")
 @dataclass
 class TakenBack:
     """The result of an undo or a rollback, newest call first. Calls that never had an effect are not listed."""

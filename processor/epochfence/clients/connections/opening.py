@@ -7,11 +7,10 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING
 
-from epochfence.clients.misuse import ASYNC_ONLY, require_settings
+from epochfence.clients.misuse import require_settings
 from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.system.lazy_types import lazy_type
 from epochfence.system.threads import run_in_thread
-from epochfence.system.usage_hints import explain_arguments, explain_context
 
 if TYPE_CHECKING:
     from epochfence.clients.connections.file import FileConnection
@@ -23,11 +22,6 @@ else:
     Settings = lazy_type("epochfence.settings", "Settings")
 
 
-@explain_arguments(
-    'write connect("HOST:PORT"), connect("file:PATH") or connect(load_settings(topic_prefix=...))',
-    suggest_keywords=False,
-)
-@explain_context(ASYNC_ONLY)
 @asynccontextmanager
 async def connect(settings: "Settings | str | None" = None) -> "AsyncIterator[KafkaConnection | FileConnection]":
     """Open a connection to a log, and close it at the end.

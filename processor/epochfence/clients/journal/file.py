@@ -42,7 +42,6 @@ from epochfence.log.file.sqlite_side_files import (
 )
 from epochfence.logger import Logger
 from epochfence.system.locks import lock_directory
-from epochfence.system.usage_hints import explain_arguments
 
 log = Logger()
 
@@ -88,7 +87,6 @@ class FileJournal:
     # The journal interface reports database failovers through these. A local file has none.
     losses = in_doubt_before_ms = 0
 
-    @explain_arguments('FileJournal("gateway.journal")')
     def __init__(self, path: Path | str) -> None:
         self._path = _resolve_path(str(path))
         self._pid = os.getpid()

@@ -31,7 +31,6 @@ from epochfence.clients.sql_transaction import SqlTransactions
 from epochfence.errors import UsageError, extra
 from epochfence.logger import Logger
 from epochfence.system.clock import wall_clock_ms
-from epochfence.system.usage_hints import explain_arguments
 
 with extra("sql"):
     from sqlalchemy import Connection, Engine, text
@@ -98,7 +97,6 @@ class SqlJournal:
         engine.dispose()
     """
 
-    @explain_arguments("SqlJournal(sqlalchemy.create_engine(url))")
     def __init__(self, engine: Engine, *, asynchronous_standby: Literal["warn", "refuse", "accept"] = "warn") -> None:
         check_options(asynchronous_standby=asynchronous_standby)
         if engine.dialect.name != "postgresql":

@@ -6,16 +6,15 @@ effect has yet to be undone.
 """
 
 from collections.abc import Collection
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 
-from epochfence.clients.misuse import explain_constructor, warn_of_argument
+from epochfence.clients.misuse import warn_of_argument
 from epochfence.clients.option_rules import check_options
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.protocol.vocabulary import EventType, Reason, Status, Verdict
 
 
-@explain_constructor("DecisionFilter(verdicts={Verdict.COMMIT})")
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DecisionFilter:
     """All given conditions must hold: `DecisionFilter(verdicts={Verdict.COMMIT})`. None allows every value.
@@ -49,7 +48,8 @@ class DecisionFilter:
             values = [values] if isinstance(values, str) else values
             if isinstance(values, Collection) and any(value not in (None, *enum) for value in values):
                 warn_of_argument(f"a value in DecisionFilter({name}=...) matches nothing: use {', '.join(enum)}")
-        check_options(**{field.name: getattr(self, field.name) for field in fields(DecisionFilter)})
+        check_options(call_ids=self.call_ids, dispatched_tools=self.dispatched_tools)
+        check_options(orphaned_effect=self.orphaned_effect, unsettled=self.unsettled)
 
     def fits(self, decision: Decision) -> bool:
         """Return whether the decision matches the filter."""

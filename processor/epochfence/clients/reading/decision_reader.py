@@ -13,7 +13,6 @@ from epochfence.errors import LogError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.system.lazy_types import lazy_type
 from epochfence.system.threads import run_in_thread
-from epochfence.system.usage_hints import explain_arguments, explain_attributes
 
 if TYPE_CHECKING:  # SQLAlchemy needs epochfence[sql]
     from sqlalchemy import Engine
@@ -48,7 +47,6 @@ class SupportsGroupReading(Protocol):
         """Join a consumer group. `positions_of` returns the start offsets for the assigned partitions."""
 
 
-@explain_attributes(lambda: "Write `async for committed in decisions.read()`, or use apply() for a SQL view")
 class Decisions:
     """Reads the committed decisions that match the filter `wanted`.
 
@@ -70,11 +68,9 @@ class Decisions:
         asyncio.run(main())
     """
 
-    @explain_arguments("Decisions(connection, DecisionFilter(verdicts={Verdict.COMMIT}))")
     def __init__(self, connection: Connection, wanted: DecisionFilter = EVERY_DECISION) -> None:
         if not hasattr(connection, "read"):
             warn_of_argument("Decisions needs the connection from `async with connect() as connection`")
-        check_options(wanted=wanted)
         self._connection = connection
         self._filter = wanted
 
@@ -96,7 +92,6 @@ class Decisions:
                 if batch.caught_up and not follow:
                     return
 
-    @explain_arguments('apply(create_engine(url), handler, view="NAME")')
     async def apply(
         self, engine: "Engine", handler: "Handler", *, view: str, follow: bool = True, shared: bool = False
     ) -> None:
@@ -119,7 +114,6 @@ class Decisions:
         """
         from epochfence.clients.reading.sql_view import SqlView
 
-        check_options(engine=engine, handler=handler, view=view)
         if shared and not follow:
             raise UsageError("shared=True needs follow=True, because no process knows when the others are done")
         connection = self._connection

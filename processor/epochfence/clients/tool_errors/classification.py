@@ -22,7 +22,6 @@ from epochfence.clients.tool_errors.responses import HttpResponse, extract_http_
 from epochfence.clients.tool_errors.status_origin import may_come_from_backend
 from epochfence.clients.tool_errors.table import ErrorKind, get_mro_names, get_top_package
 from epochfence.clients.tool_errors.user_code import is_user_class
-from epochfence.system.usage_hints import explain_in_note
 
 _MAX_CHAIN_LENGTH = 64
 _MIN_UNIX_TIME_MS = 10**12
@@ -72,7 +71,6 @@ class Classification(NamedTuple):
         return None
 
 
-@explain_in_note("is_refusal tests a raised exception. In @fenced, write no_effect=is_refusal, without parentheses.")
 def is_refusal(error: BaseException) -> bool:
     """Return whether the request that caused this error was refused or never sent. Use as `no_effect=is_refusal`.
 

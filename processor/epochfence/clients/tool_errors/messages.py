@@ -10,14 +10,15 @@ from contextlib import suppress
 from pathlib import Path
 from types import FrameType
 
-from epochfence.clients.tool_errors.api_hints import suggest_fix
 from epochfence.clients.tool_errors.classification import classify
 from epochfence.clients.tool_errors.user_code import find_user_frame
+from epochfence.errors import UsageError
 from epochfence.protocol.conventions.reason_codes import sanitize_detail
 from epochfence.text.secret_masking import mask_credentials
 
 _WITHHELD_ATTR = "__withheld_from_the_log__"
 _UNLOGGED_VALUE_ATTR = "__raised_beside_an_unlogged_value__"
+_VALUE_FREE_FUNCTIONS = ("this_call", "carry", "_find_fence", "reject_finding")  # their errors quote no values
 _ADVICE_ATTR = "__advice_for_the_log__"
 
 
@@ -90,14 +91,21 @@ def format_refusal_reason(error: BaseException) -> str:
 def locate_error(error: BaseException) -> dict[str, str]:
     """Return logging fields: `at` is the line in user code, and `raised_at` the library line that raised, if any.
 
-    A misuse of epochfence's own API also gets `what_to_do`.
+    `what_to_do` has the message of one of our own errors, if it cannot quote a tool's arguments.
     """
-    advice = {"what_to_do": fix} if (fix := suggest_fix(error)) else {}
+    if error.__traceback__ is None:
+        return {}
     innermost = list(traceback.walk_tb(error.__traceback__))[-1]
+    advice = {"what_to_do": str(error)} if _is_safe_to_log(error, origin=innermost[0]) else {}
     user_frame = find_user_frame(error)
     if user_frame is None or user_frame == innermost:
         return {"at": _format_frame(*innermost)} | advice
     return {"at": _format_frame(*user_frame), "raised_at": _format_frame(*innermost)} | advice
+
+
+def _is_safe_to_log(error: BaseException, origin: FrameType) -> bool:
+    is_ours = type(error) is UsageError and str(origin.f_globals.get("__name__")).startswith("epochfence.agents.")
+    return is_ours and origin.f_code.co_name in _VALUE_FREE_FUNCTIONS
 
 
 def _format_frame(frame: FrameType, line: int) -> str:

@@ -20,7 +20,6 @@ from epochfence.clients.bodies import NoBodyError
 from epochfence.errors import MisplacedError, UsageError
 from epochfence.stories.probe_report import ProbeCheck, ProbeReport
 from epochfence.system.event_loops import find_running_loop
-from epochfence.system.usage_hints import explain_arguments
 from epochfence.testing.probing.invoking import ToolInvoker
 from epochfence.testing.probing.network import check_network_faults
 from epochfence.testing.probing.scenarios import SCENARIOS, CannotRepeatError
@@ -30,7 +29,6 @@ from epochfence.testing.probing.workers import run_in_new_loop
 from epochfence.testing.virtual_time import VirtualTimeLoop
 
 _MIN_HANG_TIMEOUT_S = 5.0
-_USAGE = '(tool, {"NAME": VALUE}, observe=FUNCTION), with the tool\'s arguments in the dict'
 _PURPOSE_BY_OPTION = {
     "observe": "returns the backend's current records",
     "reset": "restores the backend",
@@ -40,7 +38,6 @@ _PURPOSE_BY_OPTION = {
 }
 
 
-@explain_arguments(f"await probe{_USAGE}")
 async def probe(
     tool: Any,
     arguments: Mapping[str, Any],
@@ -103,7 +100,6 @@ async def probe(
     return ProbeReport(session.results)
 
 
-@explain_arguments(f"probe_blocking{_USAGE}")
 def probe_blocking(
     tool: Any,
     arguments: Mapping[str, Any],
@@ -221,7 +217,7 @@ async def _run_scenarios(session: ProbeSession) -> str:
                 await run_scenario(session)
         except CannotRepeatError as error:
             stop_reason = f"{error}. Give a reset= that lets the backend accept it"
-            warnings.warn(f"the probe of {session.tool.name} is incomplete: {stop_reason}", stacklevel=5)
+            warnings.warn(f"the probe of {session.tool.name} is incomplete: {stop_reason}", stacklevel=4)
         with session.run_check(check, record_pass=False):
             if not await session.clean_up():
                 stop_reason = stop_reason or "the undo could not restore the backend: give reset="

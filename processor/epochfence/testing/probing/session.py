@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 from epochfence.agents.scope.call_sites import CURRENT_SCOPE
-from epochfence.clients.tool_errors.api_hints import suggest_fix
 from epochfence.clients.tool_errors.returned_errors import ToolReportedError
 from epochfence.errors import PortableError
 from epochfence.stories.probe_report import ProbeCheck, ProbeFinding, ProbeResults
@@ -112,8 +111,6 @@ class ProbeSession:
             yield
         except CheckFailedError as failure:
             fix = failure.fix or f"{advice.FIX_BY_CHECK[check]} {failure.hint}".strip()
-            if failure.__cause__ is not None and (misuse := suggest_fix(failure.__cause__)):
-                fix = f"{misuse}{'' if misuse.endswith('?') else '.'} {fix}"
             steps = failure.steps or self.steps
             finding = ProbeFinding(check, failure.problem, steps, failure.expected, failure.observed, fix)
             self.results.add_finding(finding)
