@@ -191,7 +191,9 @@ class Restorer:
         tasks = self._find_reusable({key: previous_tasks[key] for key in partitions if key in previous_tasks})
         reused = set(tasks)
         if self._standby is not None:
-            self._standby.follower.set_owned(partitions, previous_tasks)
+            self._standby.follower.set_owned(
+                partitions, (previous_tasks[key] for key in previous_tasks.keys() - reused)
+            )
         previous_tasks.clear()  # free the other tasks before restoring new ones
         self._snapshot_restores.stop(exclude=tasks)
         if not tasks or not self._can_resume_restore(partitions):

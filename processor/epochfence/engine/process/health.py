@@ -2,7 +2,7 @@
 
 - Live: the main loop or a restore is making progress, and transactions are not aborting persistently.
 - Ready: the worker is live and has its assignment (possibly empty), all partitions are restored, none is halted by an
-  error, the last transaction committed, and its standby copies are loaded.
+  error, the last transaction committed, and the standby copies with which it started are loaded.
 
 The worker's thread calls the `on_*` methods, and the HTTP server's threads read the state.
 """

@@ -226,7 +226,6 @@ class Metrics(Collector):
 
     def set_standby_lags(self, lags: Mapping[int, StandbyLag]) -> None:
         self._standby_lags = lags
-        self.health.loading_standbys = sorted(partition for partition, lag in lags.items() if not lag.is_warm)
 
     # ---- called by the HTTP server -----------------------------------------------------------------------------------
 

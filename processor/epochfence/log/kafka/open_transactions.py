@@ -136,10 +136,10 @@ class TransactionInspector:
         A worker that is just restarting must not be fenced. So `is_owner_gone` is asked after the transaction was seen,
         and InitProducerId names that transaction's epoch and is sent once. `init_transactions` would repeat it.
         """
-        from kafka.protocol.producer import InitProducerIdRequest
-
         errors = self._kafka.errors
         try:
+            from kafka.protocol.producer import InitProducerIdRequest
+
             transaction = self._admin.describe_transactions([transactional_id])[transactional_id]
             if transaction.state.value != "Ongoing" or not is_owner_gone():
                 return False
@@ -154,7 +154,7 @@ class TransactionInspector:
             outcome = errors.for_code(manager.run(manager.send, request, transaction.coordinator_id).error_code)
         except errors.TransactionalIdNotFoundError:
             return False
-        except (self._kafka_error, OSError, AttributeError) as error:
+        except (self._kafka_error, OSError, AttributeError, ImportError, TypeError) as error:  # not a public API
             raise CannotAskError(_summarize_error(error)) from None
         # The first means that the abort has begun, and the others that the transaction had just ended.
         if outcome not in (errors.ConcurrentTransactionsError, errors.ProducerFencedError, errors.NoError):

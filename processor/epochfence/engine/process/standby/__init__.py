@@ -9,6 +9,7 @@ A copy is only a head start. It writes nothing to Kafka, and after any doubt it 
     placement.py    which partitions a worker copies
     table_copy.py   one copy, in memory or on disk
     follower.py     the thread that keeps the copies current
+    topic_facts.py  the id and settings of the topic that it reads
     peers.py        the thread that lists the group's members, and aborts the transaction of one that has left
     readers.py      open consumers for the short reads of a rebalance
     service.py      starts and stops all of these, and warms a new worker up

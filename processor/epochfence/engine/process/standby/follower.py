@@ -8,22 +8,21 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import closing, suppress
-from typing import Any, NamedTuple
+from typing import Any
 
-from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType
+from confluent_kafka.admin import AdminClient
 
 from epochfence.engine.closed_calls_on_disk import StoredTable
 from epochfence.engine.process.metrics import StandbyLag
 from epochfence.engine.process.standby.readers import ReaderPool
 from epochfence.engine.process.standby.table_copy import Base, Moment, TableCopy
+from epochfence.engine.process.standby.topic_facts import fetch_topic_facts
 from epochfence.engine.table_topic import LoadedTable, UnusableCopyError, read_table_rows
 from epochfence.engine.table_writing import KeyValueRow
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.log.interface import PartitionHistory, TopicLayout
-from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, wait_for_response
 from epochfence.log.kafka.reader import CommittedReader, KafkaHistory, fetch_stable_offsets
-from epochfence.log.kafka.topic_metadata import fetch_topic_descriptions
 from epochfence.logger import Logger
 from epochfence.system.heap import trim_heap
 from epochfence.wire.codec import OutputDecoder
@@ -37,18 +36,9 @@ _DESCRIBE_EVERY_S = 10.0
 """Below MAX_IDLE_MS, because the pooled readers connect equally often."""
 _RETRY_S = 5.0
 _CLOCK_SKEW_MS = 2_000
-_DEFAULT_TOMBSTONE_RETENTION_S = 3_600.0
 _MAX_LAG_RATIO = 0.75
 """Of the time for which tombstones are kept."""
 _NEARLY_CURRENT_OFFSETS = 50_000
-
-
-class _TopicFacts(NamedTuple):
-    table_id: str
-    tombstone_retention_s: float
-    assignable_partitions: int
-    """The group also assigns partitions that were added later, which shifts the shares."""
-    fetched_at: Moment
 
 
 class Follower(threading.Thread):
@@ -83,7 +73,7 @@ class Follower(threading.Thread):
         self._owned = set(range(topics.partition_count))  # so nothing is followed before `set_owned`
         self._must_reassign = True
 
-        self._facts = self._fetch_facts(_DEFAULT_TOMBSTONE_RETENTION_S)
+        self._facts = fetch_topic_facts(admin, topics)
         self._maintain_at_s = 0.0
         self._connect_at_s = 0.0
         self._lags: dict[int, StandbyLag] = {}
@@ -96,15 +86,16 @@ class Follower(threading.Thread):
         """Leave the CPU to a rebalance."""
         self._maintain_at_s = time.monotonic() + _MAINTAIN_EVERY_S
 
-    def set_owned(self, partitions: Iterable[int], previous_tasks: Mapping[int, PartitionTask]) -> None:
-        """Stop following these partitions, and demote the tasks of all others."""
+    def set_owned(self, partitions: Iterable[int], outdated: Iterable[PartitionTask] = ()) -> None:
+        """Stop following these partitions, and demote the tasks whose partitions have or had another owner."""
         with self._lock:
             self._owned = set(partitions)
             self._must_reassign = True
-            for partition, task in previous_tasks.items():
-                if partition not in self._owned and task.seq and not task.is_table_behind:
+            for task in outdated:
+                if task.seq:
                     base = Base(task.committed_head, task.stream_time_ms)
-                    self._copies[partition] = TableCopy(self._make_decoder(), task.closed_store, task.open_calls, base)
+                    copy = TableCopy(self._make_decoder(), task.closed_store, task.open_calls, base)
+                    self._copies[task.partition_id] = copy
 
     def has_copy(self, partition: int) -> bool:
         return partition in self._copies
@@ -131,7 +122,7 @@ class Follower(threading.Thread):
     def stop(self) -> None:
         """Once this returns, the thread no longer uses the store."""
         self._stop_event.set()
-        self.set_owned(range(self._topics.partition_count), {})
+        self.set_owned(range(self._topics.partition_count))
 
     # ---- called by both threads --------------------------------------------------------------------------------------
 
@@ -156,18 +147,7 @@ class Follower(threading.Thread):
 
     def _refresh_facts(self) -> None:
         if self._facts.fetched_at.age_s > _DESCRIBE_EVERY_S:
-            self._facts = self._fetch_facts(self._facts.tombstone_retention_s)
-
-    def _fetch_facts(self, assumed_retention_s: float) -> _TopicFacts:
-        fetched_at = Moment.now()
-        table, calls = fetch_topic_descriptions(self._admin, [self._topic, self._topics.input_topics[0]])
-        resource = ConfigResource(ResourceType.TOPIC, self._topic)
-        future = self._admin.describe_configs([resource], request_timeout=RESPONSE_TIMEOUT_S)[resource]
-        retention_s = assumed_retention_s
-        with suppress(EpochfenceError, KeyError, TypeError, ValueError):  # a hosted cluster may hide the setting
-            entries = wait_for_response(f"ask for the settings of {self._topic}", future)
-            retention_s = int(entries["delete.retention.ms"].value) / 1000
-        return _TopicFacts(str(table.topic_id), retention_s, len(calls.partitions), fetched_at)
+            self._facts = fetch_topic_facts(self._admin, self._topics, self._facts)
 
     # ---- the follower's thread ---------------------------------------------------------------------------------------
 

@@ -41,6 +41,7 @@ class Standby:
         self._metrics = metrics
         self._is_warming_up = False
         self._is_warm = False
+        self._delays_readiness = True
         self._peers = Peers(settings, bootstrap, slot)
         self.readers = ReaderPool(admin, options.tail_reader_config(settings, bootstrap), topics)
         self.follower = Follower(
@@ -61,7 +62,7 @@ class Standby:
         self._is_warming_up = self._has_peers() and self._store.try_open()
         if self._is_warming_up:
             log.info("warming up", slot=self._slot, members=sorted(self._peers.members))
-            self.follower.set_owned([], {})
+            self.follower.set_owned([])
         self._peers.start()
         self.follower.start()
         while self._is_warming_up and self._has_peers() and not self._is_warm and not self.follower.failure_count:
@@ -83,6 +84,7 @@ class Standby:
             if thread.is_alive():
                 thread.join(_STOP_TIMEOUT_S)
         self._metrics.set_standby_lags({})
+        self._metrics.health.loading_standbys = []
 
     def _has_peers(self) -> bool:
         return bool(self._peers.members - {self._slot})
@@ -98,4 +100,9 @@ class Standby:
 
     def _on_lags(self, lags: dict[int, StandbyLag]) -> None:
         self._metrics.set_standby_lags(lags)
-        self._is_warm = all(lag.is_warm for lag in lags.values())
+        loading = sorted(partition for partition, lag in lags.items() if not lag.is_warm)
+        # Only after a start. A departure makes all workers load, and Kubernetes may evict pods that are not ready.
+        if self._delays_readiness:
+            self._metrics.health.loading_standbys = loading
+            self._delays_readiness = self._is_warming_up or bool(loading)
+        self._is_warm = not loading
