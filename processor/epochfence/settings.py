@@ -95,12 +95,7 @@ class Settings(BaseSettings):
             if args and not isinstance(args[0], int | None):  # pydantic takes it as the flag `_case_sensitive`
                 advice = 'Settings takes values only by name: write load_settings(bootstrap_servers="HOST:PORT")'
                 log.warning("an argument looks wrong", what_to_do=advice)
-            try:
-                super().__init__(*args, **values)
-            except ValidationError as error:
-                if type(self) is Settings:  # the advice does not cover the fields of a subclass
-                    error.add_note(str(explain_errors(error, values, Settings.model_fields)))
-                raise
+            super().__init__(*args, **values)
 
     @classmethod
     def settings_customise_sources(

@@ -64,30 +64,8 @@ _FORMAT_ADVICE = {
     "schema_registry_url": "write one URL, or remove the setting",
     "rules_version": f"write an integer from 1 to {RULES_VERSION}, or remove the setting to use the newest rules",
 }
-_UNKNOWN_SETTING_ADVICE = {
-    r"(num_)?partitions": "use `epochfence topics apply --partitions N`",
-    r"replication(_factor)?": "use `epochfence topics apply --replication N`",
-    r"(num_)?workers": "use `epochfence run --workers N`",
-    r"listen|webhook|exec|older[_-]than|since|until|json|follow|apply": "remove it, and pass --{option} to the command",
-    r"profiles?|env(ironments?)?|dev(elopment)?|local|test|staging|prod(uction)?": (
-        "write one file for each environment, with its settings outside any table, and choose it with --config FILE"
-    ),
-    r"(schema_)?registry_(user.*|password|.*auth.*)": "put it in `schema_registry_url`: https://USER:PASSWORD@HOST",
-    r"(config|settings)_(file|path)": "name the settings file with --config or EPOCHFENCE_CONFIG",
-    r"(default_|call_|tool_)?timeout(_m?s)?": "set a timeout on each tool: timeout= in Python, timeout_s for MCP",
-    r"log_?level|debug|verbose": "remove it. In Python, set the level of logging.getLogger('epochfence')",
-    r"(kafka_+)?((sasl|ssl|tls|security|client|compression)(_.*)?|user(name)?|password|api_(key|secret))": (
-        'put Kafka client properties under [kafka], as in "sasl.username" = "alice", or in EPOCHFENCE_KAFKA as JSON'
-    ),
-    r"epochfence|settings|tool|default|general|processor": "put settings at the top of the file, outside any table",
-    r"server|tools": "pass an MCP config as `epochfence mcp FILE`, not with --config or EPOCHFENCE_CONFIG",
-}
-"""Keyed by a pattern for the unknown name. `{option}` is that name with hyphens."""
-_SETTING_BY_SYNONYM = {
-    r"(kafka_)?(brokers?|servers|host|url)": "bootstrap_servers",
-    r"(log_)?(file|path|dir)|db|database": "log",
-    r"(metrics_)?port": "metrics_address",
-}
+_KAFKA_LOGIN_NAMES = r"(kafka_+)?((sasl|ssl|tls|security)(_.*)?|user(name)?|password|api_(key|secret))"
+"""As variables these are ignored, so clients would connect without a login or TLS."""
 
 
 def warn_of_unknown_variables(fields: _Fields) -> None:
@@ -142,8 +120,6 @@ def _warn_once(warning: str, **details: str) -> None:
 def explain_errors(error: ValidationError, overrides: dict[str, Any], fields: _Fields) -> SettingsError:
     """Restate pydantic's error with the source and the fix of each problem, and without values, which may be secret."""
     details = sorted(error.errors(), key=lambda detail: detail["type"] != "extra_forbidden")  # unknown names first
-    if any(detail["loc"] == ("server",) for detail in details):  # an MCP config: give the advice once
-        details = [detail for detail in details if detail["loc"] != ("tools",)]
     return SettingsError([_explain_error(detail, overrides, fields) for detail in details])
 
 
@@ -152,9 +128,6 @@ def _explain_error(detail: ErrorDetails, overrides: dict[str, Any], fields: _Fie
     name = str(detail["loc"][0])
     source = format_source(name, overrides)
     syntax: _Syntax = "keyword" if name in overrides else "variable" if source in os.environ else "file"
-    is_table = syntax == "file" and isinstance(detail["input"], dict)
-    if is_table and (advice := _explain_table(name, detail["input"], fields)):
-        return name, f"table [{name}] in {get_settings_path()}", advice
     if detail["type"] == "extra_forbidden":
         if syntax == "keyword":
             return name, "keyword", _format_unknown_setting(name, "keyword", fields)
@@ -178,24 +151,6 @@ def _explain_error(detail: ErrorDetails, overrides: dict[str, Any], fields: _Fie
     return name, source, f"{advice}. {_format_example(name, syntax, fields)}"
 
 
-def _explain_table(table: str, entries: dict[str, Any], fields: _Fields) -> str | None:
-    """Say what to write instead of each key of a table, such as `watchdog_grace_ms` for `[watchdog] grace_ms`."""
-    if _get_known_advice(table) or find_similar_name(table, ["kafka"]):
-        return None
-    fixes = []
-    for key in entries:
-        full_name = f"{table}_{key}"
-        exact = [name for name in (full_name, key) if name in fields]
-        guesses = [name for word in (full_name, table, key) if (name := _guess_setting(word, fields)) in fields]
-        if exact:
-            fixes.append(_format_example(exact[0], "file", fields))
-        elif advice := _get_known_advice(full_name) or _get_known_advice(key):
-            fixes.append(f"For `{key}`, {advice}")
-        elif guesses:
-            fixes.append(f"For `{key}`, did you mean `{guesses[0]}`? {_format_example(guesses[0], 'file', fields)}")
-    return ". ".join(["settings go at the top of the file, outside any table", *fixes]) if fixes else None
-
-
 def _format_example(setting: str, syntax: _Syntax, fields: _Fields) -> str:
     value = _EXAMPLES.get(setting) or json.dumps(fields[setting].default)
     if syntax == "file":
@@ -206,9 +161,9 @@ def _format_example(setting: str, syntax: _Syntax, fields: _Fields) -> str:
 
 def _format_unknown_setting(name: str, syntax: _Syntax, fields: _Fields) -> str:
     problem = f"there is no setting `{name}`"
-    if advice := _get_known_advice(name):
-        return f"{problem}; {advice}"
-    setting = _guess_setting(name, fields)
+    if re.fullmatch(_KAFKA_LOGIN_NAMES, name.replace(".", "_")):
+        return f"{problem}; put Kafka client properties under [kafka], or in EPOCHFENCE_KAFKA as JSON"
+    setting = find_similar_name(name.lower().removeprefix(ENV_PREFIX.lower()), [*fields, *_VARIABLE_ONLY])
     if not setting:
         return f"{problem}; remove it, or use one of {', '.join(fields)} (for Kafka client properties)"
     variable = ENV_PREFIX + setting.upper()
@@ -216,19 +171,3 @@ def _format_unknown_setting(name: str, syntax: _Syntax, fields: _Fields) -> str:
         return f"{problem}; did you mean the environment variable {variable}?"
     suggestion = variable if syntax == "variable" else f"`{setting}`"
     return f"{problem}; did you mean {suggestion}? {_format_example(setting, syntax, fields)}"
-
-
-def _get_known_advice(name: str) -> str | None:
-    for pattern, advice in _UNKNOWN_SETTING_ADVICE.items():
-        if re.fullmatch(pattern, name.replace(".", "_")):
-            return advice.format(option=name.replace("_", "-"))
-    return None
-
-
-def _guess_setting(name: str, fields: _Fields) -> str:
-    """Return the setting or variable that was probably meant, or ""."""
-    name = name.lower().removeprefix(ENV_PREFIX.lower())
-    for pattern, setting in _SETTING_BY_SYNONYM.items():
-        if re.fullmatch(pattern, name):
-            return setting
-    return find_similar_name(name, [*fields, *_VARIABLE_ONLY])

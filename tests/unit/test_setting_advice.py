@@ -29,11 +29,11 @@ def load(text):
 
 @pytest.mark.parametrize("name", Settings.model_fields)
 def test_each_mistake_ends_with_a_working_example_of_its_setting(name, caplog):
-    mistakes = [f"{name}x", f"[other]\n{name}"]
+    mistakes = [f"{name}x"]
     if name not in ("skip_topic_settings", "digest_keys"):  # a list of strings is valid for these
         mistakes.append(name)
     if "_" in name:
-        mistakes += [name.replace("_", "-"), "[{}]\n{}".format(*name.split("_", 1))]
+        mistakes.append(name.replace("_", "-"))
     for mistake in mistakes:
         with pytest.raises(UsageError, match=f"Example: {name} = ") as raised:
             load(f'{mistake} = ["hidden"]')
@@ -45,13 +45,6 @@ def test_each_mistake_ends_with_a_working_example_of_its_setting(name, caplog):
 @pytest.mark.parametrize(
     ("text", "fix"),
     [
-        ("<<<<<<< HEAD", "merge conflict"),
-        ("slot = ${SLOT}", "not expanded"),
-        ("---", "YAML"),
-        ("EOF", "belongs in a shell"),
-        ('a = ("b", "c")', "square brackets"),
-        ('a = "say "hi""', "single quotes"),
-        ("[topics]\npartitions = 3", "--partitions N"),
         ('console_token = "a"', "variable EPOCHFENCE_CONSOLE_TOKEN"),
     ],
 )

@@ -118,11 +118,6 @@ def test_an_invalid_log_names_its_source(value: str, monkeypatch: pytest.MonkeyP
         load_settings()
 
 
-def test_partitions_are_not_taken_for_a_typo() -> None:
-    with pytest.raises(UsageError, match="topics apply --partitions"):
-        load_settings(partitions=4)
-
-
 def test_seconds_in_place_of_milliseconds_get_one_warning(caplog: pytest.LogCaptureFixture) -> None:
     for _ in range(2):
         assert load_settings(retention_ms=172_800).retention_ms == 172_800

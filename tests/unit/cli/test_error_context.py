@@ -22,7 +22,6 @@ from epochfence.log.kafka.admin_requests import no_response_error
 from epochfence.log.kafka.config_hints import add_config_hint
 from epochfence.log.topics import topic_name
 from epochfence.operations import watch_receivers
-from epochfence.settings import load_settings
 from epochfence.stories.states import State, parse_state
 
 MCP_CONFIG = '[server]\nname = "notes"\ncommand = ["A=1", "server"]\n[tools.add]\nin_doubt = "finish"'
@@ -88,10 +87,6 @@ def test_the_text_of_an_error_does_not_choose_a_hint() -> None:
 
 def test_misplaced_settings() -> None:
     assert "above" in add_config_hint('No such configuration property: "topic_prefix"', {})
-    Path("epochfence.toml").write_text("[server]\na = 1\n[tools.b]\nc = 1")
-    with pytest.raises(UsageError) as raised:
-        load_settings()
-    assert str(raised.value).count("MCP config") == 1
 
 
 def test_escalated_is_an_outcome() -> None:

@@ -31,10 +31,6 @@ def test_command_line(line, fix):
 @pytest.mark.parametrize(
     ("text", "fix"),
     [
-        ("watchdog = False", "lower case"),
-        ("slot: a", "not a colon"),
-        ("log = None", "remove"),
-        ("db = 'a'", "`log`"),
         ("[[kafka]]", "single brackets"),
         ("log = 'file:'", "the path is empty"),
     ],

@@ -81,18 +81,3 @@ def test_a_log_as_a_text_file(tmp_path):
         database.execute("create table a (b)")
     with pytest.raises(UsageError, match="--log file:PATH"):
         read_file(tmp_path / "log")
-
-
-@pytest.mark.parametrize(
-    ("line", "fix"),
-    [
-        ("linger_s = 5 * 60", "arithmetic"),
-        ("linger_s = 5 // seconds", "with #"),
-        ('doubtful = "a";', "end of the line"),
-        ('account = "A", "B"', "in brackets"),
-        ("```", "Markdown"),
-    ],
-)
-def test_another_language_in_toml(line, fix):
-    with pytest.raises(UsageError, match=fix):
-        parse_config(f"{SERVER}{line}\n", Path("kv.toml"))

@@ -20,11 +20,6 @@ def in_empty_directory(tmp_path, monkeypatch):
 @pytest.mark.parametrize(
     ("text", "fix"),
     [
-        ("workers = 2", "`epochfence run --workers N`"),
-        ("older-than = '90d'", "pass --older-than to the command"),
-        ("listen = 8080", "pass --listen to the command"),
-        ("[prod]\nslot = 'a'", "one file for each environment"),
-        ("[profiles.prod]\nslot = 'a'", "one file for each environment"),
         ("store_directory = true", "directory's path in quotes"),
         ("schema_registry_url = true", "one URL"),
         ("topic_prefix = false", '"billing."'),

@@ -5,7 +5,6 @@ from unittest.mock import Mock
 
 import pytest
 from confluent_kafka import KafkaError, KafkaException
-from pydantic import ValidationError
 from sqlalchemy import create_engine
 from structlog.testing import capture_logs
 
@@ -53,8 +52,6 @@ def run_with_planner(action):
         (lambda planner: planner.run("book"), UsageError, r"planner\.call\("),
         (lambda planner: planner.call(book), UsageError, r"planner\.run\("),
         (lambda planner: planner.settled(clients.Cancelled("a"), 1_000), UsageError, r"outcome\.call_id"),
-        (lambda _: Settings(bootstrap_server="a:1"), ValidationError, "mean `bootstrap_servers`"),
-        (lambda _: Settings(bootstrap_servers=["a:1"]), ValidationError, "write one string"),
         (lambda _: run(None), RuntimeError, "plain `def`"),
         (poll_missing_topic, KafkaException, "topic_prefix"),
     ],

@@ -48,7 +48,7 @@ def test_the_examples_are_valid(table, omitted):
 
 @pytest.mark.parametrize(
     ("wrong", "right"),
-    [("undo_tool", "undo"), ("beforeArgs", "before_arguments"), ("lock", "resource"), ("webhook", "on_attention")],
+    [("undo_tool", "undo"), ("beforeArgs", "before_arguments"), ("undo_args", "undo_arguments")],
 )
 def test_a_misnamed_key_is_found_by_its_words(wrong, right):
     assert f"did you mean `{right}`" in get_errors(f"{UNDO}{wrong} = 1")

@@ -7,7 +7,7 @@ from typer.testing import CliRunner
 
 from epochfence.cli.main import app
 from epochfence.errors import UsageError
-from epochfence.mcp_proxy.authoring import config_mistakes, suspect_arguments, suspect_commands, suspect_values
+from epochfence.mcp_proxy.authoring import config_mistakes, suspect_arguments, suspect_values
 from epochfence.mcp_proxy.config import parse_config
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
 
@@ -48,7 +48,6 @@ def test_a_placeholder_gets_its_path(value: str) -> None:
         ('undo_covers = ["$.arguments.key"]', "Valid names: key"),
         ('undo_only_if = { force = "false" }', "without quotes"),
         ('undo_arguments = { id = "{{response.id}}" }', "$.result.json.id"),
-        ('rollback = "drop"', "did you mean `undo`"),
     ],
 )
 def test_a_mistake_in_a_tool_gets_its_fix(line: str, fix: str) -> None:
@@ -65,12 +64,6 @@ def test_correct_values_get_no_warning() -> None:
         assert check(f"absent = '{pattern}'") == ""
     for value in ("{}", "$5", "<br>", '{"key": 1}', "mutation {drop {key}}", "Dear {{customer}}", "$.arguments.key"):
         assert check(f"undo_arguments = {{ key = '{value}' }}", 'env.A = "Bearer ${TOKEN}"') == ""
-
-
-def test_a_failed_command_gets_a_likely_reason() -> None:
-    for argument, fix in (("absent.py", "absolute path"), ("-m kv", "its own string")):
-        assert fix in str(suspect_commands.explain_failed_command(["python", argument]))
-    assert suspect_commands.explain_failed_command(["python", __file__]) is None
 
 
 def test_the_proxy_config_is_not_an_option(monkeypatch: pytest.MonkeyPatch) -> None:

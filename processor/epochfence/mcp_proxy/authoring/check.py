@@ -27,7 +27,6 @@ from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy.authoring import config_mistakes, drafts, proofs, resource_guessing, suspect_arguments
 from epochfence.mcp_proxy.authoring.drafts import ToolTable
 from epochfence.mcp_proxy.authoring.observed import load_observations
-from epochfence.mcp_proxy.authoring.suspect_commands import explain_failed_command
 from epochfence.mcp_proxy.authoring.suspect_values import find_suspect_values
 from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess, guess_undo
 from epochfence.mcp_proxy.config import Config, ToolConfig, parse_config, read_config
@@ -72,8 +71,6 @@ async def open_session(
     advice = "Check that its URL is an MCP endpoint"
     if config.server.command:  # its arguments may hold secrets
         advice = f"Run its command ({config.server.command[0]} ...) by hand, and check that it serves MCP on stdio"
-        if hint := explain_failed_command(config.server.command):
-            advice += f". {hint}"
     try:
         async with timeout(_STARTUP_TIMEOUT_S):
             await initialize_session(session)

@@ -59,18 +59,3 @@ def check_alert_command(command: str, directory: Path) -> str | None:
     if not interpreter and not os.access(path, os.X_OK):
         return "names a script that is not executable. Run `chmod +x` on it"
     return None
-
-
-def explain_failed_command(command: list[str]) -> str | None:
-    """Return a likely reason why the server exited at once. Never quotes an argument, which may be a secret."""
-    if {"docker", "podman", "ssh", "wsl", "--directory"} & {Path(command[0]).stem, *command}:
-        return None  # it runs somewhere else
-    for argument in command[1:]:
-        is_relative_script = re.fullmatch(r"[\w.][\w./-]*\.(py|[cm]?js|ts|jar|sh|rb)", argument)
-        if is_relative_script and not os.path.exists(argument):  # noqa: PTH110
-            return "Its script is not in the current directory, where relative paths start. Write an absolute path"
-        if re.match(r"(--?\w[\w-]*|run|\S+\.(py|js)) \S", argument):  # such as "-y some-server"
-            return 'Write each argument as its own string, as in ["npx", "-y", "some-server"]'
-        if re.fullmatch(r"(--transport=)?(sse|http|streamable-?[hH]ttp)", argument):
-            return "If it serves HTTP, start it yourself, and set `url` instead of `command`"
-    return None
