@@ -9,8 +9,8 @@ import pytest
 from structlog.testing import capture_logs
 
 from epochfence.agents.history import turns
-from epochfence.agents.history.attachments import hash_attachments
 from epochfence.agents.history.matching import contains_return_value
+from epochfence.agents.history.turn_digests import hash_attachments
 from epochfence.agents.loop import ToolLoop
 from epochfence.errors import UsageError
 from tests.support.frameworks import chat_buttons, require

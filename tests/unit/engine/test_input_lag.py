@@ -2,7 +2,7 @@
 
 import pytest
 
-from epochfence.engine.process.input_lag import InputLag
+from epochfence.engine.process.metrics import InputLag
 
 
 @pytest.mark.parametrize(

@@ -11,9 +11,9 @@ If its schema allows, the state keeps a copy of the latest bookmark. That copy s
 summarization, so it is normally preferred.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 from weakref import WeakSet
 
 from epochfence.agents.history import ordering, rules
@@ -31,7 +31,6 @@ from epochfence.agents.history.langgraph_runs import get_namespace, get_parallel
 from epochfence.agents.history.rules import MessageKind
 from epochfence.agents.restoring import BOOKMARK, History
 from epochfence.errors import extra
-from epochfence.system.lazy_list import LazyList
 
 with extra("langchain"):
     from langchain_core.messages import AIMessage, BaseMessage, HumanMessage, ToolMessage
@@ -40,6 +39,32 @@ with extra("langchain"):
 
 
 _INVOCATIONS_WITH_REPLY: "WeakSet[object]" = WeakSet()
+Item = TypeVar("Item")
+
+
+class LazyList(Sequence[Item]):
+    """A read-only sequence that calls `factory` on first access and caches the result."""
+
+    def __init__(self, factory: Callable[[], list[Item]]) -> None:
+        self._factory = factory
+        self._items: list[Item] | None = None
+
+    def _load(self) -> list[Item]:
+        if self._items is None:
+            self._items = self._factory()
+        return self._items
+
+    def __len__(self) -> int:
+        return len(self._load())
+
+    def __getitem__(self, index: Any) -> Any:
+        return self._load()[index]
+
+    def __iter__(self) -> Iterator[Item]:
+        return iter(self._load())
+
+    def __contains__(self, item: object) -> bool:
+        return item in self._load()
 
 
 class MessageSnapshot:

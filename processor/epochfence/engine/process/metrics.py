@@ -7,7 +7,7 @@ Scrapes read the last sample. call_counts.py defines the states in which calls a
 
 import threading
 import time
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -19,7 +19,6 @@ from prometheus_client.registry import Collector
 from epochfence import __version__
 from epochfence.engine.process.call_counts import MAX_TOOL_LABELS, CallCounts
 from epochfence.engine.process.health import WorkerHealth
-from epochfence.engine.process.input_lag import InputLag
 from epochfence.engine.task import CommitResult, PartitionTask
 from epochfence.protocol.conventions.finishing import DoubtResolution
 from epochfence.protocol.vocabulary import RULES_VERSION, Reason, Verdict
@@ -32,9 +31,40 @@ _SAMPLE_COST_FACTOR = 100
 """The next sample waits at least this multiple of the time that the last one took."""
 _COMMIT_BUCKETS_S = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0)
 _MAX_TOOL_LABEL_LENGTH = 100
+_MAX_LAG_SAMPLES = 1_000
 STABLE_OFFSET_TTL_S = 30.0
 
 TopicPartitionKey = tuple[str, int]
+
+
+class _EndSample(NamedTuple):
+    offset: int
+    seen_s: float
+
+
+class InputLag:
+    """Estimates an input's lag in seconds from periodic samples of its end offset.
+
+    If the end was 100 five seconds ago and offset 99 is still undecided, the lag is at least five seconds. This needs
+    no record timestamps, so it keeps growing even if the worker fetches nothing.
+
+    It keeps the end offsets that the worker has not reached. `decided_to` is the first undecided offset.
+    """
+
+    def __init__(self) -> None:
+        self._samples: deque[_EndSample] = deque()
+
+    def add_sample(self, offset: int, decided_to: int, now_s: float) -> None:
+        """Record the last stable offset. A full buffer drops the sample, which can only understate the lag."""
+        while self._samples and self._samples[0].offset <= decided_to:
+            self._samples.popleft()
+        newest = self._samples[-1].offset if self._samples else decided_to
+        if offset > newest and len(self._samples) < _MAX_LAG_SAMPLES:
+            self._samples.append(_EndSample(offset, now_s))
+
+    def get_lag_s(self, decided_to: int, now_s: float) -> float:
+        """Return the time since the oldest undecided record was first seen, or 0."""
+        return next((now_s - sample.seen_s for sample in self._samples if sample.offset > decided_to), 0.0)
 
 
 class _PartitionSample(NamedTuple):
