@@ -183,6 +183,7 @@ class Compensator(DispatchLoop):
         else:
             raise UsageError(f"handlers is {handlers!r:.60}: it must be a function, or a dict of them by tool name")
         check_options(is_ours=is_ours, on_attention=on_attention, policy=policy)
+        check_options(retry_first_ms=retry_first_ms, retry_max_ms=retry_max_ms)
         warn_if_seconds("grace_ms", grace_ms)
         if on_attention is not None:
             require_callable(on_attention, "on_attention")

@@ -45,6 +45,7 @@ def _is_timestamp_ms(value: Any) -> bool:
     return hasattr(value, "__float__") and not 1e9 < value < 1e10  # in seconds, that range is the years 2001 to 2286
 
 
+_BACKOFF = OptionRule(_is_a(Number), "a number of milliseconds", "500", allows_none=False)  # unused until an undo fails
 _TIMESTAMP = OptionRule(_is_timestamp_ms, "milliseconds since 1970", "int(moment.timestamp() * 1000)")
 _FLAG = OptionRule(_is_a(int), "True or False", "True")
 
@@ -54,18 +55,24 @@ _RULES = {
     ),
     "call_ids": OptionRule(_is_names, "a set of strings", '{"order/42"}'),
     "dispatched_tools": OptionRule(_is_names, "a set of tool names", '{"ship"}'),
+    "events": OptionRule(_is_a(Container), "a set", "{EventType.RESULT}"),
     "idempotent": OptionRule(_is_names, "a list of tool names", '["ship"]', allows_none=False),
     "is_ours": OptionRule(_takes(1), "a function of one argument", "lambda call_id: call_id in local_ids"),
     "occurred_at_ms": _TIMESTAMP,
     "on_attention": OptionRule(_takes(1), "a function of one argument", "lambda story: print(story)"),
     "orphaned_effect": _FLAG,
     "policy": OptionRule(_has_any("backoff_ms"), "a call's policy in the planner's Terms, and none here", "None"),
+    "reasons": OptionRule(_is_a(Container), "a set", "{Reason.STALE_EPOCH}"),
+    "retry_first_ms": _BACKOFF,
+    "retry_max_ms": _BACKOFF,
     "runner": OptionRule(_is_a(str), "one name", '"gateway"', allows_none=False),
     "since_ms": _TIMESTAMP,
     "start": OptionRule(_is_offsets, "None for the beginning, or offsets by partition number", "{0: 42}"),
+    "statuses": OptionRule(_is_a(Container), "a set", "{Status.COMPENSATING}"),
     "tool": OptionRule(_is_a(str), "the name of one tool", '"ship"'),
     "unsettled": _FLAG,
     "until_ms": _TIMESTAMP,
+    "verdicts": OptionRule(_is_a(Container), "a set", "{Verdict.COMMIT}"),
 }
 
 

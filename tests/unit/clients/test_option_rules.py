@@ -66,6 +66,8 @@ def test_every_option_with_a_rule_is_reported_with_its_own_example(entry_point, 
     [
         ("call_ids", iter(["a"]), "a"),
         ("dispatched_tools", {"ship", None}, [print]),
+        ("verdicts", {"COMMIT"}, iter(["COMMIT"])),  # an iterator would match only once
+        ("retry_first_ms", 500, timedelta(seconds=1)),
         ("start", {0: 1}, {"0": 1}),
         ("on_attention", print, lambda: None),
         ("since_ms", 0, 1_700_000_000),

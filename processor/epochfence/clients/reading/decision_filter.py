@@ -6,7 +6,7 @@ effect has yet to be undone.
 """
 
 from collections.abc import Collection
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 
 from epochfence.clients.misuse import warn_of_argument
 from epochfence.clients.option_rules import check_options
@@ -48,8 +48,7 @@ class DecisionFilter:
             values = [values] if isinstance(values, str) else values
             if isinstance(values, Collection) and any(value not in (None, *enum) for value in values):
                 warn_of_argument(f"a value in DecisionFilter({name}=...) matches nothing: use {', '.join(enum)}")
-        check_options(call_ids=self.call_ids, dispatched_tools=self.dispatched_tools)
-        check_options(orphaned_effect=self.orphaned_effect, unsettled=self.unsettled)
+        check_options(**{field.name: getattr(self, field.name) for field in fields(DecisionFilter)})
 
     def fits(self, decision: Decision) -> bool:
         """Return whether the decision matches the filter."""
