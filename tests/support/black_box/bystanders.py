@@ -52,9 +52,9 @@ async def begin_exclusive_run(conversation, turn, replica):
     return run
 
 
-async def go_on(run, job, tool):
+async def go_on(run, job, tool, *, takes_back_first):
     """Make a new call, and take earlier ones back. Nobody reads what a superseded run is told."""
-    calls = [(f"tool{tool}", {"job": job}), *(("take_back", {"number": number}) for number in (3, 2, 1))]
-    for number, (name, arguments) in enumerate(calls):
+    calls = [(f"tool{tool}", {"job": job}), *(("take_back", {"number": number}) for number in (1, 2, 3))]
+    for number, (name, arguments) in enumerate(reversed(calls) if takes_back_first else calls):
         with suppress(SupersededError):
             await run.call(name, arguments, response_id=f"stale {number}", tool_call_id="a")

@@ -29,7 +29,7 @@ HARDSHIPS = (LATE_UNDOS, LATE_LEASES, LATE_LOG, ACCEPTED, SMALL_CACHES, OUTAGE, 
 def draw_hardships(seed):
     chance = random.Random(f"hardships {seed}")
     likelihood = chance.choice([0, 0.3])
-    return {hardship for hardship in HARDSHIPS if chance.random() < likelihood} - {LATE_LOG}
+    return {hardship for hardship in HARDSHIPS if chance.random() < likelihood}
 
 
 def limit_caches(plan):

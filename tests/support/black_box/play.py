@@ -209,7 +209,7 @@ class Scenario:
         older = await bystanders.begin_exclusive_run("a", "older", replica)
         if await outside(self._on_replica(1, partial(bystanders.begin_exclusive_run, "a", "newer"))):
             self.plan.jobs.append(job := self.plan.jobs[0])
-            await bystanders.go_on(older, len(self.plan.jobs) - 1, job.tool)
+            await bystanders.go_on(older, len(self.plan.jobs) - 1, job.tool, takes_back_first=self.plan.seed % 4 > 0)
 
     async def _take_turn(self, history, step, turn, earlier=None):
         """Returns the jobs that the model may ask for again. It asks without reading the news."""

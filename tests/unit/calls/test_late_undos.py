@@ -273,3 +273,25 @@ async def test_an_interrupted_step_is_reported_although_a_cache_has_forgotten_it
         await asyncio.sleep(5)
         missed = await fence.missed("chat", is_known=lambda *_: True)
         assert len(missed.calls) == 2
+
+
+@in_virtual_time
+async def test_a_retry_lands_in_time_although_its_lease_was_answered_late():
+    hall = Hall(in_doubt="finish", idempotent=True, max_attempts=2, max_timeout=200)
+
+    async def fail(_):
+        hall.log_delay_s = 4
+        raise TimeoutError
+
+    async def land_late(seat):
+        hall.log_delay_s = 0
+        timeouts_s.append(this_call().deadline_s - now_s())
+        await hall.accept(seat)
+        raise TimeoutError
+
+    timeouts_s = []
+    hall.bookings = [fail, land_late]
+    async with hall.open() as fence:
+        with pytest.raises(NotDone):
+            await hall.book(fence, 12)
+        assert (await hall.final_seats(), timeouts_s) == (set(), [pytest.approx(10)])

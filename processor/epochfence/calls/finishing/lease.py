@@ -34,6 +34,8 @@ _MIN_TAKEOVER_LEASE_MS = 100
 _MAX_TAKEOVER_LEASE_MS = 4_000
 _LEASES_PER_TIMEOUT = 4
 _AGE_TO_LEASE_RATIO = 8
+_PROMPT_ANSWER_S = 0.1
+"""A retry loses up to this much of its timeout to the log before it writes a longer lease."""
 
 
 def lease_duration_ms(timeout_ms: int, *, uses_forward_recovery: bool) -> int:
@@ -74,7 +76,7 @@ class AttemptLease:
         lease = self._new_unconfirmed_lease()
         self._execution.deadline.restart(max_timeout_s=self._max_timeout_s)
         attempts = await self._renew(self._duration_ms)
-        return _is_current(attempts, attempt_number) and self._is_confirmed_in_time(lease)
+        return _is_current(attempts, attempt_number) and await self._confirm_start(lease, attempt_number)
 
     async def acquire_next(self, snapshot: AttemptSnapshot) -> AttemptSnapshot | None:
         """Claim the attempt that follows `snapshot` and restart the timeout. Return None if the tool must not run."""
@@ -84,9 +86,26 @@ class AttemptLease:
         updated = self._with_effect_deadline(started, self._duration_ms)
         if not await self._ledger.compare_and_set(snapshot, updated):
             return None
-        if not self._is_confirmed_in_time(lease):
+        if not await self._confirm_start(lease, updated.started_count):
             return None
         return AttemptSnapshot(updated, snapshot.entry_count + 1)
+
+    async def _confirm_start(self, lease: _UnconfirmedLease, attempt_number: int) -> bool:
+        """Return whether the tool may start. Its request lands by its real start, so allow for a late answer."""
+        if not self._is_confirmed_in_time(lease):
+            return False
+        clock, deadline = asyncio.get_running_loop().time, self._execution.deadline
+        sent_at_s, allowance_s = lease.sent_at_s, 0.0
+        while (waited_s := clock() - sent_at_s) > (allowance_s or _PROMPT_ANSWER_S):
+            allowance_s = min(2 * waited_s, 2 * allowance_s + self._duration_ms / 1000)
+            sent_at_s = clock()
+            deadline.restart(max_timeout_s=self._max_timeout_s)
+            deadline.extend(allowance_s)
+            attempts = await self._renew(self._duration_ms + round(allowance_s * 1000))
+            if not _is_current(attempts, attempt_number):
+                return False
+            deadline.restart(max_timeout_s=self._max_timeout_s)
+        return True
 
     def _new_unconfirmed_lease(self) -> _UnconfirmedLease:
         return _UnconfirmedLease(asyncio.get_running_loop().time(), self._call_log.now_ms() + self._duration_ms)
@@ -133,7 +152,7 @@ class AttemptLease:
             await asyncio.sleep(duration_ms / 1000 / 2)
 
     async def _renew(self, duration_ms: int) -> Attempts:
-        expires_ms = self._call_log.now_ms() + duration_ms
+        expires_ms = self._call_log.latest_now_ms() + duration_ms
         return await self._ledger.update(
             lambda attempts: self._with_effect_deadline(attempt_state.renew_lease(attempts, expires_ms), duration_ms)
         )
@@ -145,5 +164,5 @@ class AttemptLease:
         # The tool's heartbeats can postpone its deadline, so assume that they do for as long as this lease lasts.
         latest_deadline_s = self._execution.deadline.latest_s(duration_ms / 1000)
         remaining_s = latest_deadline_s - asyncio.get_running_loop().time()
-        deadline_ms = self._call_log.now_ms() + round(remaining_s * 1000)
+        deadline_ms = self._call_log.latest_now_ms() + round(remaining_s * 1000)
         return attempt_state.extend_effect_deadline(attempts, deadline_ms + self._execution.tool.settle_ms)

@@ -19,7 +19,7 @@ FIX_BY_CHECK = {
         "undo.uuid, and return quietly if there is none."
     ),
     ProbeCheck.UNDO_WITH_ANSWER: (
-        "If the result is known, a rollback runs the undo only once, and a search may not show the effect yet. Use "
+        "If the result is known, the undo may run only once, and a search may not show the effect yet. Use "
         "undo.result (JSON values) if it is not None, and also search by undo.uuid. Remove all parts of the effect. "
         "If the effect appears after the response, as after a 202, set settle above that delay."
     ),
@@ -91,8 +91,8 @@ EARLY_RETURN_NOTE = (
     "will not see that task fail"
 )
 DELAYED_EFFECT_NOTE = (
-    "the effect appears after the response, and an undo in between misses it. An aborted call is undone again after "
-    "settle, but a rollback runs the undo only once: let the undo cancel a pending job, or raise until it has ended"
+    "the effect appears after the response, and an undo in between misses it. The fence runs the undo again after "
+    "settle, so keep settle above the longest delay"
 )
 RETURNED_REFUSAL_FIX = (
     "Add refused=lambda result: … to @fenced, for the results that prove that nothing was written. Add "
