@@ -6,7 +6,7 @@ from collections import defaultdict
 
 import httpx
 
-from tests.support.black_box.hardships import ACCEPTED, LATE_UNDOS, OUTAGE, OUTAGE_S, SMALL_CACHES
+from tests.support.black_box.hardships import ACCEPTED, LATE_UNDOS, OUTAGE, OUTAGE_S
 from tests.support.black_box.plan import SETTLE_S, TIMEOUT_S
 from tests.support.replicas.machines import outside
 
@@ -37,7 +37,7 @@ class Backend:
     async def create(self, row, record, *, honours_key, lands_by_s, reads_back):
         chance = self._chance
         fate = chance.choice(_FAULTS) if chance.random() < self._plan.fault_rate else "healthy"
-        if fate != "healthy" and SMALL_CACHES in self._plan.hardships and chance.random() < 0.6:
+        if asyncio.get_running_loop().time() < self._plan.hangs_until_s and chance.random() < 0.8:
             fate = "hangs"
         if fate == "healthy" and ACCEPTED in self._plan.hardships:
             fate = "accepted"

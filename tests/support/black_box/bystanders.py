@@ -24,7 +24,7 @@ class _SlowOperator(Operator):
 
 async def resolve_in_bulk(seed, cluster, on_call):
     """Select as `epochfence resolve` does. The operator looks into the listed calls, and into no other."""
-    await asyncio.sleep(random.Random(f"review {seed}").uniform(25, 60))
+    await asyncio.sleep(random.Random(f"review {seed}").uniform(25, 50))
     request = SimpleNamespace(bootstrap_servers=None, prefix=None)
     everything = CallFilter(None, TimeRange(None, None), None)
     async with cluster.connect() as connection:

@@ -40,6 +40,10 @@ def limit_caches(plan):
     return mock.patch.object(BoundedDict, "__init__", lambda cache, max_entries: create(cache, min(max_entries, size)))
 
 
+def _asks_for_undo_lease(event):
+    return event.call_id.startswith("~ledger/undos/") and b"runs_until_ms" in (event.arguments or b"")
+
+
 class LateCluster(MemoryCluster):
     """A delay begins at a request and not at a time, because a call's requests take only milliseconds."""
 
@@ -77,8 +81,8 @@ class LateCluster(MemoryCluster):
 
         async def append_slowly(event):
             position = await append(event)
-            is_late_lease = LATE_LEASES in self._hardships and event.call_id.startswith("~ledger/undos/")
-            if delay_s := self._chance.choice([0, 1, 2.5]) if is_late_lease else self._draw_delay_s():
+            is_late_lease = LATE_LEASES in self._hardships and _asks_for_undo_lease(event)
+            if delay_s := self._chance.choice([0, 1, 2.5, 2.5, 2.5]) if is_late_lease else self._draw_delay_s():
                 self._trace(f"the answer for {event.call_id} is {delay_s} s late")
                 await asyncio.sleep(delay_s)
             return position

@@ -123,13 +123,16 @@ class Plan:
         if self.has_operator:
             self._crowd()
         self.hardships = draw_hardships(seed) if hardships is None else set(hardships)
+        self.hangs_until_s = 0
+        """Most requests before this time are answered only after their undos."""
         self.undoes_by_job = False
         """Whether an undo without `before` deletes by the call's arguments, and so hits the effect of an equal call."""
         if self.hardships and not self.is_calm and chance.random() < 0.7:
             self._follow_undos_closely()
         if OUTAGE in self.hardships and not self.is_calm:
-            for name in "pq":  # their calls are escalated one after the other
-                self.conversations[name] = [Turn("step", chance.uniform(0, 40), chance.randrange(2), [self._job(0)])]
+            for name, pause_s in (("p", 0), ("q", 20)):  # their undos are escalated one after the other
+                step = Turn("step", pause_s, chance.randrange(2), [self._job(0)])
+                self.conversations[name] = [step, Turn("rollback", 0, step.replica)]
 
     def _follow_undos_closely(self):
         """Let equal calls come just after an undo."""
@@ -142,7 +145,7 @@ class Plan:
         first.asks_again = True
         if SMALL_CACHES in self.hardships and not self.tools[0].key:
             self.tools[0] = self.tools[0]._replace(in_doubt="undo", undo=True, resource=None)
-            self.fault_rate = 0.7
+            self.hangs_until_s = first.pause_s + 1
             self.is_parallel = True
             first.jobs = list(dict.fromkeys([*first.jobs, self._job(0), self._job(0)]))
             first.thinks_s = 15
