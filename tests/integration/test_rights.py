@@ -16,7 +16,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from confluent_kafka import Producer
+from confluent_kafka import KafkaException, Producer
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -556,6 +556,31 @@ def test_a_processor_may_name_the_producer_of_an_open_transaction(topics, transa
     sender.abort_transaction(30)
     ((producer_id, name),) = oldest.values()
     assert (producer_id >= 0, name) == (True, named)
+
+
+def test_a_processor_may_abort_the_transaction_of_a_peer_but_spares_one_that_is_back(topics):
+    name = PREFIX + "dead-0"
+    config = {**sender_config(topics.settings("processor"), topics.bootstrap), "transactional.id": name}
+    dead, back = Producer(config), Producer(config)
+
+    def write(producer):
+        producer.begin_transaction()
+        producer.produce(PREFIX + "epoch-table", b"aborted", b"aborted", 0)
+        assert producer.flush(30) == 0
+
+    def restart_meanwhile():
+        back.init_transactions(30)
+        return True
+
+    dead.init_transactions(30)
+    write(dead)
+    with TransactionInspector(topics.settings("processor"), topics.bootstrap) as heir:
+        heir.abort_transaction(name, restart_meanwhile)
+        write(back)
+        assert not heir.abort_transaction(name, lambda: False)
+        assert heir.abort_transaction(name, lambda: True)
+        with pytest.raises(KafkaException, match="FENCED"):
+            back.commit_transaction(30)
 
 
 def test_a_refused_client_is_told_why(broker: SecureBroker, tmp_path: Path) -> None:
