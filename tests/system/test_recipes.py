@@ -167,7 +167,7 @@ def test_a_rejection_whose_answer_is_lost_has_no_effect(backend):
 
 @pytest.mark.parametrize("is_refunded_by_hand", [False, True])
 def test_a_rollback_refunds_once_although_the_answer_of_the_refund_is_lost(is_refunded_by_hand):
-    with stripe_payment() as backend, MemoryFence.start([backend.tool]) as fence:
+    with stripe_payment() as backend, MemoryFence.start([backend.tool], settle=0) as fence:
         payment = fenced_call(fence, backend, 20, {})
         fenced_call(fence, backend, 23, {})
         if is_refunded_by_hand:

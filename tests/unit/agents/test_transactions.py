@@ -239,6 +239,7 @@ async def test_a_failed_transaction_is_over_at_its_end(shop, caplog):
     with suppress(KeyError):
         async with fence.transaction("trip"):
             await book("a")
+            await asyncio.sleep(6)  # the booking has settled, so one undo is enough
             raise KeyError
     await asyncio.sleep(1)
     decided = len(shop.cluster.decisions())

@@ -387,7 +387,7 @@ def trip_of(add, **options):
 @pytest.mark.parametrize(("rows", "then"), [("aba c", ""), ("aba", "error"), ("aba", "no effect")])
 @scene
 async def test_a_call_that_does_not_succeed_takes_its_inner_calls_along_newest_first(shop, rows, then):
-    trip = trip_of(add := shop.tool())
+    trip = trip_of(add := shop.tool(settle=0))
     fence = await shop.open(trip, add)
     with pytest.raises((NotDone, KeyError)), fence.step("trip", step=1, tool_call_id="a"):
         await trip(rows, then)

@@ -52,10 +52,13 @@ from epochfence.calls.rollback.wait_limits import RollbackParent
 from epochfence.clients.call_state import CallSubscription
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed, Kept, Running
+from epochfence.clients.round_trip import new_id
 from epochfence.protocol.conventions.failed_undos import has_no_undo
 from epochfence.protocol.conventions.relations import parse_undo_order, to_undo_id
 
 _ANNOUNCE_BATCH_SIZE = 32
+_OWN_GROUP_PREFIX = "~settling/"
+"""Only its first undo holds up the earlier ones, so an audit must not compare its end with their starts."""
 
 
 class UndoContext(NamedTuple):
@@ -169,9 +172,11 @@ class StepExecutor:
         limit_s = self._wait_limits_s.get(loaded.call.call_id, math.inf)
         could_deadlock = limit_s < math.inf
         is_settling = await self._is_settling(loaded)
-        if could_deadlock or is_settling:
+        if could_deadlock:
             # The next undo may start before this one ends. Exempt the logged `step.order` from the audit's check.
             step = step._replace(order_group=UNORDERED)
+        elif is_settling and step.order_group != UNORDERED:
+            step = step._replace(order_group=_OWN_GROUP_PREFIX + new_id())
         undo_id = to_undo_id(loaded.call.call_id)
         with CallSubscription(self._call_log.connection, undo_id, with_reason=False) as subscription:
             try:
@@ -211,7 +216,7 @@ class StepExecutor:
     async def _is_unordered(self, undo_state: Compensating) -> bool:
         """A process without the tool may have opened the undo call, and promised that earlier undos wait for it."""
         order = parse_undo_order((await self._call_log.fetch_tool_call(*to_call_ref(undo_state))).labels)
-        return order is None or order.group == UNORDERED
+        return order is None or order.group == UNORDERED or order.group.startswith(_OWN_GROUP_PREFIX)
 
     async def _wait_for_other_process(self, undo_state: CallState, tool: str) -> bool:
         """Return whether another process starts this undo in time. A plan times out only once per tool."""
