@@ -9,6 +9,7 @@ import pytest
 from epochfence import Fence, connect, fenced
 from epochfence.agents import NotDone
 from epochfence.calls import UnknownConversationError
+from epochfence.errors import UsageError
 from epochfence.settings import load_settings
 from tests.support.logs import file_log
 from tests.support.servers.fenced import fence as fence_on
@@ -240,5 +241,22 @@ def test_nested_transactions_undo_their_own_calls_and_a_repaired_error_undoes_no
                         raise OSError
             assert shop.changed == left
         assert shop.undone == list("bbca")
+
+    play(scene)
+
+
+def test_another_conversations_bookmark_works_only_in_a_fork(play):
+    async def scene(shop):
+        fence, add = await shop.replica()
+        await shop.book(fence, add, "abc", "older")
+        await shop.book(fence, add, "d", "parent")
+        bookmark = (await fence.missed("parent")).bookmark
+        await shop.book(fence, add, "e", "fork")
+        await shop.book(fence, add, "f", "from another log")
+        with pytest.raises(UsageError, match="belongs to another conversation"):
+            await fence.rollback("older", bookmark=bookmark)
+        await fence.rollback("fork", bookmark=bookmark)
+        await fence.rollback("from another log", bookmark="1a2b3c4d-900000/1")
+        assert set(shop.changed) == set("abcd")
 
     play(scene)

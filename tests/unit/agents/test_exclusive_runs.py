@@ -1,6 +1,7 @@
 """Runs that overlap. google_adk_scenes.py has the cases for ADK, and tests/model has pauses and crashes."""
 
 import asyncio
+import copy
 from contextlib import closing
 
 import pytest
@@ -135,17 +136,28 @@ async def test_a_superseded_tool_can_clean_up_its_own_call(shop):
 
 
 @pytest.mark.parametrize("is_resent", [False, True])
+@pytest.mark.parametrize("branch", ["plain", "own callbacks", "copied config"])
 @scene
-async def test_the_branches_of_one_runnable_are_one_run(shop, is_resent):
+async def test_the_branches_of_one_runnable_are_one_run(shop, is_resent, branch):
     require("langchain")
+    from langchain_core.callbacks import BaseCallbackHandler
     from langchain_core.runnables import RunnableParallel
 
     chat = await Chat.open(shop, LangChain())
     config = {"configurable": {"thread_id": "chat", **exclusive()}}
 
+    def make_branch(model):
+        agent = chat.integration.make_agent(chat.fence, [chat.book], model)
+
+        async def with_copy(state, config):
+            return await agent.ainvoke(state, copy.deepcopy(config))
+
+        with_callbacks = agent.with_config(callbacks=[BaseCallbackHandler()])
+        return {"plain": agent, "own callbacks": with_callbacks, "copied config": with_copy}[branch]
+
     def invoke(*seats):
         models = {str(seat): Model(books(seat, wait=1), thinks_s=2) for seat in seats}
-        agents = {name: chat.integration.make_agent(chat.fence, [chat.book], models[name]) for name in models}
+        agents = {name: make_branch(models[name]) for name in models}
         return asyncio.create_task(RunnableParallel(agents).ainvoke({"messages": ["Please"]}, config))
 
     first = invoke(1, 2)

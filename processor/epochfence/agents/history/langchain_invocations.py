@@ -19,6 +19,9 @@ class Invocation(BaseCallbackHandler):
     ignore_agent = ignore_chain = ignore_chat_model = ignore_custom_event = True
     ignore_llm = ignore_retriever = ignore_retry = True
 
+    def __deepcopy__(self, memo: object) -> "Invocation":
+        return self  # a copied config belongs to the same invocation
+
 
 class _NoInvocation(Invocation):
     """LangChain skips a hook whose value is None, and creates a new handler for any other false value."""
