@@ -37,7 +37,7 @@ class Shop:
             self.undone.append(undo.args["row"])
             self.rows[undo.args["row"]] = undo.before
 
-        usual = {"undo": put_back, "timeout": 60, "settle": 0.5, "no_effect": ValueError}
+        usual = {"undo": put_back, "timeout": 60, "settle": 0, "no_effect": ValueError}
 
         @fenced(resource=lambda args: args["row"], before=lambda args: self.rows[args["row"]], **usual | options)
         async def add(row: str, amount: int = 1) -> int:
