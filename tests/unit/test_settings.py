@@ -65,7 +65,7 @@ def test_every_variable_of_this_repository_and_of_a_container_cluster_is_known(
         monkeypatch.delenv(name, raising=False)
         if name.removeprefix("EPOCHFENCE_") not in ("CONFIG", "KAFKA", "LOG", "REFUSE_COPIED_EVENTS", "WATCHDOG"):
             monkeypatch.setenv(name, "10000")
-    for name in ("METRICS_ADDRESS", "COMMIT_INTERVAL_MS"):
+    for name in ("METRICS_ADDRESS", "COMMIT_INTERVAL_MS", "STANDBY"):
         monkeypatch.delenv(f"EPOCHFENCE_{name}", raising=False)
     settings_advice._warn_once.cache_clear()
     load_settings()

@@ -1,7 +1,8 @@
 """The faults by name, in the order in which they are acted out and stand in the table."""
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
+from functools import partial
 
 from tests.support.chaos import (
     broker_faults,
@@ -12,6 +13,7 @@ from tests.support.chaos import (
     network_faults,
     process_faults,
     sender_faults,
+    standby_faults,
 )
 from tests.support.chaos.brokers import NODES
 from tests.support.chaos.stage import Scenario
@@ -26,6 +28,8 @@ class Entry:
     nodes: tuple[int, ...] = NODES
     properties: Mapping[str, str] = field(default_factory=dict)
     """Kafka's, beyond the usual."""
+    may_tear: bool = False
+    """Whether a request can reach a broker late. Nothing else excuses a void decision."""
 
 
 _IDLE = {"connections.max.idle.ms": str(int(life_faults.IDLE_S * 1000))}
@@ -152,6 +156,45 @@ SCENARIOS: dict[str, Entry] = {
     "dead-sender": Entry("sender: dies inside a transaction on `results`", sender_faults.dies_in_a_transaction),
     "open-sender": Entry("sender: always has a transaction open on `results`", sender_faults.always_in_a_transaction),
     "5-mb": Entry("sender: a body of 5 MB", sender_faults.a_body_of_5_mb),
+}
+
+_DELAYING = (
+    *("slow-disk", "silent", "frozen", "frozen-follower", "frozen-leader", "frozen-readers"),
+    *("commit-late", "commit-very-late", "offsets-late", "decisions-late", "start-late"),
+    *("commit-held-on-its-way", "adding-offsets-held", "decisions-held"),
+)
+SCENARIOS |= {name: replace(SCENARIOS[name], may_tear=True) for name in _DELAYING}
+
+_STANDBY_FAULTS: dict[str, tuple[str, Callable[..., str]]] = {
+    "rolling": ("rolling restart of three workers", standby_faults.rolling_restart),
+    "zombie": ("a zombie that has sent nothing yet", partial(standby_faults.zombie, point="begin")),
+    "zombie-open": ("a zombie with an open transaction", partial(standby_faults.zombie, point="commit")),
+    "torn": ("torn decisions, and a torn table", standby_faults.torn_transactions),
+    "tombstones": ("compaction removes tombstones that one has missed", standby_faults.missed_tombstones),
+    "broker": ("`kill -9` of an owner and of its table's leader", standby_faults.broker_and_owner_killed),
+    "acls": ("ACLs are revoked", standby_faults.acls_revoked),
+}
+SCENARIOS |= {
+    f"standby-{name}{suffix}": Entry(
+        f"standbys {place}: {fault}",
+        partial(scenario, on_disk=bool(suffix)),
+        properties=standby_faults.PROPERTIES,
+        may_tear=name == "torn",
+    )
+    for suffix, place in (("", "in memory"), ("-disk", "on disk"))
+    for name, (fault, scenario) in _STANDBY_FAULTS.items()
+}
+SCENARIOS |= {
+    f"standby-{name}": replace(
+        SCENARIOS[name],
+        fault=f"standbys; {SCENARIOS[name].fault}",
+        scenario=standby_faults.with_standbys(SCENARIOS[name].scenario),
+        properties=standby_faults.PROPERTIES,
+    )
+    for name in (
+        *("come-and-go", "twins", "kill", "stop-after-offsets", "commit-late", "cut", "silent"),
+        *("coordinator-mid", "coordinator-gone", "rolling-brokers", "all-down", "more-partitions"),
+    )
 }
 
 _ALSO_ON_ONE_BROKER = (

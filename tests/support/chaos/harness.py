@@ -43,7 +43,7 @@ def inject_fault(entry: Entry, brokers: Brokers, proxy: Proxy, seed: int) -> Out
             stage = Stage(brokers, proxy, sandbox, sandbox.load(seed), watch)
             stack.callback(stage.let_go)
             remark = entry.scenario(stage)
-            outcome = stage.outcome(entry.fault, stage.settle(), remark)
+            outcome = stage.outcome(entry.fault, stage.settle(), remark, may_tear=entry.may_tear)
     except (AssertionError, EpochfenceError, KafkaException, LogError, OSError) as error:
         traceback.print_exc()
         return Outcome(entry.fault, failed=(str(error).strip() or repr(error)).splitlines()[0])

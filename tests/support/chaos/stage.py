@@ -252,8 +252,8 @@ class Stage:
             keeper.release()
             print(*keeper.last_words(), sep="\n", flush=True)
 
-    def outcome(self, fault: str, report: Report, remark: str) -> Outcome:
-        """The row of this fault."""
+    def outcome(self, fault: str, report: Report, remark: str, *, may_tear: bool = False) -> Outcome:
+        """The row of this fault. Unless a transaction `may_tear`, a void decision counts as doubled."""
         kinds = report.kinds()
         # What was acknowledged and is not in the topics is lost too, though no processor is to blame.
         vanished = max(0, self.total - report.counts["inputs"])
@@ -262,17 +262,18 @@ class Stage:
         alls = [last for _, (_, last) in times if last is not None]
         limits = [strike.limit_s for strike, _ in times if strike.limit_s is not None]
         void = report.counts["void decisions"]
+        unexcused = 0 if may_tear else void
         return Outcome(
             fault,
             report.counts["inputs"],
             sum(kinds[kind] for kind in _LOST) + vanished,
-            sum(kinds[kind] for kind in _DOUBLED),
+            sum(kinds[kind] for kind in _DOUBLED) + unexcused,
             sum(count for kind, count in kinds.items() if kind not in (*_LOST, *_DOUBLED)),
             max(firsts, default=None),
             max(alls, default=None),
             min(limits, default=None),
             f"{remark}; {void} decisions were void, and made again" if void else remark,
-            "" if report.ok else str(report),
+            "" if report.ok and not unexcused else str(report),
         )
 
 

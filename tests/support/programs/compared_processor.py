@@ -13,6 +13,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
+from kafka.admin import KafkaAdminClient
+
 from epochfence.engine.process.assignment import Restorer
 from epochfence.engine.startup_recovery import RecoveryResult
 from epochfence.logger import Logger
@@ -96,7 +98,7 @@ class _TearingProducer(held_processor._HeldProducer):
 
     def __init__(self, config: dict[str, Any]) -> None:
         super().__init__(config)
-        self._where = config["bootstrap.servers"], config["transactional.id"]
+        self._servers, self._id = config["bootstrap.servers"], config["transactional.id"]
 
     def produce(self, topic: str, value: bytes | None, key: bytes, *arguments: Any, **options: Any) -> None:
         super().produce(topic, value, key, *arguments, **options)
@@ -104,7 +106,10 @@ class _TearingProducer(held_processor._HeldProducer):
             return
         if not topic.endswith("decisions") or not OutputDecoder(NoLookup()).peek(value).checkpoint:
             assert self.flush(30) == 0
-            commit_too_early(*self._where)
+            admin = KafkaAdminClient(bootstrap_servers=self._servers.split(","))
+            node = admin.describe_transactions([self._id])[self._id].coordinator_id
+            coordinator = self.list_topics(topic, 30).brokers[node]
+            commit_too_early(f"{coordinator.host}:{coordinator.port}", self._id)
             self.order.unlink()
             os._exit(TORN)
 

@@ -62,12 +62,15 @@ class Sandbox:
         self._settings = load_settings(bootstrap_servers=self.bootstrap, topic_prefix=prefix)
         self.admin = AdminClient(admin_config(self._settings, self.bootstrap))
         self.reader_config = reader_config(self._settings, self.bootstrap)
+        self.may_tear = False
+        """Whether the test tears a transaction. Nothing else excuses a void decision."""
         self._has_grown = False
         self._reader: Consumer | None = None
         sends = {"bootstrap.servers": self.bootstrap, "partitioner": "murmur2_random", "acks": "all"}
         self._sender = Producer({**sends, "logger": LIBRDKAFKA_LOGGER})
         self._decided: set[tuple[int, int]] = set()
         self._processors: list[RunningProcessor] = []
+        self.usual = dict(USUAL)
         self.set(**settings)
 
     def __enter__(self) -> "Sandbox":
@@ -83,7 +86,7 @@ class Sandbox:
 
     def set(self, **settings: int | bool) -> None:
         """The settings of the processors that are started from now on, beyond the usual."""
-        lines = [f"{name} = {str(value).lower()}\n" for name, value in {**USUAL, **settings}.items()]
+        lines = [f"{name} = {str(value).lower()}\n" for name, value in {**self.usual, **settings}.items()]
         (self.directory / "epochfence.toml").write_text("".join(lines))
 
     def apply(self, settings: Settings | None = None) -> "Sandbox":
@@ -143,6 +146,7 @@ class Sandbox:
 
     def torn_processor(self, moment: str) -> OtherProcessor:
         """The same with a transaction that is committed `early` or `late`, and without an answer."""
+        self.may_tear = True
         return self._other("tests.support.programs.torn_processor", [moment], "main")
 
     def leaving_processor(self, step: str) -> OtherProcessor:
@@ -357,6 +361,7 @@ class Sandbox:
             until(lambda: self._decisions_in_table() == self.sealed(), "the table has caught up with the decisions")
         report = check(self.bootstrap, self.prefix, merge_order=merge_order)
         assert report.ok, f"\n{report}"
+        assert self.may_tear or not report.void, f"no request came late\n{report}"
         if load is not None:
             assert report.counts["inputs"] == load.total, "the checker has not seen what was sent"
             assert report.counts["decisions"] == load.total
