@@ -74,11 +74,12 @@ def find_last_retained_call(calls: Sequence[ListedCall], later_call_ids: set[str
     """Return the last call still in effect before the history's end. Skip transactions, which may span that point."""
     ids_to_undo = set[str]()
     last_retained_id = None
+    undone_ids = {call.call_id for call in calls if not call.stands}
     for call in calls:
         is_parent_undone = call.outer in ids_to_undo
-        is_from_application = not call.name
-        # The application's own calls appear in no history, so only their order can decide.
-        if call.call_id in later_call_ids or is_parent_undone or (is_from_application and ids_to_undo):
+        # No history shows the application's own calls, or one whose undo outlasts its parent's. Their order decides.
+        is_in_no_history = not call.name or call.outer in undone_ids
+        if call.call_id in later_call_ids or is_parent_undone or (is_in_no_history and ids_to_undo):
             ids_to_undo.add(call.call_id)
         elif call.stands and parse_call_kind(call.call_id) != TRANSACTION:  # stands: its effect may exist
             last_retained_id = call.call_id
