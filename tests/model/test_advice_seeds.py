@@ -1,12 +1,16 @@
 """A model that does whatever a text permits. `python -m tests.support.black_box --obedient --show SEED` prints one."""
 
 from collections import Counter
+from functools import partial
 from unittest import mock
 
 import pytest
 
 from epochfence.calls.advice.rules import Advice
-from tests.support.black_box.obedient import CHECK, OTHER_WAY, RESEND, SAME_CALL, play_obedient
+from tests.support.black_box import obedient
+from tests.support.black_box.obedient import CHECK, OTHER_WAY, RESEND, SAME_CALL
+
+play_obedient = partial(obedient.play_obedient, hardships=())
 
 
 def test_following_the_advice_neither_doubles_nor_loses_an_effect():

@@ -8,6 +8,7 @@ from unittest import mock
 import pytest
 
 from epochfence.calls.rollback.plan_loader import PlanLoader
+from epochfence.calls.rollback.step_executor import StepExecutor
 from tests.support.mutants.catalogue import LEDGER
 from tests.support.mutants.swap import in_place
 from tests.support.replicas.explore import OPERATOR, STOPS, explore, play
@@ -74,5 +75,6 @@ def test_the_audit_notices_a_rollback_from_the_oldest_call():
     async def oldest_first(planning):
         return (await newest_first(planning))[::-1]
 
-    with mock.patch.object(PlanLoader, "load_steps", oldest_first):
+    has_settled = mock.patch.object(StepExecutor, "_is_settling", return_value=False)  # or no order is promised
+    with has_settled, mock.patch.object(PlanLoader, "load_steps", oldest_first):
         assert any("UNDONE_EARLY" in fault for fault in play("rollback").wrong)

@@ -126,7 +126,7 @@ class Replica:
             await self.machine.request("shop: add", lambda: add(call_id, name))
             return [*relied_on, call_id]
 
-        common = {"undo": undo, "timeout": 20, "settle": 1}
+        common = {"undo": undo, "timeout": 20, "settle": 0}
         self._tools = {
             "plain": fenced(name="plain", **common)(work),
             "keyed": fenced(name="keyed", key=lambda args: args["name"], **common)(work),
