@@ -92,7 +92,7 @@ class CallWaiter:
     def call_id(self) -> str | None:
         """None until the call has an outcome."""
         result = self._handle_or_result
-        return result.outcome.call_id if isinstance(result, CallResult) else None
+        return None if result is None or isinstance(result, Started) else result.outcome.call_id
 
     async def start_and_wait(self, tool_name: str, request: Request) -> CallResult:
         """Start the call, add it to the enclosing transaction, and await its outcome. Runs on the fence's loop."""
