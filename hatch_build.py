@@ -65,6 +65,10 @@ HOT = (
     "audit/live_sources.py",
     "audit/missing_data.py",
     "audit/unreplayable_calls.py",
+    # What the publisher does to each decision.
+    "log/sealed_records.py",
+    "operations/publishing/decision_batches.py",
+    "operations/publishing/decision_records.py",
 )
 WANTED = os.environ.get("EPOCHFENCE_COMPILE", "")
 

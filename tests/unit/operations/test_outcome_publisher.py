@@ -184,7 +184,8 @@ def stored(kafka):
 
 
 @pytest.mark.parametrize("is_set_later", [False, True])
-def test_a_retention_forgets_resolved_calls_and_repeats_the_others(kafka, is_set_later):
+def test_a_retention_forgets_resolved_calls_and_repeats_the_others(kafka, monkeypatch, is_set_later):
+    monkeypatch.setattr("epochfence.operations.publishing.store._MAX_REVIEWS", 1)
     kafka.create(OUTCOMES, partitions=1)
     kafka.decide(call(), result(1), call(call_id="running"), call(call_id="open"), timeout(1, call_id="open"))
     undo(kafka)
@@ -220,3 +221,18 @@ def test_a_call_stays_in_the_file_while_the_processor_knows_it(kafka):
         kafka.advance(20)
         kafka.publish()
     assert stored(kafka) == ["7"]
+
+
+@pytest.mark.parametrize(
+    "script",
+    ["DROP TABLE seqs; DROP TABLE log_retention", "UPDATE seqs SET next_offset = 2, seq = 1"],
+    ids=["written", "advanced"],
+)
+def test_a_file_of_release_0_7_1_continues(kafka, script):
+    kafka.cancel("a")
+    kafka.cancel("b")
+    kafka.publish()
+    with closing(sqlite3.connect(kafka.state)) as database:
+        database.executescript(script)
+    kafka.cancel("c")
+    assert kafka.publish() == {"m.outcomes": 1}

@@ -228,6 +228,7 @@ def test_only_the_readers_of_the_log_use_the_seal() -> None:
     users = {module_of(path) for path in MODULES if re.search(r"import .*\bSeal\b", path.read_text("utf-8"))}
     assert {module.removeprefix("epochfence.") for module in users} == {
         "log.sealed_records",  # follows several partitions
+        "log.gap_watch",  # examines the seal of one of these readers
         "log.sealed_range",  # reads a range of one partition
         "log.snapshots",  # searches backwards for the last snapshot that counts
         "replay.sealed_runs",  # decodes each decision, and also gives the void ones

@@ -137,7 +137,9 @@ def to_committed_record(message: Message) -> CommittedRecord:
     offset = message.offset()
     assert partition is not None
     assert offset is not None
-    return CommittedRecord(partition, offset, message.timestamp()[1], message.key(), message.value())
+    fields: tuple[Any, ...] = partition, offset, message.timestamp()[1], message.key(), message.value()
+    record: CommittedRecord = _NEW_TUPLE(CommittedRecord, fields)
+    return record
 
 
 def _get_offset(message: Message) -> int:

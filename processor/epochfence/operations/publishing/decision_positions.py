@@ -39,10 +39,6 @@ class PublishPosition(NamedTuple):
     published_seq: int  # of the newest published decision, or 0
 
 
-def build_position_header(ids: TopicIds, seq: int, offset: int) -> list[tuple[str, Any]]:
-    return [(POSITION_HEADER, f"{ids.source} {ids.target} {seq} {offset}")]
-
-
 def parse_position_header(message: Message) -> tuple[TopicIds, PublishPosition] | None:
     """Parse a record's position header. Return None if another producer wrote the record."""
     headers: dict[str, Any] = dict(message.headers() or ())

@@ -11,12 +11,11 @@ The writer needs no fence: a publisher that wakes from a freeze only repeats dec
 
 from collections.abc import Callable
 from contextlib import ExitStack, closing
+from functools import partial
 from pathlib import Path
 
 from epochfence.errors import LogError
-from epochfence.log.committed_decision import decode_committed
 from epochfence.log.gap_watch import lost_decisions_error
-from epochfence.log.interface import CommittedRecord
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.reader import Stopped
@@ -24,10 +23,9 @@ from epochfence.log.kafka.reconnect import close_admin
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.topics import OUTCOMES, PUBLISHED_DECISIONS
 from epochfence.logger import Logger
+from epochfence.operations.publishing.decision_batches import BatchCopier
 from epochfence.operations.publishing.decision_positions import (
     PositionFile,
-    PublishPosition,
-    build_position_header,
     format_group_position,
     parse_group_position,
 )
@@ -41,7 +39,6 @@ from epochfence.operations.publishing.source_reader import SourceReader
 from epochfence.operations.publishing.state_files import POSITIONS_SUFFIX
 from epochfence.operations.publishing.status import PublisherStatus
 from epochfence.operations.publishing.target import access_error_as_outage, register_schema, require_publisher_acls
-from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.settings import Settings
 from epochfence.wire.codec import OutputDecoder
 from epochfence.wire.data_files import read_published_decision_schema
@@ -134,13 +131,19 @@ class DecisionPublisher:
                 GaplessWriter(self._settings, self._bootstrap, self._topic.name, max_bytes, self._should_stop)
             ) as writer,
         ):
+            on_gap = partial(self._report_gap, state)
+            copier = BatchCopier(
+                self._topic.source, state.ids, self._decoder, encoder, write=writer.write, on_gap=on_gap
+            )
             while (self._options.follow or not reader.is_caught_up) and not self._should_stop():
                 published_offsets = dict(reader.offsets)
                 batch = reader.fetch()
                 self._election.poll()
                 if self._topic.check_if_due():
                     self._save(state, published_offsets)
-                self._publish_batch(batch.records, state, encoder, writer)
+                written = copier.copy(batch.records, state.positions)
+                writer.flush()  # if this raises, the positions must not be saved
+                self._status.written += written
                 self._status.record_published(reader.offsets, is_caught_up=reader.is_caught_up)
         self._position_file.save(state.ids, state.positions)
         if not self._should_stop():
@@ -180,27 +183,6 @@ class DecisionPublisher:
                 "decisions were lost. `epochfence audit verify` lists all faults"
             )
         return max(first, position.offset)
-
-    def _publish_batch(
-        self, records: list[CommittedRecord], state: ResumeState, encoder: DecisionRecordEncoder, writer: GaplessWriter
-    ) -> None:
-        """Publish new decisions and advance `state.positions`, which must not be saved if this raises."""
-        written = 0
-        for record in records:
-            decision, partition, offset, _ = decode_committed(self._topics.source, record, self._decoder)
-            last_seq, _, published_seq = state.positions.get(partition, (0, 0, 0))
-            if decision.seq <= last_seq:
-                continue
-            if decision.seq > last_seq + 1:
-                self._report_gap(state, partition, last_seq + 1, decision.seq - 1)
-            if not is_ledger_decision(decision):
-                key, value = encoder.encode(decision, partition, offset)
-                writer.write(partition, key, value, build_position_header(state.ids, decision.seq, offset))
-                published_seq = decision.seq
-                written += 1
-            state.positions[partition] = PublishPosition(decision.seq, offset, published_seq)
-        writer.flush()
-        self._status.written += written
 
     def _report_gap(self, state: ResumeState, partition: int, first_seq: int, last_seq: int) -> None:
         """Raise LogError for missing decisions. Only warn if they may be archived and the file had no position."""

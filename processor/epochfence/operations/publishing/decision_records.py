@@ -7,7 +7,7 @@ results) are optional. An oversized record is truncated rather than dropped.
 import json
 from base64 import b64encode
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, Final
 
 from pydantic_core import to_json
 
@@ -20,8 +20,12 @@ from epochfence.wire.compiler import compile_encoder
 from epochfence.wire.data_files import read_published_decision_schema
 from epochfence.wire.schemas import ENUMS
 
+_SCHEMA: Final = json.loads(read_published_decision_schema())
+_EMPTY_FIELDS: Final[dict[str, Any]] = {field["name"]: None for field in _SCHEMA["fields"]}
+"""Filling a copy is faster than growing a new dict."""
+_BACKSLASH: Final = ord("\\")
 _NO_BODIES = dict.fromkeys(("body_encoding", "arguments", "evidence", "payload"))
-_ENUM_STRINGS: dict[str | None, str | None] = {None: None} | {
+_ENUM_STRINGS: Final[dict[Any, Any]] = {None: None} | {
     member: member.value for enum in ENUMS.values() for member in enum
 }
 """Plain strings serialize much faster than enum members."""
@@ -34,7 +38,7 @@ class DecisionRecordEncoder:
         self._max_bytes = max_bytes
         self._with_bodies = with_bodies
         self._avro_header = None if schema_id is None else CONFLUENT_MAGIC + schema_id.to_bytes(4, "big")
-        self._encode_avro = compile_encoder(json.loads(read_published_decision_schema()))
+        self._encode_avro = compile_encoder(_SCHEMA)
 
     def encode(self, decision: Decision, partition: int, offset: int) -> tuple[bytes, bytes]:
         """Return (key, value). `partition` and `offset` locate the decision in the source topic."""
@@ -49,11 +53,13 @@ class DecisionRecordEncoder:
         return key, value
 
     def _encode(self, fields: dict[str, Any]) -> tuple[bytes, bytes]:
-        key = replace_nul(fields["call_id"]).encode()
+        call_id: str = fields["call_id"]
+        key = (replace_nul(call_id) if "\0" in call_id else call_id).encode()
         if self._avro_header is not None:
             return key, self._avro_header + self._encode_avro(SimpleNamespace(**_without_nul(fields)))
         value = to_json(fields)
-        return key, to_json(_without_nul(fields)) if b"\\u0000" in value else value
+        has_escape = _BACKSLASH in value  # much faster to find than the escape of NUL
+        return key, to_json(_without_nul(fields)) if has_escape and b"\\u0000" in value else value
 
 
 def is_avro(value: bytes) -> bool:
@@ -62,49 +68,46 @@ def is_avro(value: bytes) -> bool:
 
 def _build_fields(decision: Decision, partition: int, offset: int) -> dict[str, Any]:
     source = decision.input
+    fields = _EMPTY_FIELDS.copy()
+    fields["partition"] = partition
+    fields["seq"] = decision.seq
+    fields["offset"] = offset
+    fields["call_id"] = decision.call_id
+    fields["incarnation"] = decision.incarnation
+    fields["call_seq"] = decision.call_seq
+    fields["tool"] = decision.tool
+    fields["verdict"] = _ENUM_STRINGS[decision.verdict]
+    fields["reason"] = _ENUM_STRINGS[decision.reason]
+    fields["event"] = _ENUM_STRINGS[decision.event]
+    fields["epoch"] = decision.epoch
+    fields["outcome"] = _ENUM_STRINGS[decision.outcome]
+    fields["cause"] = _ENUM_STRINGS[decision.cause]
+    fields["execution_id"] = decision.execution_id
+    fields["event_id"] = strip_detail(source.event_id)
+    fields["input_topic"] = source.topic
+    fields["input_offset"] = source.offset
+    fields["input_timestamp_ms"] = source.timestamp_ms
+    fields["decided_at_ms"] = decision.decided_at_ms
+    fields["status"] = _ENUM_STRINGS[decision.status]
+    fields["live_epoch"] = decision.live_epoch
+    fields["committed_epoch"] = decision.committed_epoch
+    fields["committed_by"] = _ENUM_STRINGS[decision.committed_by]
+    fields["committed_outcome"] = _ENUM_STRINGS[decision.committed_outcome]
+    fields["commit_seq"] = decision.commit_seq
+    fields["unsettled"] = decision.unsettled
+    fields["orphaned_effect"] = decision.orphaned_effect
+    fields["rules_version"] = decision.rules_version
     dispatch = decision.dispatch
-    return {
-        "partition": partition,
-        "seq": decision.seq,
-        "offset": offset,
-        "call_id": decision.call_id,
-        "incarnation": decision.incarnation,
-        "call_seq": decision.call_seq,
-        "tool": decision.tool,
-        "verdict": _ENUM_STRINGS[decision.verdict],
-        "reason": _ENUM_STRINGS[decision.reason],
-        "event": _ENUM_STRINGS[decision.event],
-        "epoch": decision.epoch,
-        "outcome": _ENUM_STRINGS[decision.outcome],
-        "cause": _ENUM_STRINGS[decision.cause],
-        "execution_id": decision.execution_id,
-        "event_id": strip_detail(source.event_id),
-        "input_topic": source.topic,
-        "input_offset": source.offset,
-        "input_timestamp_ms": source.timestamp_ms,
-        "decided_at_ms": decision.decided_at_ms,
-        "status": _ENUM_STRINGS[decision.status],
-        "live_epoch": decision.live_epoch,
-        "committed_epoch": decision.committed_epoch,
-        "committed_by": _ENUM_STRINGS[decision.committed_by],
-        "committed_outcome": _ENUM_STRINGS[decision.committed_outcome],
-        "commit_seq": decision.commit_seq,
-        "unsettled": decision.unsettled,
-        "orphaned_effect": decision.orphaned_effect,
-        "rules_version": decision.rules_version,
-        "dispatch_action": dispatch and _ENUM_STRINGS[dispatch.action],
-        "dispatch_epoch": dispatch and dispatch.epoch,
-        "dispatch_attempt": dispatch and dispatch.attempt,
-        "dispatch_timeout_ms": dispatch and dispatch.timeout_ms,
-        "dispatch_runner": dispatch and dispatch.runner,
-        "dispatch_idempotency_key": dispatch and dispatch.idempotency_key,
-        "dispatch_call_idempotency_key": dispatch and dispatch.call_idempotency_key,
-        "body_encoding": None,
-        "arguments": None,
-        "evidence": None,
-        "payload": None,
-        "truncated": False,
-    }
+    if dispatch is not None:
+        fields["dispatch_action"] = _ENUM_STRINGS[dispatch.action]
+        fields["dispatch_epoch"] = dispatch.epoch
+        fields["dispatch_attempt"] = dispatch.attempt
+        fields["dispatch_timeout_ms"] = dispatch.timeout_ms
+        fields["dispatch_runner"] = dispatch.runner
+        fields["dispatch_idempotency_key"] = dispatch.idempotency_key
+        fields["dispatch_call_idempotency_key"] = dispatch.call_idempotency_key
+    fields["truncated"] = False
+    return fields
 
 
 def _build_body_fields(decision: Decision) -> dict[str, Any]:

@@ -205,16 +205,15 @@ class OutcomePublisher:
             self._set_goal_to_end(reader)
             while True:
                 self._election.poll()
-                is_time_to_save = self._topic.check_if_due()
+                is_time_to_save = self._topic.check_if_due() or not self._options.follow
                 if reader.is_caught_up:
-                    if is_time_to_save or not self._options.follow:
-                        self._store.apply_retention(wall_clock_ms())
+                    has_more_to_review = is_time_to_save and self._store.apply_retention(wall_clock_ms())
                     self._write_due_calls(writer, encoder, partition_count)
                     self._status.record_published(reader.offsets)
-                    if is_time_to_save or not self._options.follow:
+                    if is_time_to_save:
                         progress = {number: Progress(offset, metadata) for number, offset in reader.offsets.items()}
                         self._election.commit_progress(progress)
-                    if not self._options.follow:
+                    if not self._options.follow and not has_more_to_review:
                         return self._topic.check_unchanged()
                 self._read(reader)
 

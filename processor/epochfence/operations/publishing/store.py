@@ -304,15 +304,17 @@ class OutcomeStore:
         with self._transaction() as db:
             db.execute("DELETE FROM due WHERE rowid <= ?", (due_mark,))
 
-    def apply_retention(self, now_ms: int) -> None:
-        """Delete expired calls, and make unresolved ones due before their records expire. Due calls wait."""
+    def apply_retention(self, now_ms: int) -> bool:
+        """Delete expired calls that are not due, and make unresolved ones due in time. Return whether more wait."""
         if self._retention_ms is None:
-            return
+            return False
         statement = "SELECT call_id FROM reviews WHERE at_ms <= ? AND call_id NOT IN due LIMIT ?"
         with self._transaction() as db:
-            for (key,) in db.execute(statement, (now_ms, _MAX_REVIEWS)).fetchall():
+            rows = db.execute(statement, (now_ms, _MAX_REVIEWS)).fetchall()
+            for (key,) in rows:
                 db.execute("DELETE FROM reviews WHERE call_id = ?", (key,))
                 self._review(key.decode(), now_ms, self._retention_ms)
+        return len(rows) == _MAX_REVIEWS
 
     def _review(self, call_id: str, now_ms: int, retention_ms: int) -> None:
         if is_undo(call_id) and (undo := self._load_summary(call_id)) is not None:
