@@ -12,6 +12,7 @@ from tests.support.chaos import (
     maintenance_faults,
     network_faults,
     process_faults,
+    publisher_faults,
     sender_faults,
     standby_faults,
 )
@@ -145,6 +146,11 @@ SCENARIOS: dict[str, Entry] = {
     ),
     "twins": Entry("process: two runs with the same slots", process_faults.two_runs_with_one_slot),
     "clock": Entry("process: its clock jumps an hour forward and back", process_faults.a_clock_that_jumps),
+    "publishers": Entry(
+        "one broker; process: `kill -9` and SIGSTOP of two publishers and the archiver",
+        publisher_faults.publishers_and_the_archiver,
+        nodes=NODES[:1],
+    ),
     "twice": Entry(
         "sender: sends its events again after a leader change", sender_faults.said_twice_through_a_leader_change
     ),

@@ -25,7 +25,7 @@ from tests.support.chaos.brokers import Brokers
 from tests.support.chaos.proxy import Proxy
 from tests.support.independent.checker import Report, check_log
 from tests.support.independent.codec import Codec
-from tests.support.independent.log import read_log
+from tests.support.independent.log import Log, read_log
 from tests.support.logs.load import Load, pouring
 from tests.support.processes.processor_process import RunningProcessor
 from tests.support.programs.held_processor import HeldProcessor
@@ -104,6 +104,8 @@ class Stage:
     """The load that pours."""
     sent: int = 0
     """Events that a scenario has sent beside the load."""
+    read_whole_log: Callable[[], Log] | None = None
+    """Set by a scenario that deletes records from Kafka."""
 
     def topic(self, name: str) -> str:
         """The full name of a topic."""
@@ -239,7 +241,7 @@ class Stage:
         for keeper in self.keepers:
             keeper.release()
         self.sandbox.stop_all()
-        log = read_log(self.sandbox.bootstrap, self.sandbox.prefix)
+        log = self.read_whole_log() if self.read_whole_log else read_log(self.sandbox.bootstrap, self.sandbox.prefix)
         for name, partitions in log.topics.items():
             assert not any(partitions[PARTITIONS:]), f"{name} has records beyond the pinned count"
             del partitions[PARTITIONS:]
