@@ -18,7 +18,7 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from typing import NamedTuple
 
-from epochfence.calls.call_states import CallState, OpenedState, has_no_effect, require_known
+from epochfence.calls.call_states import CallState, OpenedState, has_no_effect, require_known, to_call_ref
 from epochfence.calls.log_info import LogInfo
 from epochfence.calls.typed_ledger import LedgerRecord as LedgerRecord  # re-exported for old imports
 from epochfence.calls.typed_ledger import TypedLedger
@@ -28,13 +28,14 @@ from epochfence.clients.ledgers import Ledgers
 from epochfence.clients.outcomes import (
     Cancelled,
     Committed,
+    Compensating,
 )
 from epochfence.clients.planner import Planner
 from epochfence.clients.planner_call import wait_for_decision
 from epochfence.clients.round_trip import NoSuchCallError, build_state_query
 from epochfence.errors import ClusterError, LogError
 from epochfence.logger import Throttle
-from epochfence.protocol.conventions.ledgers import EntryType, Ledger
+from epochfence.protocol.conventions.ledgers import EntryType, Ledger, undo_leases
 from epochfence.protocol.conventions.relations import parse_undo_order, to_undo_id
 from epochfence.protocol.events import ToolCall
 from epochfence.system.asyncio_compat import timeout
@@ -184,9 +185,16 @@ class CallLog:
         return target is None or target.incarnation == success.incarnation
 
     async def may_have_effect(self, call_id: str) -> bool | None:
-        """Return whether the call's effect may still exist, or None if the call is not in the log."""
+        """Return whether the call's effect may exist and stay, or None if the call is not in the log."""
         state, undo = await self.fetch_with_undo(await self.fetch_state(call_id))
         if state is None:
             return None
-        is_rolled_back = has_no_effect(undo)  # False without an undo call, or until it has completed
+        is_rolled_back = has_no_effect(undo) or await self._awaits_only_last_undo(undo)
         return not has_no_effect(state) and not is_rolled_back
+
+    async def _awaits_only_last_undo(self, undo: OpenedState | None) -> bool:
+        """Its rollback may have returned (`rollback/settling.py`), and what the last undo could harm waits for it."""
+        if not isinstance(undo, Compensating):
+            return False
+        lease = await self.ledger(undo_leases(to_call_ref(undo))).fetch_newest_entry()
+        return lease is not None and lease.completed_stage > 0 and lease.refusal_reason is None

@@ -49,29 +49,11 @@ class ResourceConflicts:
             last_writer = None if claim is None else get_writer(claim)
             # If the newest claim is by a call nested in `call`, no outsider wrote later. Nested calls are undone too.
             is_nested_claim = claim is not None and call in claim.position.ancestors
-            if not is_nested_claim and await self._has_lasting_effect(name, last_writer, call, position, ids_to_undo):
+            if not is_nested_claim and await self._find_later_effect(name, last_writer, call, position, ids_to_undo):
                 return True
             if await _has_parent_effect(self._call_log, position, ids_to_undo):
                 return True
         return False
-
-    async def _has_lasting_effect(
-        self, name: str, writer: CallRef | None, call: CallRef, position: ClaimPosition, ids_to_undo: Collection[str]
-    ) -> bool:
-        """Ignore later calls whose first undos have run: their rollbacks may have returned, and an undo waits."""
-        ignored_ids = set(ids_to_undo)
-        while later_effect := await self._find_later_effect(name, writer, call, position, ignored_ids):
-            if later_effect.call is None or not await self._awaits_last_undo(later_effect.call):
-                return True
-            ignored_ids.add(later_effect.call.call_id)
-        return False
-
-    async def _awaits_last_undo(self, call: CallRef) -> bool:
-        undo = await self._call_log.fetch_state(to_undo_id(call.call_id))
-        if not isinstance(undo, Compensating):  # it may have ended just now
-            return await self._call_log.may_have_effect(call.call_id) is False
-        lease = await self._call_log.ledger(ledgers.undo_leases(to_call_ref(undo))).fetch_newest_entry()
-        return lease is not None and lease.completed_stage > 0
 
     async def claim_for_undo(
         self, resources: Resources, undo: CallRef, call: CallRef, positions: Mapping[str, ClaimPosition], keep_ms: int

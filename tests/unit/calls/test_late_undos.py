@@ -295,3 +295,17 @@ async def test_a_retry_lands_in_time_although_its_lease_was_answered_late():
         with pytest.raises(NotDone):
             await hall.book(fence, 12)
         assert (await hall.final_seats(), timeouts_s) == (set(), [pytest.approx(10)])
+
+
+@in_virtual_time
+async def test_a_call_that_awaits_only_its_last_undo_does_not_stop_the_replay_of_its_step():
+    hall = Hall(settle=20, no_effect=KeyError)
+    hall.bookings = [raises(KeyError())]
+    async with hall.open() as fence:
+        with fence.step("chat", step=1, tool_call_id="a"):
+            with pytest.raises(KeyError):
+                await hall.tool(12)
+            await fence.undo(await hall.tool(14))
+        with fence.step("chat", step=1, tool_call_id="a"):
+            await hall.tool(12)
+        assert await hall.final_seats() == {12}
