@@ -68,6 +68,7 @@ from epochfence.calls.equality import read_digest_keys
 from epochfence.calls.labels import belongs_to_agent
 from epochfence.calls.monitoring.monitor import Health, Monitor
 from epochfence.calls.rollback.reports import RollbackReport
+from epochfence.calls.rollback.settling import is_only_last_undo_left
 from epochfence.calls.runtime import WAIT_TIMEOUT_MS, CallRuntime
 from epochfence.calls.turn_order import TurnId
 from epochfence.clients.attention import AttentionFunction
@@ -419,7 +420,11 @@ class Fence(LegacyRunMixin):
     async def _fetch_calls(self, conversation: str) -> list[ListedCall]:
         tools = self._index_tools_by_log_name()
         logged_calls = await self._bridge.runtime.calls_of(conversation)
-        return [call_descriptions.to_listed_call(logged, tools, stands=logged.may_stand) for logged in logged_calls]
+        listed_calls = []
+        for logged in logged_calls:
+            stands = logged.may_stand and not await is_only_last_undo_left(self._bridge.runtime.log, logged.undo)
+            listed_calls.append(call_descriptions.to_listed_call(logged, tools, stands=stands))
+        return listed_calls
 
     def _index_tools_by_log_name(self) -> dict[str, FencedTool]:
         """Include each tool's former names (`was`), under which older calls were logged."""

@@ -111,7 +111,7 @@ async def test_a_rewind_takes_back_all_later_calls_whatever_is_around_them(shop,
 
 @scene
 async def test_a_history_without_a_bookmark_is_told_that_a_restored_call_was_taken_back(shop):
-    fence, add = await shop.replica(settle=0)
+    fence, add = await shop.replica()
     await asked(fence, "1", partial(bundle, fence, add, "a"))
     said = [await told(fence)]
     await asked(fence, "2", partial(add, "b"))

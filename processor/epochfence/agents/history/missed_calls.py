@@ -116,6 +116,6 @@ class ListedCall(NamedTuple):
     tool_call_id: str
     arguments: dict[str, Any]
     stands: bool
-    """Whether its effect still stands, or may."""
+    """Whether its effect still stands, or may. False once a rollback has reported it as undone, even if `settling`."""
     outer: str | None
     """The call_id of the outer tool call or transaction, if this call is nested in one."""

@@ -6,19 +6,22 @@ undos on its resources. The rollback goes on after the first undo, which announc
 """
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, Final, Literal
 
 from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import CallState, to_call_ref
+from epochfence.calls.rollback.plan_types import LoadedCall
 from epochfence.calls.rollback.reports import Blocker
 from epochfence.calls.typed_ledger import parse_json_object
 from epochfence.clients.ledgers import to_stored_name
-from epochfence.clients.outcomes import Committed
+from epochfence.clients.outcomes import Committed, Compensating
 from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.errors import ClusterError, LogError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef
+from epochfence.protocol.conventions.relations import LOCK_COUNT_LABEL
 from epochfence.protocol.ledgers import LEDGER_PREFIX, parse_ledger_response
 from epochfence.system.asyncio_compat import timeout
 from epochfence.wire.routing import partition_for_key
@@ -37,6 +40,42 @@ async def fetch_result_ms(call_log: CallLog, success: Committed) -> int:
         except TimeoutError:
             raise ClusterError(f"call {success.call_id!r} could not be read in time") from None
     return call_log.latest_now_ms()
+
+
+def find_dependent_ids(newest_first: Sequence[LoadedCall]) -> set[str]:
+    """Return the calls whose resource an earlier call may have created. A rollback waits for their last undos.
+
+    `create_note` cannot lock an id that the backend has yet to assign. If it were undone before the last undo of
+    `delete_note(7)`, that one would recreate the note. A value that the two share by chance only causes a wait.
+    """
+    created_names: set[str] = set()
+    dependent_ids = set()
+    for state, call in reversed(newest_first):
+        arguments = list(_iter_scalars(parse_json_object(call.arguments)))
+        if LOCK_COUNT_LABEL in call.labels and not created_names.isdisjoint(map(str, arguments)):
+            dependent_ids.add(call.call_id)
+        if LOCK_COUNT_LABEL not in call.labels and isinstance(state, Committed):
+            created_names.update(map(str, _iter_scalars(parse_json_object(state.payload))))
+            created_names.update(value for value in arguments if isinstance(value, str))
+    return dependent_ids
+
+
+def _iter_scalars(value: Any) -> Iterator[str | int]:
+    if isinstance(value, dict):
+        value = [item for key, item in value.items() if not key.startswith("@")]  # those are the fence's own
+    if isinstance(value, list):
+        for item in value:
+            yield from _iter_scalars(item)
+    elif type(value) in (str, int) and value != "":
+        yield value
+
+
+async def is_only_last_undo_left(call_log: CallLog, undo: CallState | None) -> bool:
+    """`undo` is the state of a success's undo call. This stays true while the last undo runs."""
+    if not isinstance(undo, Compensating):
+        return False
+    lease = await call_log.ledger(ledgers.undo_leases(to_call_ref(undo))).fetch_newest_entry()
+    return lease is not None and lease.completed_stage > 0 and lease.refusal_reason is None
 
 
 async def wait_for_first_undo(

@@ -14,7 +14,7 @@ is not undone is reported with the reason, its `Blocker`.
 import asyncio
 import math
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import NamedTuple
 
 from epochfence.calls import landing
@@ -34,7 +34,13 @@ from epochfence.calls.rollback.plan_types import (
     UndoStep,
 )
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason, UndoResult
-from epochfence.calls.rollback.settling import SETTLING, Settling, fetch_result_ms, wait_for_first_undo
+from epochfence.calls.rollback.settling import (
+    SETTLING,
+    Settling,
+    fetch_result_ms,
+    find_dependent_ids,
+    wait_for_first_undo,
+)
 from epochfence.calls.rollback.undo_markers import mark_undo_started
 from epochfence.calls.rollback.undo_requests import (
     PICKUP_TIMEOUT_S,
@@ -95,8 +101,14 @@ class StepExecutor:
         self._announcer = UndoAnnouncer(context.call_log, context.agent_prefix, loader.inputs.holds)
         self._unavailable_tools: set[str] = set()
         self._parents_with_blocked_calls: set[str | None] = set()
+        self._steps: Sequence[UndoStep] = ()
+
+    @cached_property
+    def _dependent_ids(self) -> set[str]:
+        return find_dependent_ids([step.loaded for step in self._steps if step.loaded is not None])
 
     async def execute_all(self, steps: Sequence[UndoStep]) -> list[tuple[UndoStep, UndoResult]]:
+        self._steps = steps
         step_results = []
         for index, step in enumerate(steps):
             if index % _ANNOUNCE_BATCH_SIZE == 0:
@@ -209,6 +221,8 @@ class StepExecutor:
         tool = self._context.open_calls.tools.get(loaded.call.tool)
         if tool is None or not tool.settles_after_answer or not isinstance(loaded.state, Committed):
             return False
+        if loaded.call.call_id in self._dependent_ids:
+            return False  # it is waited for like any other call
         result_ms = await fetch_result_ms(self._call_log, loaded.state)
         until_ms = landing.lands_until_ms(deadline_ms=result_ms, ended_ms=result_ms, settle_ms=tool.settle_ms)
         return self._call_log.now_ms() < until_ms

@@ -1,0 +1,52 @@
+"""What follows a rollback that has returned while a last undo is still to come."""
+
+import asyncio
+
+import pytest
+
+from epochfence.agents import fenced
+from tests.support.logs.shop import scene
+
+
+@pytest.mark.parametrize(("deleted", "waits"), [(7, True), ("plan", True), ("older", False)])
+@scene
+async def test_a_last_undo_does_not_recreate_a_record_that_the_rollback_has_removed(shop, deleted, waits):
+    notes = {"older"}
+
+    async def remove(undo):
+        notes.difference_update({undo.result["id"], undo.args["title"]})
+
+    async def recreate(undo):
+        notes.add(undo.args["note"])
+
+    @fenced(undo=remove)
+    async def create(title: str) -> dict:
+        notes.update({7, title})
+        return {"id": 7}
+
+    @fenced(undo=recreate, resource=lambda args: str(args["note"]), settle=8)
+    async def delete(note: int | str) -> None:
+        notes.remove(note)
+
+    fence = await shop.open(create, delete)
+    await shop.ask(fence, create, "plan")
+    await shop.ask(fence, delete, deleted)
+    report = await fence.rollback("trip")
+    await asyncio.sleep(60)
+    assert notes == {"older"}
+    assert bool(report.settling) is not waits
+
+
+@pytest.mark.parametrize("is_in_history", [False, True])
+@scene
+async def test_no_note_about_the_last_undo_follows_a_regenerated_call(shop, is_in_history):
+    fence, add = await shop.replica(settle=8)
+    await shop.ask(fence, add, "row")
+    await fence.rollback("trip")
+    first = await fence.missed("trip", is_known=lambda *_: is_in_history)
+    assert not first.calls
+    assert not any(call.stands for call in await fence.calls_of("trip"))
+    assert "has been undone" not in str(first.notes)
+    assert ("is being undone" in str(first.notes)) or not is_in_history
+    assert await shop.ask(fence, add, "row") == 1
+    assert not (await fence.missed("trip", bookmark=first.bookmark, is_known=lambda *_: True)).notes
