@@ -242,7 +242,7 @@ async def test_a_keyed_tool_without_an_undo_keeps_its_inner_calls_and_its_answer
 
 @scene
 async def test_a_transaction_gets_no_answer_from_a_call_that_succeeds_after_its_last_release(shop, monkeypatch):
-    fence, add = await shop.replica(key=by_row)
+    fence, add = await shop.replica(key=by_row, settle=0)
     first = asyncio.create_task(shop.ask(fence, add, "a", takes=1))
     await asyncio.sleep(0.1)
     other = asyncio.create_task(book(fence, add, ["a"], "other"))

@@ -63,6 +63,7 @@ class NestedRollbackResult(NamedTuple):
 
     is_empty: bool
     error: PersonNeeded | None
+    settling_ids: Sequence[str] = ()  # the calls whose last undos are still to come
 
 
 class RollbackExecutor:
@@ -121,7 +122,8 @@ class RollbackExecutor:
         loader = PlanLoader(self._call_log, scope, is_preview=False, local_call_ids=local_call_ids)
         step_results = await self.execute_plan(loader, parent, retry_escalated=retry_escalated)
         nested_calls = loader.inputs.nested_calls[ledger_id]
-        return NestedRollbackResult(is_empty=not nested_calls, error=build_parent_error(ledger_id, step_results))
+        settling_ids = [result.call_id for _, result in step_results if result.is_settling]
+        return NestedRollbackResult(not nested_calls, build_parent_error(ledger_id, step_results), settling_ids)
 
     async def undo(self, call_id: str, *, wait: bool = True, requester_ids: Collection[str] = ()) -> RollbackReport:
         """Roll back one call, even if others hold it. Without `wait`, report it as undone once the undo is stored.

@@ -39,7 +39,7 @@ from epochfence.calls.undoing.tool_stop import forbid_start, stop_retries
 from epochfence.calls.undoing.undo_target import UndoTarget, load_aborted_target, load_successful_target
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.compensator import CompensationRun
-from epochfence.clients.outcomes import Escalated
+from epochfence.clients.outcomes import Compensating, Escalated
 from epochfence.clients.undo_slots import UndoSlots
 from epochfence.protocol.conventions import relations
 from epochfence.protocol.conventions.ledgers import StartEntry
@@ -153,6 +153,10 @@ class CompensationAttempt:
         await coordinator.complete_stage(UndoStage.FINAL, undo=None)
         if start is not None:  # closing the call lets the next call write to its resources
             await coordinator.wait_until_no_undo_in_flight()
+        if not only_groups_calls:
+            # An equal call must wait before it starts. Its nested calls would wait at the cost of its timeout.
+            for undo_id in map(relations.to_undo_id, nested.settling_ids):
+                await guard.call_log.wait_for_state(undo_id, lambda state: not isinstance(state, Compensating))
         await self._free_deduplication_key()
         await coordinator.wait_for_turn_to_report()
         guard.get_call_or_raise_if_obsolete()

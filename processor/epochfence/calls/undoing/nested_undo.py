@@ -5,6 +5,7 @@ has a list of each call's nested calls. A tool that pauses for user input is *re
 that list.
 """
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from epochfence.calls.call_states import parse_call_kind
@@ -23,6 +24,7 @@ class NestedUndoResult(NamedTuple):
     """Set if a nested call cannot be undone. Raise it after the target's own undo, which should run regardless."""
     deadline_extension_ms: int = 0
     """For how long the target's timeout was paused, because its tool was waiting for undos of nested calls."""
+    settling_ids: Sequence[str] = ()
 
 
 def get_nested_list_id(target: UndoTarget) -> str:
@@ -55,6 +57,6 @@ async def undo_nested_calls(
     if nested.is_empty and is_transaction and target.may_have_expired(call_log, extra_retention_ms=tool.quiet_ms):
         return NestedUndoResult(PersonNeeded("the log has forgotten its calls"))
     if nested.is_empty or target.has_succeeded:
-        return NestedUndoResult(nested.error)
+        return NestedUndoResult(nested.error, settling_ids=nested.settling_ids)
     heartbeat = await call_log.ledger(ledgers.heartbeats(target.ref)).fetch_newest_entry()
-    return NestedUndoResult(nested.error, deadline_extension_ms=0 if heartbeat is None else heartbeat.paused_ms)
+    return NestedUndoResult(nested.error, 0 if heartbeat is None else heartbeat.paused_ms, nested.settling_ids)
