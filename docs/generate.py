@@ -117,7 +117,8 @@ def settings_table() -> str:
     lines = ["| setting | default | meaning |", "|---|---|---|"]
     for name, field in settings.Settings.model_fields.items():
         default = field.get_default(call_default_factory=True)
-        shown = f"`{str(default).lower() if isinstance(default, bool) else default}`" if default else "–"
+        text = str(default).lower() if isinstance(default, bool) else default
+        shown = f"`{text}`" if text else "–"
         lines.append(f"| `{name}` | {shown} | {meanings[name]} |")
     return "\n".join(lines)
 
