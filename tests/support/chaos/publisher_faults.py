@@ -95,7 +95,6 @@ class _Site:
         offsets = self._sandbox.send_all(events)
         self._stage.sent += len(offsets)
         self._stage.until(lambda: self._stage.watch.count >= before + len(offsets), "the events are decided")
-        return offsets
 
     def run_round(self, number, signal, step):
         """The active publisher is struck while calls are being undone, and returns when they are undone."""
@@ -103,7 +102,8 @@ class _Site:
         call_ids = [f"order-{number}-{index}" for index in range(_CALLS_PER_ROUND)]
         self.call_ids += call_ids
         calls = [builders.call(call_id=one, occurred_at_ms=wall_clock_ms(), timeout_ms=600_000) for one in call_ids]
-        incarnations = dict(zip(call_ids, self._decide(calls), strict=True))
+        self._decide(calls)
+        incarnations = {one.key.decode(): one.offset for part in self._sandbox.read("tool-calls") for one in part}
         self._decide([builders.timeout(1, call_id=one) for one in call_ids])
         self._publishers[port].send_signal(signal)
         self._decide([builders.compensation(2, call_id=one, incarnation=incarnations[one]) for one in call_ids])
