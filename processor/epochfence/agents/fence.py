@@ -68,7 +68,6 @@ from epochfence.calls.equality import read_digest_keys
 from epochfence.calls.labels import belongs_to_agent
 from epochfence.calls.monitoring.monitor import Health, Monitor
 from epochfence.calls.rollback.reports import RollbackReport
-from epochfence.calls.rollback.settling import is_only_last_undo_left
 from epochfence.calls.runtime import WAIT_TIMEOUT_MS, CallRuntime
 from epochfence.calls.turn_order import TurnId
 from epochfence.clients.attention import AttentionFunction
@@ -422,7 +421,7 @@ class Fence(LegacyRunMixin):
         logged_calls = await self._bridge.runtime.calls_of(conversation)
         listed_calls = []
         for logged in logged_calls:
-            stands = logged.may_stand and not await is_only_last_undo_left(self._bridge.runtime.log, logged.undo)
+            stands = logged.may_stand and not await self._bridge.runtime.log.awaits_only_last_undo(logged.undo)
             listed_calls.append(call_descriptions.to_listed_call(logged, tools, stands=stands))
         return listed_calls
 

@@ -189,10 +189,10 @@ class CallLog:
         state, undo = await self.fetch_with_undo(await self.fetch_state(call_id))
         if state is None:
             return None
-        is_rolled_back = has_no_effect(undo) or await self._awaits_only_last_undo(undo)
+        is_rolled_back = has_no_effect(undo) or await self.awaits_only_last_undo(undo)
         return not has_no_effect(state) and not is_rolled_back
 
-    async def _awaits_only_last_undo(self, undo: OpenedState | None) -> bool:
+    async def awaits_only_last_undo(self, undo: OpenedState | None) -> bool:
         """Its rollback may have returned (`rollback/settling.py`), and what the last undo could harm waits for it."""
         if not isinstance(undo, Compensating):
             return False

@@ -23,7 +23,6 @@ from epochfence.calls.exclusive_runs import ExclusiveRun, read_unsuperseded_reco
 from epochfence.calls.interim_results import find_results_delivered_on_repeat, report_outcomes
 from epochfence.calls.lost_calls import LostCallCollector, LostCalls
 from epochfence.calls.rollback import find_first_requests
-from epochfence.calls.rollback.settling import is_only_last_undo_left
 from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Committed
@@ -147,5 +146,5 @@ async def _report_rollback(scan: ConversationScan, rollback: _Rollback, lost_cal
             call = await scan.call_log.fetch_tool_call(call_id, state.incarnation)
             scan.updates.taken_back.append(LoggedCall(record.entry.to_fields(), call, state, undo))
     # A note on a last undo would arrive with the result of the equal call that has waited for it.
-    if undo is not None and not is_settled(undo) and not await is_only_last_undo_left(scan.call_log, undo):
+    if undo is not None and not is_settled(undo) and not await scan.call_log.awaits_only_last_undo(undo):
         scan.revisit_next_time(record, is_progress_reported=True)

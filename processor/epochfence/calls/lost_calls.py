@@ -22,7 +22,6 @@ from epochfence.calls.conversation_calls import find_unfinished_ancestor, load_c
 from epochfence.calls.conversation_scan import ConversationScan, RequestRecord
 from epochfence.calls.exclusive_runs import CALL_OPEN_TIMEOUT_S, ExclusiveRun
 from epochfence.calls.finishing.attempt_ledger import read_attempt_outcome
-from epochfence.calls.rollback.settling import is_only_last_undo_left
 from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.outcomes import (
     Compensated,
@@ -118,7 +117,7 @@ class LostCallCollector:
         if lost is None:  # it never opened, has expired, or was opened by another conversation with the same key
             return
         self._handled_or_deferred_ids.add(call_id)
-        if await is_only_last_undo_left(call_log, lost.undo):  # its rollback has returned, so it is not restored
+        if await call_log.awaits_only_last_undo(lost.undo):  # its rollback has returned, so it is not restored
             self._scan.updates.lost_and_undone.append(lost)
             return
         if lost.undo is not None:

@@ -11,12 +11,11 @@ from contextlib import suppress
 from typing import Any, Final, Literal
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.call_states import CallState, to_call_ref
 from epochfence.calls.rollback.plan_types import LoadedCall
 from epochfence.calls.rollback.reports import Blocker
 from epochfence.calls.typed_ledger import parse_json_object
 from epochfence.clients.ledgers import to_stored_name
-from epochfence.clients.outcomes import Committed, Compensating
+from epochfence.clients.outcomes import Committed
 from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.errors import ClusterError, LogError
 from epochfence.protocol.conventions import ledgers
@@ -68,14 +67,6 @@ def _iter_scalars(value: Any) -> Iterator[str | int]:
             yield from _iter_scalars(item)
     elif type(value) in (str, int) and value != "":
         yield value
-
-
-async def is_only_last_undo_left(call_log: CallLog, undo: CallState | None) -> bool:
-    """`undo` is the state of a success's undo call. This stays true while the last undo runs."""
-    if not isinstance(undo, Compensating):
-        return False
-    lease = await call_log.ledger(ledgers.undo_leases(to_call_ref(undo))).fetch_newest_entry()
-    return lease is not None and lease.completed_stage > 0 and lease.refusal_reason is None
 
 
 async def wait_for_first_undo(
