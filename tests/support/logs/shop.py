@@ -15,6 +15,9 @@ from epochfence.testing import MemoryCluster, run
 class Shop:
     """Rows of numbers. `tool()` makes one replica's tool `add`, whose undo writes the old rows back."""
 
+    may_answer_early = True
+    """If False, `settle` counts as a default, so that a success is undone only once."""
+
     def __init__(self, **parameters):
         self.cluster = MemoryCluster(parameters=Parameters(**parameters))
         self.rows = defaultdict(int)
@@ -46,6 +49,7 @@ class Shop:
             await asyncio.sleep(takes)
             return self._add(row, amount)
 
+        add.__fenced__.has_settle = self.may_answer_early
         return add
 
     def _add(self, row, amount):

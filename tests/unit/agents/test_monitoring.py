@@ -93,7 +93,7 @@ async def test_a_rollback_is_logged_and_counted_by_its_calls(shop, lines):
     assert counts(fence) == (0, 1, 0)
     shop.undo_fails = lambda undo: False
     await rolling_back
-    await asyncio.sleep(5)  # until the last undo
+    await asyncio.sleep(15)  # until the last undo has run, and the failed ones can no longer land
     assert lines(f"call_id={shop.ids[0]}") == ["INFO a call is being rolled back", "INFO a call is undone"]
 
 

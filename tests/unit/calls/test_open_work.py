@@ -19,6 +19,11 @@ BRIEF = {"retention_ms": 600_000}
 """An undo that fails is tried every five minutes, so a test of days would be slow."""
 
 
+@pytest.fixture(autouse=True)
+def one_undo_for_each_success(monkeypatch):
+    monkeypatch.setattr("tests.support.logs.shop.Shop.may_answer_early", False)
+
+
 def by_row(args):
     return args["row"]
 

@@ -13,6 +13,11 @@ from epochfence.testing.memory import MemoryConnection
 from tests.support.logs.shop import scene
 
 
+@pytest.fixture(autouse=True)
+def one_undo_for_each_success(monkeypatch):
+    monkeypatch.setattr("tests.support.logs.shop.Shop.may_answer_early", False)
+
+
 async def book(shop, fence, add, rows, **named):
     return [await shop.ask(fence, add, row, step=f"{number}{row}", **named) for number, row in enumerate(rows)]
 

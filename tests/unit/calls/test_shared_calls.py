@@ -21,6 +21,11 @@ from tests.support.logs.shop import scene
 HELD = "another call or transaction has got its answer by its key, and still holds it"
 
 
+@pytest.fixture(autouse=True)
+def one_undo_for_each_success(monkeypatch):
+    monkeypatch.setattr("tests.support.logs.shop.Shop.may_answer_early", False)
+
+
 @scene
 async def test_a_call_stays_while_the_transaction_around_it_stands(shop):
     fence, add = await shop.replica(key=by_row)
@@ -140,6 +145,7 @@ async def test_a_key_gives_no_old_answer_while_a_rollback_undoes_the_inner_calls
 @pytest.mark.parametrize("way", ["rollback", "undo"])
 @scene
 async def test_an_inner_call_of_a_keyed_call_is_not_undone_alone(shop, way):
+    shop.may_answer_early = True  # the last trip must not spend its timeout on the undos of the first
     fence, trip = await with_a_keyed_trip(shop)
     report = await (fence.rollback("trip", after=shop.ids[0]) if way == "rollback" else fence.undo(shop.ids[1]))
     whole = "its outer call key/trip/Rome has a key, and is taken back only as a whole"
@@ -242,7 +248,7 @@ async def test_a_keyed_tool_without_an_undo_keeps_its_inner_calls_and_its_answer
 
 @scene
 async def test_a_transaction_gets_no_answer_from_a_call_that_succeeds_after_its_last_release(shop, monkeypatch):
-    fence, add = await shop.replica(key=by_row, settle=0)
+    fence, add = await shop.replica(key=by_row)
     first = asyncio.create_task(shop.ask(fence, add, "a", takes=1))
     await asyncio.sleep(0.1)
     other = asyncio.create_task(book(fence, add, ["a"], "other"))
