@@ -235,9 +235,11 @@ class ReconnectingConsumer(ClientOwner):
             if not remaining:
                 return
             key = (message.topic() or "", message.partition() or 0)
+            if key not in remaining:
+                continue
             offset = message.offset()
             error = message.error()
-            if key in remaining and offset is not None and (error is None or error.code() == KafkaError._PARTITION_EOF):
+            if offset is not None and (error is None or error.code() == KafkaError._PARTITION_EOF):
                 self._positions[key] = offset + 1 if error is None else offset
                 remaining.discard(key)
 

@@ -215,9 +215,11 @@ class OutcomeStore:
     ) -> None:
         """Apply (decision, input event) pairs to the summaries, and save the offsets that follow them."""
         summaries: dict[str, CallSummary] = {}
+        stored_states: dict[str, State | None] = {}
         with self._transaction() as db:
             for decision, event in decisions:
                 summary = summaries.get(decision.call_id) or self._load_summary(decision.call_id)
+                stored_states.setdefault(decision.call_id, None if summary is None else summary.state)
                 if summary is not None and not summary.is_continued_by(decision):
                     self._move_to_history(summary)
                     summary = None
@@ -226,7 +228,7 @@ class OutcomeStore:
                 summary.take(decision, event)
                 summaries[decision.call_id] = summary
             for summary in summaries.values():
-                self._save_summary(summary)
+                self._save_summary(summary, has_new_state=summary.state is not stored_states[summary.call_id])
             db.executemany("REPLACE INTO positions VALUES (?, ?)", positions.items())
             rows = [(number, positions[number], seq) for number, seq in (seqs or {}).items() if number in positions]
             db.executemany("REPLACE INTO seqs VALUES (?, ?, ?)", rows)
@@ -240,16 +242,15 @@ class OutcomeStore:
         self._database.execute(statement, (summary.seq, key))
         self._database.execute("DELETE FROM stories WHERE call_id = ?", (key,))
 
-    def _save_summary(self, summary: CallSummary) -> None:
+    def _save_summary(self, summary: CallSummary, *, has_new_state: bool = False) -> None:
         """Save the summary. If its published form changed, mark the call, or the call that it undoes, as due."""
         if not summary.has_state:  # no decision has set its state yet
             return
         result = summary.answer if self._stores_results else None
         encoded = _SUMMARY_ADAPTER.dump_json(summary, exclude={"arguments", "answer"}, exclude_defaults=True)
-        previous = self._load_summary(summary.call_id)
+        previous = None if has_new_state else self._load_summary(summary.call_id)
         self._database.execute("REPLACE INTO stories VALUES (?, ?, ?)", (summary.call_id.encode(), encoded, result))
-        is_same_state = previous is not None and (previous.state, previous.answer) == (summary.state, result)
-        if previous is not None and is_same_state and previous.to_json() == summary.to_json():
+        if previous is not None and (previous.to_json(), previous.answer) == (summary.to_json(), result):
             return
         if self._retention_ms is not None:
             at_ms = summary.changed_at_ms + get_refresh_interval_ms(self._retention_ms)

@@ -76,7 +76,7 @@ def parse_event_reason(event_id: str) -> EventReason:
 
 def strip_detail(event_id: str) -> str:
     """Remove DETAIL, which may quote an error message or an operator's note."""
-    match = _EVENT_ID_PATTERN.fullmatch(event_id)
+    match = _EVENT_ID_PATTERN.fullmatch(event_id) if " " in event_id else None  # a space precedes DETAIL
     if match is None or match[2] is None:
         return event_id
     return event_id[: match.start(2) - 1]
