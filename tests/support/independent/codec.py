@@ -41,6 +41,8 @@ class Codec:
         """Takes in the (key, value) pairs of the `schemas` topic; says what is wrong with them."""
         wrong = []
         for key, value in schema_topic:
+            if (key or b"").startswith((b"archive claim of ", b"archive folder of ")):
+                continue
             try:
                 schema = avro.schema.parse((value or b"").decode("utf-8"))
             except (avro.errors.AvroException, UnicodeDecodeError) as error:
