@@ -43,6 +43,8 @@ def inject_fault(entry: Entry, brokers: Brokers, proxy: Proxy, seed: int) -> Out
             stage = Stage(brokers, proxy, sandbox, sandbox.load(seed), watch)
             stack.callback(stage.let_go)
             remark = entry.scenario(stage)
+            if entry.may_tear:  # the watch also counts void decisions, so `settle` would stop the processors too early
+                stage.until(lambda: sandbox.sealed() >= stage.total, "all that was sent has a sealed decision")
             outcome = stage.outcome(entry.fault, stage.settle(), remark, may_tear=entry.may_tear)
     except (AssertionError, EpochfenceError, KafkaException, LogError, OSError) as error:
         traceback.print_exc()
