@@ -37,6 +37,14 @@ def _wait_shared(stage: Stage, *workers: ComparedProcessor) -> None:
     stage.until(is_shared, "the workers share the partitions")
 
 
+def _wake(stage: Stage, sleeper: ComparedProcessor, other: ComparedProcessor) -> None:
+    """If it was fenced it restarts. Until then, its last `ready` line is an old one."""
+    before = len(logged(sleeper, "ready"))
+    sleeper.resume()
+    stage.until(lambda: len(logged(sleeper, "ready")) > before, "it has rejoined")
+    _wait_shared(stage, other, sleeper)
+
+
 def _stop(stage: Stage, leaving: ComparedProcessor, *staying: ComparedProcessor) -> None:
     stage.decided_more(60)
     stage.strike()
@@ -78,8 +86,7 @@ def zombie(stage: Stage, on_disk: bool, point: str) -> str:
         stage.recovered()
         assert heir.count_cold_loads() == PARTITIONS
         sleeper.release()
-        sleeper.resume()
-        _wait_shared(stage, heir, sleeper)
+        _wake(stage, sleeper, heir)
         _stop(stage, heir, sleeper)
     assert sleeper.count_cold_loads() == 0
     return _judge(heir, sleeper)
@@ -123,8 +130,7 @@ def missed_tombstones(stage: Stage, on_disk: bool) -> str:
         owner.start()
         stage.until(lambda: all(map(set.difference, known, read_keys())), "calls have left no trace in the table")
         stage.keep(sleeper)
-        sleeper.resume()
-        _wait_shared(stage, owner, sleeper)
+        _wake(stage, sleeper, owner)
         _stop(stage, owner, sleeper)
     remark = _judge(owner, sleeper)
     assert any("missed tombstones" in line["why"] for line in logged(sleeper, "a standby's copy is loaded again"))
