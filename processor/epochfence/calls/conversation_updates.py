@@ -17,10 +17,10 @@ from typing import NamedTuple
 from epochfence.calls.bookmarks import Bookmark
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import is_settled
-from epochfence.calls.conversation_scan import ConversationRecord, ConversationScan, IsMissing
+from epochfence.calls.conversation_scan import ConversationRecord, ConversationScan, IsMissing, RequestRecord
 from epochfence.calls.conversations import ConversationUpdates, LoggedCall
 from epochfence.calls.exclusive_runs import ExclusiveRun, read_unsuperseded_records
-from epochfence.calls.interim_results import find_results_delivered_on_repeat, report_outcomes
+from epochfence.calls.interim_results import find_results_delivered_on_repeat, has_been_made_again, report_outcomes
 from epochfence.calls.lost_calls import LostCallCollector, LostCalls
 from epochfence.calls.rollback import find_first_requests
 from epochfence.calls.typed_ledger import LedgerRecord
@@ -86,7 +86,7 @@ async def fetch_updates(
 
     # 3. Rollbacks.
     for rollback in _list_rollbacks(records, rolled_back_elsewhere, head.now_ms):
-        await _report_rollback(scan, rollback, lost_calls)
+        await _report_rollback(scan, rollback, lost_calls, requests)
     updates.bookmark = new_bookmark.format(head)
     return updates
 
@@ -129,7 +129,9 @@ def _list_rollbacks(
     return list(rollback_by_id.values())
 
 
-async def _report_rollback(scan: ConversationScan, rollback: _Rollback, lost_calls: LostCalls) -> None:
+async def _report_rollback(
+    scan: ConversationScan, rollback: _Rollback, lost_calls: LostCalls, requests: list[RequestRecord]
+) -> None:
     """Report a rollback once while its undo is in progress, and again when that has settled."""
     record = rollback.record
     call_id = record.entry.call_id
@@ -144,7 +146,10 @@ async def _report_rollback(scan: ConversationScan, rollback: _Rollback, lost_cal
             return
         if is_settled(undo) or not scan.was_progress_reported(record):
             call = await scan.call_log.fetch_tool_call(call_id, state.incarnation)
-            scan.updates.taken_back.append(LoggedCall(record.entry.to_fields(), call, state, undo))
-    # A note on a last undo would arrive with the result of the equal call that has waited for it.
-    if undo is not None and not is_settled(undo) and not await scan.call_log.awaits_only_last_undo(undo):
+            undone = LoggedCall(record.entry.to_fields(), call, state, undo)
+            scan.updates.taken_back.append(undone)
+            # An equal call waits for the undo, so this news can arrive together with that call's result.
+            if scan.was_progress_reported(record) and await has_been_made_again(scan, undone, requests):
+                scan.updates.made_again.add(call_id)
+    if undo is not None and not is_settled(undo):
         scan.revisit_next_time(record, is_progress_reported=True)

@@ -55,7 +55,7 @@ class Unseen:
     ends: list[LoggedCall] = field(default_factory=list)
     """Calls that the history shows in an interim state, and that have since completed or been escalated."""
     made_again: set[str] = field(default_factory=set)
-    """The ids in `ends` that left no effect, but have a later duplicate whose effect may exist."""
+    """The ids in `ends` or `taken_back` that left no effect, but have a later duplicate whose effect may exist."""
 
     def add_lost(self, lost: LoggedCall, outer: OpenedState | None) -> None:
         """Add a call that is missing from the history. `outer` is the state of a parent being undone, if any."""

@@ -60,7 +60,7 @@ async def report_outcomes(
             outcomes.append(outcome)
     # A model that has already made a failed call again must not be advised to retry it.
     for outcome in outcomes:
-        if await _has_failed_and_been_made_again(scan, outcome, requests):
+        if await has_been_made_again(scan, outcome, requests):
             scan.updates.made_again.add(outcome.call.call_id)
     return rolled_back_elsewhere
 
@@ -108,9 +108,7 @@ async def _load_or_defer(
     return outcome
 
 
-async def _has_failed_and_been_made_again(
-    scan: ConversationScan, original: LoggedCall, requests: list[RequestRecord]
-) -> bool:
+async def has_been_made_again(scan: ConversationScan, original: LoggedCall, requests: list[RequestRecord]) -> bool:
     """Whether `original` left no effect, but the effect of a later, equal request may stand."""
     if original.may_stand:
         return False

@@ -117,11 +117,11 @@ class LostCallCollector:
         if lost is None:  # it never opened, has expired, or was opened by another conversation with the same key
             return
         self._handled_or_deferred_ids.add(call_id)
+        if lost.undo is not None:
+            self._undo_by_id[call_id] = lost.undo
         if await call_log.awaits_only_last_undo(lost.undo):  # its rollback has returned, so it is not restored
             self._scan.updates.lost_and_undone.append(lost)
             return
-        if lost.undo is not None:
-            self._undo_by_id[call_id] = lost.undo
         # Applies the table's last three rows. By now `parent` is None or is being undone. In that case a success is
         # reported as being undone too, since the parent's undo will reach it.
         self._scan.updates.add_lost(lost, parent)

@@ -57,6 +57,8 @@ log = Logger()
 
 GRACE_MS = 30_000
 SAVE_INTERVAL_S = 1.0
+_TIMER_RESOLUTION_S = 1e-6
+"""A timer can fire this much early. Setting it again would spin for ever on a virtual clock."""
 _MAX_STALE_ENTRIES = 1_000
 _RECENT_DISPATCH_MS = 250
 
@@ -416,7 +418,7 @@ class DispatchLoop(ABC):
 
     def _collect_due(self) -> None:
         loop = asyncio.get_running_loop()
-        now_s = loop.time()
+        now_s = loop.time() + _TIMER_RESOLUTION_S
         while self._queue and self._queue[0].not_before_s <= now_s:
             self._due.add(heappop(self._queue))
         if self._queue:

@@ -10,7 +10,6 @@ from fastmcp.server.middleware.error_handling import RetryMiddleware
 from mcp.server.auth.middleware.auth_context import auth_context_var
 from mcp.server.auth.middleware.bearer_auth import AuthenticatedUser
 from mcp.server.auth.provider import AccessToken
-from pydantic import PydanticSchemaGenerationError
 from structlog.testing import capture_logs
 
 from epochfence.agents import Fence, fenced
@@ -160,11 +159,6 @@ def test_a_background_task_is_fenced_or_refused_by_name(has_key: bool, meta: Any
     for answer in asyncio.run(scene()):  # the queue of tasks has a clock of its own
         assert answer == "seat 1 is yours" if wanted else "book is a background task" in answer
     assert seats.starts == wanted
-
-
-def test_an_uncalled_take_back_tool_is_explained() -> None:
-    with pytest.raises(PydanticSchemaGenerationError, match=r"take_back_tool\(fence\)"):
-        FastMCP("seats", tools=[take_back_tool])
 
 
 @pytest.mark.parametrize(

@@ -39,7 +39,7 @@ async def test_a_last_undo_does_not_recreate_a_record_that_the_rollback_has_remo
 
 @pytest.mark.parametrize("is_in_history", [False, True])
 @scene
-async def test_no_note_about_the_last_undo_follows_a_regenerated_call(shop, is_in_history):
+async def test_the_note_about_a_last_undo_does_not_deny_a_regenerated_call(shop, is_in_history):
     fence, add = await shop.replica(settle=8)
     await shop.ask(fence, add, "row")
     await fence.rollback("trip")
@@ -49,4 +49,5 @@ async def test_no_note_about_the_last_undo_follows_a_regenerated_call(shop, is_i
     assert "has been undone" not in str(first.notes)
     assert ("is being undone" in str(first.notes)) or not is_in_history
     assert await shop.ask(fence, add, "row") == 1
-    assert not (await fence.missed("trip", bookmark=first.bookmark, is_known=lambda *_: True)).notes
+    (note,) = (await fence.missed("trip", bookmark=first.bookmark, is_known=lambda *_: True)).notes
+    assert "Go by the answer of the later call" in note

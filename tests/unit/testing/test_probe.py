@@ -368,7 +368,7 @@ def test_a_job_that_starts_after_its_answer_needs_an_explicit_settle(times, fail
 
     report = probe_blocking(create, {"size": "large"}, observe=lambda: next(readers, observe_at_rest)())
     assert report.failed == failed, report
-    assert ("rollback" in str(report.notes)) is report.ok
+    assert ("runs the undo again" in str(report.notes)) is report.ok
 
 
 # ---- kinds of tools and values --------------------------------------------------------------------------------------

@@ -51,9 +51,9 @@ async def fetch_pending_updates(
     """Return the updates that concern the agent at `agent_path`."""
     drafts = [
         *_draft_completions(completed=changes.ends, retried_ids=changes.made_again, agent_depth=len(agent_path)),
-        *(_draft_rollback(rolled_back, Audience.EVERY) for rolled_back in changes.taken_back),
+        *(_draft_rollback(rolled_back, Audience.EVERY, changes.made_again) for rolled_back in changes.taken_back),
         # A crash, say, kept these calls out of the history, so their undo matters only if it has a note about them.
-        *(_draft_rollback(rolled_back, Audience.HAS_NOTE) for rolled_back in changes.lost_and_undone),
+        *(_draft_rollback(rolled_back, Audience.HAS_NOTE, set()) for rolled_back in changes.lost_and_undone),
     ]
     paths = await _fetch_paths(call_log, conversation, {draft.logged.call.call_id for draft in drafts})
     updates = []
@@ -84,7 +84,9 @@ def _draft_completions(completed: list[LoggedCall], retried_ids: set[str], agent
     return drafts
 
 
-def _draft_rollback(logged: LoggedCall, audience: Audience) -> _UpdateDraft:
+def _draft_rollback(logged: LoggedCall, audience: Audience, retried_ids: set[str]) -> _UpdateDraft:
+    if logged.call.call_id in retried_ids:
+        return _UpdateDraft(logged, describe_retried_call, audience)
     return _UpdateDraft(logged, lambda call: describe_rollback(call, logged.undo), audience)
 
 
