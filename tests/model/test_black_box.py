@@ -30,6 +30,13 @@ def test_a_seed_that_has_found_a_fault(seed):
     assert play_plain(seed).faults == []
 
 
+@pytest.mark.parametrize(
+    "seed", [57, 74, 143], ids=["a last undo is untold", "a timer spins", "a key's undo is untold"]
+)
+def test_a_seed_whose_hardships_have_found_a_fault(seed):
+    assert play(seed).faults == []
+
+
 def test_consecutive_seeds_call_a_tool_with_every_combination_of_options():
     plans = map(Plan, range(5_000))
     assert {plan.tools[job.tool] for plan in plans for job in plan.jobs} == set(COMBINATIONS)

@@ -33,7 +33,7 @@ class OutcomeRecorder:
 
     async def record(self, call_result: CallResult) -> None:
         outcome = call_result.outcome
-        if not _belongs_in_conversation(outcome):
+        if not _belongs_in_conversation(outcome, has_key=self.request.identity.is_key):
             return
         if not is_final(outcome):
             await self.append(self.build_interim_entry(outcome.call_id, outcome))
@@ -73,12 +73,13 @@ class OutcomeRecorder:
             await conversation.append(entry, keep_ms=self.request.tool.quiet_ms)
 
 
-def _belongs_in_conversation(outcome: RunOutcome) -> bool:
+def _belongs_in_conversation(outcome: RunOutcome, *, has_key: bool) -> bool:
     """A cancelled call never opened, a transaction is no tool call, and a rollback writes its own entry."""
     if isinstance(outcome, Cancelled) or parse_call_kind(outcome.call_id) == TRANSACTION:
         return False
     is_rolled_back_success = not isinstance(outcome, Committed | Failed) and outcome.reason == TAKEN_BACK
-    return not is_rolled_back_success
+    # Under a key, the rollback may be that of another conversation, which does not know of this request.
+    return not is_rolled_back_success or (has_key and not is_final(outcome))
 
 
 async def record_reported(
