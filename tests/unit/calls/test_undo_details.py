@@ -164,9 +164,10 @@ async def test_the_refusal_of_an_outer_call_names_its_own_calls_and_the_deepest_
 
     replica, mailer = await fleet.replica(undo=undo), await fleet.replica(name="mail", undo=None)
     ref = to_call_ref(await replica.book("outer", execute=outer))
-    _, refusal = await replica.calls._services.rollback.roll_back_nested_calls(
+    nested = await replica.calls._services.rollback.roll_back_nested_calls(
         RollbackParent(ref, str(ref), is_resumed=False), []
     )
+    refusal = nested.error
     assert refusal.reason.startswith("its inner call book (middle)")
     assert (refusal.remark, refusal.reason.endswith(", and 1 more")) == (remark, bool(seats))
 
