@@ -23,6 +23,7 @@ BLOCKS = [[["a"], "a"], [[["a"], "a"], "a"], [[["a"]], "b", "a"], *(some_block(r
 @pytest.mark.parametrize("way", ["exception", "rollback", "undo", "person"])
 @scene
 async def test_calls_that_are_shared_within_a_transaction_go_with_it(shop, block, way):
+    shop.may_answer_early = False  # so each call is undone once
     fence, add = await shop.replica(key=by_row)
     with suppress(LookupError):
         await book(fence, add, block, then=give_up if way == "exception" else lambda: None)

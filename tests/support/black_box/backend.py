@@ -105,7 +105,9 @@ class Backend:
         is_down = OUTAGE in self._plan.hardships and asyncio.get_running_loop().time() < OUTAGE_S
         if is_down or chance.random() < self._plan.fault_rate / 5:
             raise httpx.ConnectError("Connection refused")
-        if LATE_UNDOS in self._plan.hardships and chance.random() < 0.35:
+        # They end, because a few in a row at the longest backoff would outlast the scenario.
+        may_be_late = LATE_UNDOS in self._plan.hardships and asyncio.get_running_loop().time() < 2 * OUTAGE_S
+        if may_be_late and chance.random() < 0.35:
             delay_s = (lands_by_s - asyncio.get_running_loop().time()) * chance.choice([1, 1, chance.random()])
             self._trace(f"undo of {selector} will land in {delay_s:.2f} s")
             asyncio.get_running_loop().call_later(delay_s, self._land_undo, row, selector, before)

@@ -8,6 +8,8 @@ from collections import defaultdict
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from types import SimpleNamespace
+from unittest import mock
 
 from epochfence.agents import Fence, NotDone
 from epochfence.calls import UnknownConversationError
@@ -53,6 +55,8 @@ def _played(scenario, seed):
     try:
         with (
             warnings.catch_warnings(action="ignore"),
+            # A minted id holds the time, and decides whether its call is in a partition that stalls.
+            mock.patch("epochfence.clients.call_ids.time", SimpleNamespace(time_ns=lambda: 0)),
             isolated_runner(MachinesLoop, random.Random(seed), RightsOfEachMachine()) as runner,
         ):
             runner.run(scenario.run())
