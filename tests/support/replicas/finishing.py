@@ -23,6 +23,7 @@ import structlog
 from epochfence.agents import Fence, FenceAwayError, NotDone, fenced, is_refusal, this_call
 from epochfence.calls import UnknownConversationError
 from epochfence.calls.advice.texts import FLAGGED
+from epochfence.protocol.ledgers import parse_ledger_response
 from epochfence.testing import MemoryCluster
 from tests.support.logs.http_errors import raise_status
 from tests.support.replicas.machines import SECONDS, Machine, MachinesLoop, RightsOfEachMachine, outside
@@ -199,6 +200,7 @@ class _Run:
         self._first, self._second = Machine("first", at, STOPS.get(stop)), Machine("second", lags=second == "lagging")
         self._errors, self._alarms = [], set()
         self._rolled_back_s = None
+        self._entries_before_request = None
         self._ends = asyncio.Event()
 
     async def play(self):
@@ -250,6 +252,7 @@ class _Run:
             while conversation.turn < _TURNS and conversation.belief != "done" and not conversation.is_cancelled:
                 is_under_way = bool(conversation.texts) and "still under way" in conversation.texts[-1]
                 if conversation.belief == "absent" or (is_under_way and self._scene.plot == "insists"):
+                    self._entries_before_request = self._count_entries()
                     conversation.texts.append(await _ask(fence, send, conversation.turn))
                 else:
                     await asyncio.sleep(_BETWEEN_TURNS_S)
@@ -263,12 +266,18 @@ class _Run:
         self._conversation.texts += missed.notes
         self._conversation.bookmark = missed.bookmark
 
+    def _count_entries(self):
+        decisions = (one.decision for one in self.cluster.decisions("~ledger/conversation/chat", ledgers=True))
+        return sum(parse_ledger_response(decision).body is not None for decision in decisions)
+
     async def _roll_back(self, fence):
         await asyncio.sleep(float(self._scene.plot.rpartition(" ")[2]))
         self._conversation.is_cancelled = True
+        # A rollback ends at its own entry. A paused request that has yet to write one is a later call.
+        is_request_later = self._stop == "pause" and self._count_entries() == self._entries_before_request
         with suppress(UnknownConversationError):
             report = await fence.rollback("chat")
-            if not report.not_undone and report.undone:
+            if not report.not_undone and report.undone and not is_request_later:
                 self._rolled_back_s = _now()
                 self._errors += ["the rollback has ended, and the effect stands"] * len(self._backend.rows)
 
