@@ -66,6 +66,7 @@ OF_AN_EXTRA = {
     "agents.history.langchain_additions": "langchain_core",
     "agents.history.langchain_bookmarks": "langchain_core",
     "agents.history.langchain_history": "langchain_core",
+    "agents.history.langchain_invocations": "langchain_core",
     "agents.history.langchain_messages": "langchain_core",
     "agents.history.langchain_replay": "langchain_core",
     "agents.history.langchain_repair": "langchain_core",
