@@ -99,6 +99,7 @@ OF_AN_EXTRA = {
     "agents.identity.pydantic_ai_identity": "pydantic_ai",
     "clients.faust": "faust",
     "clients.faust_consumer": "faust",
+    "clients.faust_internals": "faust",
     "clients.fence_guard": "sqlalchemy",
     "clients.journal.sql": "sqlalchemy",
     "clients.reading.sql_view": "sqlalchemy",

@@ -23,7 +23,7 @@ from epochfence.engine.closed_calls_in_memory import MemoryCallStore
 from epochfence.engine.closed_calls_on_disk import TableStore, write_to_store
 from epochfence.engine.decisions_topic import RESTORE_HINT, DecisionsTopic
 from epochfence.engine.table_catch_up import TableReplayer
-from epochfence.engine.table_topic import LoadedTable, ProgressCallback, TableTopic, UnusableCopyError, startup_error
+from epochfence.engine.table_topic import LoadedTable, ProgressCallback, TableTopic, startup_error
 from epochfence.engine.task import TaskState
 from epochfence.errors import LogError
 from epochfence.log.archive_marks import TIMEOUTS_INDEX, read_cut_checkpoints
@@ -57,6 +57,10 @@ class RecoveryResult:
 
     state: TaskState
     rewrite: TableRewrite | None
+
+
+class UnusableCopyError(LogError):
+    """A standby's copy cannot replace a load of the table."""
 
 
 class GapError(LogError):

@@ -46,10 +46,6 @@ class LoadedTable:
         return {**{record.call_id: record for record in closed}, **self.open_records}
 
 
-class UnusableCopyError(LogError):
-    """A standby's copy cannot replace a load of the table."""
-
-
 class TableLoader:
     """Applies the topic's rows, in order, to a store and to `open_records`."""
 

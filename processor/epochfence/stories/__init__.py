@@ -6,7 +6,7 @@ A `Story.sentence` may read: "book timed out after 5 s and succeeded 2 s later. 
   decisions into it, with `resolutions`, `late_effects` and `forward_recovery` for the rarer cases. `dispatches` and
   `progress` track outstanding work.
 - Text: `story` extends that view with `sentences`, a `narrative`, suggested `commands`, decoded `bodies` and the
-  `backend_uuid`. `causes` groups similar calls.
+  backend's UUID. `causes` groups similar calls.
 - Diagnostics: `rejections` finds misconfigured senders, and `repeated_undos` undos that ran twice. `probe_report` holds
   the results of testing a tool and its undo.
 """

@@ -9,8 +9,7 @@ import pytest
 from epochfence.engine.closed_calls_on_disk import StoredTable
 from epochfence.engine.process.standby.placement import predict_share, select_partitions
 from epochfence.engine.process.standby.table_copy import Moment, TableCopy
-from epochfence.engine.startup_recovery import Recovery
-from epochfence.engine.table_topic import UnusableCopyError
+from epochfence.engine.startup_recovery import Recovery, UnusableCopyError
 from epochfence.engine.table_writing import encode_table_rows
 from epochfence.errors import LogError
 from epochfence.protocol.admission import Parameters

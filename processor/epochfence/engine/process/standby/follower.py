@@ -17,7 +17,8 @@ from epochfence.engine.process.metrics import StandbyLag
 from epochfence.engine.process.standby.readers import ReaderPool
 from epochfence.engine.process.standby.table_copy import Base, Moment, TableCopy
 from epochfence.engine.process.standby.topic_facts import fetch_topic_facts
-from epochfence.engine.table_topic import LoadedTable, UnusableCopyError, read_table_rows
+from epochfence.engine.startup_recovery import UnusableCopyError
+from epochfence.engine.table_topic import LoadedTable, read_table_rows
 from epochfence.engine.table_writing import KeyValueRow
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import ClusterError, EpochfenceError

@@ -15,7 +15,8 @@ from typing import NamedTuple
 
 from epochfence.engine.closed_calls_in_memory import MemoryCallStore
 from epochfence.engine.closed_calls_on_disk import StoredTable, TransactionalCallStore
-from epochfence.engine.table_topic import LoadedTable, TableLoader, UnusableCopyError
+from epochfence.engine.startup_recovery import UnusableCopyError
+from epochfence.engine.table_topic import LoadedTable, TableLoader
 from epochfence.engine.table_writing import KeyValueRow
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.records import CallRecord
