@@ -66,7 +66,8 @@ def test_a_name_that_there_is_not() -> None:
 
 def test_the_command_for_an_extra_names_its_packages() -> None:
     assert re.fullmatch(
-        r"pip install 'aiokafka\[lz4\][<>=,.\d]+' 'faust-streaming>=[.\d]+'", format_install_command("faust")
+        r"pip install 'aiokafka\[lz4\][<>=,.\d]+' 'faust-streaming[<>=,.\d]+' 'mode-streaming[<>=,.\d]+'",
+        format_install_command("faust"),
     )
 
 
