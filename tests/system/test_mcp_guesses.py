@@ -354,7 +354,7 @@ DELETE_BY_NAME = '[tools.create_note]\nundo = "delete_note"\nundo_arguments = { 
     [
         ({}, "The probe changed nothing", 0),
         ({"folder": "typo"}, "not undone", 1),
-        ({"folder": "notes"}, "not undone", 1),
+        ({"folder": "notes"}, "seems to exist", 0),
     ],
     ids=["invalid read", "read of the wrong folder", "working read"],
 )
