@@ -23,7 +23,7 @@ from tests.support.processes.verbs import ROOT
 
 PAGE = (ROOT / "docs/guides/test-your-tools.md").read_text("utf-8")
 TESTED_ELSEWHERE = ("recipes.md", "choosing.md", "tutorial.md")
-VALUES = {int: 14, str: "A2"}
+VALUES = {int: 14, str: "A2", list[str]: ["Ada", "Bob"]}
 
 
 def texts():
@@ -84,7 +84,13 @@ def test_a_published_tool_passes_the_probe(program, tmp_path, monkeypatch):
     )
     monkeypatch.setitem(sys.modules, "warehouse", warehouse)
     monkeypatch.chdir(tmp_path)
-    names = {"parcels": parcels}
+    members = set()
+    teams = SimpleNamespace(
+        list=lambda team: sorted(members),
+        add=lambda team, name: members.add(name),
+        discard=lambda team, name: members.discard(name),
+    )
+    names = {"parcels": parcels, "members": members, "teams": teams}
     exec("\n".join(map(ast.unparse, filter(is_definition, ast.parse(program).body))), names)
 
     tools = [value for value in names.values() if inspect.isfunction(value) and find_fenced_tool(value)]
