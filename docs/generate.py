@@ -130,7 +130,7 @@ def pages() -> dict[Path, dict[str, str]]:
         SIMULATOR_PAGE: {"promises": promises()},
         SETTINGS_PAGE: {"settings": settings_table()},
         RIGHTS_PAGE: {"rights": rights()},
-        VERBS_PAGE: {"common options": verbs.common_options(), "verbs": verbs.verbs(verbs.short_section)},
+        VERBS_PAGE: {"common options": verbs.common_options(), "verbs": verbs.summary_table()},
     }
 
 

@@ -133,7 +133,7 @@ def write_api(folder: Path) -> list[dict[str, str]]:
 def write_commands(folder: Path) -> None:
     """Replace the summaries of the subcommands in the copied page with their full help."""
     page = folder / generate.VERBS_PAGE.relative_to(ROOT)
-    page.write_text(generate.rewritten(page.read_text("utf-8"), {"verbs": verbs.verbs(verbs.section)}), "utf-8")
+    page.write_text(generate.rewritten(page.read_text("utf-8"), {"verbs": verbs.sections()}), "utf-8")
 
 
 def menu(root: Path) -> dict[str, list[dict[str, str]]]:

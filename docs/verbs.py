@@ -1,10 +1,10 @@
 """The verbs of the command line as Markdown, made from the help texts that `--help` prints.
 
-The page in the repository has a summary of each, and the site has the full text without the examples.
+The page in the repository has a table of their summaries, and the site has the full text without the examples.
 """
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import cache
 from itertools import dropwhile
 from typing import Any
@@ -40,18 +40,23 @@ def commands() -> Iterator[tuple[str, Any]]:
             yield verb, command
 
 
-def verbs(render: Callable[[str, Any], str]) -> str:
+def sections() -> str:
     """A section for each command, under the heading of its group."""
     parts = []
     for group, members in COMMAND_GROUPS.items():
         parts.append(f"## {group}")
-        parts += [render(words, command) for words, command in commands() if words.split()[0] in members]
+        parts += [section(words, command) for words, command in commands() if words.split()[0] in members]
     return "\n\n".join(parts)
 
 
-def short_section(words: str, command: Any) -> str:
-    """The heading that links point to, and the first sentence of the help."""
-    return f"### {words}\n\n{description(words, command)[0].partition('. ')[0].removesuffix('.')}."
+def summary_table() -> str:
+    """A row for each command. Links use its anchor, which on the site is that of the command's section."""
+    lines = ["## Subcommands", "", "| subcommand | summary |", "|---|---|"]
+    for words, command in commands():
+        anchor = words.replace(" ", "-")
+        first_sentence = description(words, command)[0].partition(". ")[0].removesuffix(".")
+        lines.append(f'| <a id="{anchor}"></a>`{words}` | {first_sentence}. |')
+    return "\n".join(lines)
 
 
 def section(words: str, command: Any) -> str:

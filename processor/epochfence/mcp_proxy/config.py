@@ -8,7 +8,7 @@ For example:
 
 A string starting with `$.` is a *path* into the call's data (see `json_paths`). A tool's *answer* is its result. A call
 is *in doubt* when it has no result but may have taken effect, and *escalated* when it is handed to an operator. The
-full reference is docs/reference/mcp-config.md.
+full reference is docs/reference/mcp.md.
 """
 
 import json

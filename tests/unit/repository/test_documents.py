@@ -38,10 +38,11 @@ def rows(text: str, head: str) -> list[list[str]]:
 
 @cache
 def anchors(page: Path) -> set[str]:
-    """The names by which a link finds a heading, as GitHub makes them."""
+    """The names by which a link finds a heading, as GitHub makes them, and the explicit anchors."""
     text = re.sub(r"^```.*?^```$", "", page.read_text("utf-8"), flags=re.MULTILINE | re.DOTALL)
     headings = re.findall(r"^#+ (.+)$", text, re.MULTILINE)
-    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
+    explicit = set(re.findall(r'<a id="(.*?)">', text))
+    return explicit | {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
 @pytest.mark.parametrize("path", DOCUMENTS, ids=name_of)
@@ -148,7 +149,7 @@ def test_every_exit_code_of_an_error_is_in_the_page() -> None:
 
 def test_the_refusals_that_are_listed_are_those_that_are_said() -> None:
     """Each quoted message, between its gaps, is a text of the engine."""
-    page = (ROOT / "docs/guides/operate.md").read_text("utf-8")
+    page = (ROOT / "docs/guides/operate-kafka.md").read_text("utf-8")
     engine = " ".join(path.read_text("utf-8") for path in (ROOT / "processor" / "epochfence" / "engine").glob("*.py"))
     said = re.sub(r'"\s*\n\s*f?"', "", engine)
     for message, *_ in rows(page, "| message | cause |"):
