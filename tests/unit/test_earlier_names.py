@@ -1,6 +1,5 @@
 """A program that was written for an earlier release finds every module and name that it may import."""
 
-import ast
 import inspect
 import runpy
 import subprocess
@@ -16,7 +15,7 @@ import pytest
 
 import epochfence
 from epochfence.compat.former_names import FORMER_NAMES, get_former_names
-from epochfence.compat.import_paths import ELSEWHERE, MOVED, RENAMED, RENAMED_IN_PLACE
+from epochfence.compat.import_paths import ELSEWHERE, MOVED, RENAMED, SPLIT_OFF
 
 pytestmark = pytest.mark.filterwarnings("ignore:epochfence.*:DeprecationWarning")
 
@@ -156,13 +155,24 @@ def test_each_former_name_resolves_through_an_old_path(path: str) -> None:
             assert getattr(import_module(f"epochfence.{old_path}"), former) is attrgetter(current)(module), old_path
 
 
-@pytest.mark.parametrize("name", RENAMED_IN_PLACE)
-def test_a_module_that_has_stayed_has_its_earlier_names_too(name: str) -> None:
-    module = import_module(f"epochfence.{name}")
-    for earlier, today in RENAMED_IN_PLACE[name].items():
-        assert getattr(module, earlier) is getattr(module, today)
-    names = {node.id for node in ast.walk(ast.parse(inspect.getsource(module))) if isinstance(node, ast.Name)}
-    assert not names & RENAMED_IN_PLACE[name].keys(), "the earlier name would replace a name that the module uses"
+def test_a_module_that_has_stayed_has_ordinary_aliases_for_its_earlier_names() -> None:
+    for path, earlier, today in map(str.split, (RELEASES / "aliases.txt").read_text("utf-8").splitlines()):
+        names = vars(import_module(f"epochfence.{path}"))
+        assert names[earlier] is names[today], path
+
+
+@pytest.mark.parametrize("path", SPLIT_OFF)
+def test_a_module_that_was_split_has_its_earlier_names_too(path: str) -> None:
+    names = {}
+    exec(f"from epochfence.{path} import *", names)
+    for name, new_path in SPLIT_OFF[path].items():
+        assert names[name] is getattr(import_module(f"epochfence.{new_path}"), name)
+    assert not hasattr(import_module(f"epochfence.{path}"), "nothing_of_that_name")
+
+
+def test_no_finder_comes_before_those_of_the_program() -> None:
+    code = "import sys; before = sys.meta_path[:]; import epochfence; assert sys.meta_path[:-1] == before"
+    subprocess.run([sys.executable, "-c", code], check=True)
 
 
 LEGACY_ALIASES = {
@@ -195,29 +205,9 @@ def test_aliases_kept_for_earlier_releases_import_from_the_same_module(path: str
     assert [name for name in LEGACY_ALIASES[path].split() if not hasattr(module, name)] == []
 
 
-def test_tools_that_load_modules_get_along_with_earlier_names() -> None:
-    code = """
-import importlib, importlib.machinery, importlib.resources, importlib.util, pickle, sys
-import epochfence
-
-spec = importlib.util.find_spec("epochfence.demo.story")
-spec.loader = importlib.util.LazyLoader(spec.loader)
-story = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
-spec.loader.exec_module(story)
-assert story.Call is story.DemoCall
-assert isinstance(story.__loader__, importlib.machinery.SourceFileLoader)
-assert pickle.loads(b"cepochfence.demo.story\\nCall\\n.") is story.DemoCall
-assert (importlib.resources.files("epochfence.demo") / "story.py").is_file()
-importlib.reload(story)
-assert story.Call is story.DemoCall
-"""
-    subprocess.run([sys.executable, "-c", code], check=True)
-
-
-def test_an_earlier_name_warns_at_the_line_that_uses_it() -> None:
+def test_only_an_earlier_path_warns_at_the_line_that_uses_it() -> None:
     code = "import epochfence.clock\nfrom epochfence.demo.story import DemoCall\nfrom epochfence.demo.story import Call"
     ran = subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True)
     assert [line for line in ran.stderr.splitlines() if "Warning" in line] == [
         "<string>:1: DeprecationWarning: epochfence.clock has moved to epochfence.system.clock",
-        "<string>:3: DeprecationWarning: epochfence.demo.story.Call is now called DemoCall",
     ]

@@ -307,3 +307,6 @@ def _rebuild_result(result: Any) -> Any:
         if result in (parsed.model_dump(mode="json"), parsed.model_dump(mode="json", by_alias=True)):
             return parsed
     return result
+
+
+Request = McpToolRequest  # its name in earlier releases

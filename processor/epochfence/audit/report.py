@@ -13,10 +13,11 @@ Three enums are counted: the `Outcome` of one result (SUCCESS), the processor's 
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from epochfence.audit.outcome_counts import Group
 from epochfence.audit.time_ranges import TimeRange
+from epochfence.compat.import_paths import make_split_off_getattr
 from epochfence.protocol.vocabulary import Outcome, Reason, Status, Verdict
 from epochfence.stories.states import State
 from epochfence.stories.story import CallSummary
@@ -452,3 +453,7 @@ Late = LateCall
 NotFinal = SuccessesAfterUndo
 Noted = CallProblem
 Slow = SlowCall
+Standing = WaitingCall
+
+if not TYPE_CHECKING:
+    __getattr__ = make_split_off_getattr(__name__)

@@ -512,3 +512,4 @@ def _add_to_totals(totals: Totals, decision: Decision) -> None:
 Differing = DecisionDifference
 Judgement = ComparedFields
 LoggedEnd = FinalState
+End = FinalState

@@ -198,3 +198,6 @@ class CallLog:
             return False
         lease = await self.ledger(undo_leases(to_call_ref(undo))).fetch_newest_entry()
         return lease is not None and lease.completed_stage > 0 and lease.refusal_reason is None
+
+
+Said = LedgerRecord  # its name in earlier releases

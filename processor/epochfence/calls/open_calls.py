@@ -318,3 +318,6 @@ class TargetIndex:
         for target in filter(self._at_risk_targets.__contains__, list_targets(call.tool, arguments)):
             duplicates = sorted([*self._at_risk_targets[target], (opened_ms, call.call_id)])
             self._at_risk_targets[target] = duplicates[-_MAX_DUPLICATES_PER_TARGET:]
+
+
+Unfinished = OpenCalls  # its name in earlier releases

@@ -217,3 +217,6 @@ class SingleAttempt:
             raise
         self.execution.apply(ExecutionEvent.RETURNED)
         return await replace_if_oversized(self._call_log, self.execution.tool, result)
+
+
+SingleTry = SingleAttempt  # its name in earlier releases

@@ -517,3 +517,6 @@ class DispatchLoop(ABC):
         else:
             self._last_save_succeeded = True
         return self._last_save_succeeded
+
+
+Attendant = DispatchLoop  # its name in earlier releases

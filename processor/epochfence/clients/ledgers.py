@@ -261,3 +261,8 @@ class _EntryCache:
             _, oldest = self._entries.popitem(last=False)
             self._size_bytes -= len(oldest.entry.body) + _ENTRY_OVERHEAD_BYTES
         return linked
+
+
+# Names of earlier releases.
+Entry = LedgerEntry
+Head = LedgerHead

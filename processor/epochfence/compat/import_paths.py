@@ -1,17 +1,17 @@
-"""Import hooks that keep the module paths and names of earlier releases working.
+"""Keeps the module paths of earlier releases working.
 
-Importing a moved module, such as `epochfence.clock`, returns a proxy for its new location, `epochfence.system.clock`. A
-module with renamed attributes gets a `__getattr__` for the old names, so its source needs no aliases. The old names
-are never removed. Those that 0.6.0 had deprecated emit a DeprecationWarning. Later ones do not, because pickles store
-them, and a program that runs with `-W error` could no longer load its data.
+Importing a moved module, such as `epochfence.clock`, returns a proxy for its new location, `epochfence.system.clock`.
+The old paths are never removed. Those that 0.6.0 had deprecated emit a DeprecationWarning. Later ones do not, because
+pickles store them, and a program that runs with `-W error` could no longer load its data.
+
+A name that changed within its module has an ordinary alias at the end of that module.
 """
 
 import sys
 import warnings
-from collections.abc import Sequence
-from functools import partial
+from collections.abc import Callable, Sequence
 from importlib import import_module
-from importlib.machinery import ModuleSpec, PathFinder
+from importlib.machinery import ModuleSpec
 from operator import attrgetter
 from types import CodeType, ModuleType
 from typing import Any, cast
@@ -380,104 +380,6 @@ RENAMED = {
 }
 """Old qualified name -> current name, for renamed attributes of moved modules."""
 
-RENAMED_IN_PLACE = {
-    "agents.langchain": {"Answer": "ToolOutput"},
-    "agents.mcp": {"Request": "McpToolRequest"},
-    "audit.export_files": {"Block": "AvroBlock"},
-    "audit.export_manifest": {"Asked": "RequestedRange", "Head": "ManifestHead", "Standing": "StatedCheckpoint"},
-    "audit.report": {"Standing": "WaitingCall"},
-    "audit.verification.findings": {"Claim": "ProofClaim", "Difference": "FieldDifference"},
-    "audit.verification.table": {"Table": "TableChecker"},
-    "audit.escalated_calls": {"Waiting": "EscalatedCalls"},
-    "audit.what_if": {"End": "FinalState"},
-    "calls.call_log": {"Said": "LedgerRecord"},
-    "calls.admission": {"Waiting": "Admission"},
-    "calls.finishing.duplicate_calls": {"EqualCalls": "DuplicateDetector"},
-    "calls.open_calls": {"Unfinished": "OpenCalls"},
-    "calls.resources": {"Turn": "ResourceWait"},
-    "calls.rollback.operator_rollback": {"PersonsUndo": "OperatorRollback"},
-    "calls.single_attempt": {"SingleTry": "SingleAttempt"},
-    "calls.undoing.compensation": {"CompensationTry": "CompensationAttempt"},
-    "clients.dispatch_loop": {"Attendant": "DispatchLoop"},
-    "clients.function_runner": {
-        "FunctionEnd": "CapturedResult",
-        "OfLoop": "LoopBoundFunction",
-        "end_of": "run_and_capture",
-        "warn_of_outcome": "warn_unknown_outcome",
-    },
-    "clients.journal.interfaces": {"Answer": "RecordedAnswer"},
-    "clients.journal.statements": {"Rows": "StatementResult"},
-    "clients.ledgers": {"Entry": "LedgerEntry", "Head": "LedgerHead"},
-    "clients.planner_call": {"Course": "CallDriver"},
-    "clients.reading.listing": {"Position": "ReaderPosition"},
-    "clients.reading.sql_view": {"View": "SqlView"},
-    "clients.sql_transaction": {"Transactions": "SqlTransactions"},
-    "audit.console.access": {"Access": "AccessRules"},
-    "audit.console.dashboard": {"Live": "LogFollower", "View": "DashboardSnapshot"},
-    "demo.naive": {"LastWriter": "NaiveApplication"},
-    "demo.story": {"Call": "DemoCall"},
-    "demo.world": {"Record": "ReservationState"},
-    "engine.file.decider": {"Outcome": "BatchResult"},
-    "log.file.archive_commands": {"Step": "ArchiveCommandResult"},
-    "log.file.messages": {"Decided": "DecisionRecord", "Said": "EventToAppend"},
-    "log.interface": {"History": "PartitionHistory"},
-    "log.kafka.topic_setup": {"Comparison": "TopicComparison", "Difference": "TopicDifference"},
-    "mcp_proxy.authoring.observed": {"Seen": "ObservedCalls"},
-    "mcp_proxy.config": {"Server": "ServerConfig"},
-    "mcp_proxy.fence.fenced_call": {"FencedCall": "ProxiedCall"},
-    "mcp_proxy.fence.undo_tool_calls": {"Waiting": "WaitingUndo"},
-    "mcp_proxy.state_directory": {
-        "Place": "DaemonFiles",
-        "KeeperFiles": "DaemonFiles",
-        "Running": "DaemonInfo",
-        "RunningKeeper": "DaemonInfo",
-    },
-    "mcp_proxy.pipe": {"link_to_keeper": "connect_to_daemon"},
-    "mcp_proxy.transport.listen_sessionless": {"Requests": "SessionlessHandler"},
-    "mcp_proxy.transport.listen_sessions": {"Events": "BoundedEventStore"},
-    "mcp_proxy.transport.messages": {
-        "Fault": "TransportFault",
-        "LongLine": "OversizedLine",
-        "REQUEST_KEY": "RELATED_REQUEST_KEY",
-        "RealServer": "UpstreamServer",
-        "fault_error": "build_fault_error",
-        "fault_of": "get_transport_fault",
-        "lines_of": "read_lines",
-        "long_line": "inspect_oversized_line",
-        "name_parameter": "get_name_parameter",
-        "object_in": "get_object",
-        "sender_in": "extract_sender_meta",
-        "too_long": "format_size_error",
-    },
-    "mcp_proxy.transport.session": {"FencedCalls": "SessionFence", "NoFence": "PassThrough"},
-    "mcp_proxy.transport.url_exchange": {"Access": "HttpCredentials"},
-    "operations.diagnostics.findings": {"Finding": "Diagnosis", "FindingKind": "DiagnosisKind"},
-    "operations.consumer_group_lag": {"Place": "InputPartition"},
-    "operations.publishing.publisher": {"Options": "PublisherOptions"},
-    "operations.repair": {"Gap": "DeletedInputs"},
-    "protocol.conventions.ledgers": {"UndoTurn": "UndoLeaseEntry"},
-    "replay.input_matching": {"InputRecord": "ReplayInput"},
-    "simulation.policies": {"CompensationRun": "SimulatedUndo", "Execution": "SimulatedToolRun"},
-    "simulation.seal_model": {
-        "Checkpoint": "ModelCheckpoint",
-        "Cluster": "ModelCluster",
-        "Decision": "ModelDecision",
-        "FencedError": "ProducerFencedError",
-        "State": "CommittedState",
-    },
-    "simulation.seal_scenarios": {"Order": "FaultSchedule", "Story": "LateEndTxnScenario"},
-    "simulation.traces": {"Trace": "NamedTrace"},
-    "simulation.world": {"Asked": "PendingCompensation", "Move": "ParticipantStep", "Settings": "ExplorationSettings"},
-    "stories.states": {"state_named": "parse_state", "taken_back": "state_after_rollback"},
-}
-"""Current module -> {old attribute name: current name}.
-
-Compiled modules define their aliases in their own source, because other compiled modules load them without a finder.
-"""
-
-_RENAMED_WITHOUT_WARNING = ("clients.function_runner", "mcp_proxy.transport.messages", "stories.states")
-"""The modules of `RENAMED_IN_PLACE` with names that were current in 0.6.0."""
-
 SPLIT_OFF = {
     "agents.scope.call_sites": {
         "Function": "agents.scope.accessors",
@@ -589,53 +491,20 @@ class _MovedModuleFinder:
         return compile(f"import runpy; runpy.run_module({new_path!r}, None, '__main__', True)", fullname, "exec")
 
 
-class _RenamesFinder:
-    """Finds the modules in `RENAMED_IN_PLACE` and `SPLIT_OFF` as usual, but wraps their loader in `_RenamesLoader`."""
+def make_split_off_getattr(module: str) -> Callable[[str], object]:
+    """Return a module-level `__getattr__` (PEP 562) that imports the module's names in `SPLIT_OFF` when used."""
+    new_paths = SPLIT_OFF[module.removeprefix(_PACKAGE_PREFIX)]
 
-    def find_spec(
-        self, fullname: str, path: Sequence[str] | None, target: ModuleType | None = None
-    ) -> ModuleSpec | None:
-        name = fullname.removeprefix(_PACKAGE_PREFIX)
-        if not fullname.startswith(_PACKAGE_PREFIX) or not (name in RENAMED_IN_PLACE or name in SPLIT_OFF):
-            return None
-        spec = PathFinder.find_spec(fullname, path, target)
-        if spec is not None:
-            spec.loader = cast(Any, _RenamesLoader(spec.loader))
-        return spec
+    def module_getattr(name: str) -> object:
+        if name == "__all__":  # for `import *`
+            return [each for each in (*vars(sys.modules[module]), *new_paths) if not each.startswith("_")]
+        if name not in new_paths:
+            raise AttributeError(f"module {module!r} has no attribute {name!r}")
+        return getattr(import_module(_PACKAGE_PREFIX + new_paths[name]), name)
 
-
-class _RenamesLoader:
-    """Delegates to the real loader, then installs a module `__getattr__` for the old names."""
-
-    def __init__(self, loader: Any) -> None:
-        self._loader = loader
-
-    def __getattr__(self, name: str) -> object:
-        return getattr(self._loader, name)
-
-    def exec_module(self, module: ModuleType) -> None:
-        assert module.__spec__ is not None
-        module.__loader__ = module.__spec__.loader = self._loader  # some tools look at the class of a loader
-        self._loader.exec_module(module)
-        vars(module)["__getattr__"] = partial(_get_renamed_attribute, module)
-
-
-def _get_renamed_attribute(module: ModuleType, name: str) -> object:
-    path = module.__name__.removeprefix(_PACKAGE_PREFIX)
-    renamed = RENAMED_IN_PLACE.get(path, {})
-    split_off = SPLIT_OFF.get(path, {})
-    if name in split_off:
-        return getattr(import_module(_PACKAGE_PREFIX + split_off[name]), name)
-    if name == "__all__":  # for `import *`
-        return [*(attribute for attribute in vars(module) if not attribute.startswith("_")), *renamed, *split_off]
-    if name not in renamed:
-        raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")
-    if path not in _RENAMED_WITHOUT_WARNING:
-        warnings.warn(f"{module.__name__}.{name} is now called {renamed[name]}", DeprecationWarning, stacklevel=2)
-    return getattr(module, renamed[name])
+    return module_getattr
 
 
 def install_legacy_import_hooks() -> None:
-    """Register both finders. Called when `epochfence` is imported."""
-    sys.meta_path.insert(0, _RenamesFinder())
+    """Register the finder of moved modules. Called when `epochfence` is imported."""
     sys.meta_path.append(_MovedModuleFinder())

@@ -195,3 +195,4 @@ class Span(NamedTuple):
 
 # For programs and pickles of the releases up to 0.7.0.
 TopicFacts = TopicLayout
+History = PartitionHistory

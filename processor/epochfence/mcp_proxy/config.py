@@ -402,3 +402,6 @@ def parse_config(text: str, path: Path) -> Config:
 
 def _format_validation_errors(error: ValidationError) -> str:
     return "; ".join(dict.fromkeys(map(format_validation_error, error.errors())))
+
+
+Server = ServerConfig  # its name in earlier releases

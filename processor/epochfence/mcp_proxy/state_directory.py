@@ -164,3 +164,10 @@ def get_generated_configs_directory() -> Path:
 def _get_state_root() -> Path:
     state_home = os.environ.get("XDG_STATE_HOME") or "~/.local/state"
     return expand_home(Path(state_home)) / "epochfence" / "mcp"
+
+
+# Names of earlier releases.
+Place = DaemonFiles
+KeeperFiles = DaemonFiles
+Running = DaemonInfo
+RunningKeeper = DaemonInfo

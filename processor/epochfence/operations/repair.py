@@ -347,3 +347,6 @@ class ClusterRepairer:
             ) from None
         finally:
             transactions.abort()
+
+
+Gap = DeletedInputs  # its name in earlier releases

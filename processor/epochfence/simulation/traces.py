@@ -390,3 +390,6 @@ TEMPLATE = """\
 {"type": "result", "call_id": "order-17", "epoch": 1, "outcome": "SUCCESS", "payload": "refunded", "execution_id": "a"}
 """
 """A starter trace for users to edit."""
+
+
+Trace = NamedTrace  # its name in earlier releases

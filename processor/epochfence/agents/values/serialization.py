@@ -30,6 +30,7 @@ from epochfence.agents.values.shapes import (
     get_snapshot,
 )
 from epochfence.clients.bodies import NoBodyError, as_bytes, to_ordered_bytes
+from epochfence.compat.import_paths import make_split_off_getattr
 from epochfence.errors import UsageError
 
 if TYPE_CHECKING:
@@ -184,3 +185,6 @@ def create_adapter(cls: Any) -> "TypeAdapter[Any]":
 
 
 _get_adapter: "Callable[[Any], TypeAdapter[Any]]" = cache(create_adapter)
+
+if not TYPE_CHECKING:
+    __getattr__ = make_split_off_getattr(__name__)

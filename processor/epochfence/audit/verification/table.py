@@ -130,3 +130,6 @@ class TableChecker:
             detail = "the table differs from the fold"
             self._report(call_id, detail, name, getattr(record, name), getattr(replayed, name))
         return True
+
+
+Table = TableChecker  # its name in earlier releases

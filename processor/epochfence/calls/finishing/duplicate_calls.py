@@ -241,3 +241,6 @@ class DuplicateDetector:
             # False once the retries have ended with proof that there is no charge, or with the decision to undo it.
             return effect_may_remain(to_recovery_options(tool), outcome)
         return isinstance(state, Running)
+
+
+EqualCalls = DuplicateDetector  # its name in earlier releases

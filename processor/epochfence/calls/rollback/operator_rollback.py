@@ -176,3 +176,6 @@ class OperatorRollback:
         ]
         expired = await self._forecaster.build_rows(build_reused_id_steps(scope, steps))
         return already_undone + rows + expired
+
+
+PersonsUndo = OperatorRollback  # its name in earlier releases

@@ -183,3 +183,6 @@ class CompensationAttempt:
         labels = self.target.labels
         if KEY_LABEL in labels:
             await advance_newest_run(self.guard.call_log, labels[KEY_LABEL], int(labels[KEY_RUN_LABEL]) + 1)
+
+
+CompensationTry = CompensationAttempt  # its name in earlier releases

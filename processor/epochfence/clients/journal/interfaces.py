@@ -127,3 +127,6 @@ class Journal(CompensatorJournal, Protocol):
 
     def starts(self, topic_id: str, runner: str, owner: str) -> StartJournal:
         """Open the starts of the group `runner` for the gateway `owner`, and fence any earlier process of that name."""
+
+
+Answer = RecordedAnswer  # its name in earlier releases

@@ -383,3 +383,6 @@ class McpUndoer:
         if self.awaiting_credentials.pop(call.effect.call_id, None) is not None:
             state.session = session  # the call's own session has ended, or its token was rejected
         return ServerResponse(state.mask(response.message), line=b"")
+
+
+Waiting = WaitingUndo  # its name in earlier releases

@@ -640,3 +640,8 @@ class Session:
 
     async def close(self) -> None:
         await self._server.close()
+
+
+# Names of earlier releases.
+FencedCalls = SessionFence
+NoFence = PassThrough

@@ -123,3 +123,6 @@ __all__ = [
     "undo_opened",
     "undos_in_doubt",
 ]
+
+
+UndoTurn = UndoLeaseEntry  # its name in earlier releases
