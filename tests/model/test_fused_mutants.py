@@ -11,7 +11,7 @@ from unittest import mock
 
 import pytest
 
-from epochfence.stories.repeated_undos import RepeatedUndoDetector
+from epochfence.log.repeated_undos import RepeatedUndoDetector
 from tests.property import test_fused_path as proof
 from tests.support.logs.both_paths import live_at_random
 from tests.support.mutants.swap import Mutant, in_place

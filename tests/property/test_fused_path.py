@@ -18,10 +18,10 @@ from epochfence.engine.fused.reading import AvroReader, NeedsSlowPathError
 from epochfence.engine.fused.rows import peek_closed_at_ms
 from epochfence.engine.process.health import WorkerHealth
 from epochfence.engine.process.metrics import Metrics
+from epochfence.log.doubt_resolutions import DoubtResolution, classify_doubt_resolution
 from epochfence.log.interface import TopicLayout
 from epochfence.protocol import ledgers
 from epochfence.protocol.admission import Parameters
-from epochfence.protocol.conventions.finishing import DoubtResolution, classify_doubt_resolution
 from epochfence.protocol.conventions.resolutions import KEPT_EXECUTION_ID
 from epochfence.protocol.events import Event
 from epochfence.protocol.records import CallRecord, RememberedOrphan

@@ -18,7 +18,7 @@ from epochfence.audit.live_sources import FileSource
 from epochfence.audit.render.report import MAX_CALLS_PER_LIST, render_report_page, to_timeline_file_name, write_pages
 from epochfence.audit.report_builder import make_report
 from epochfence.protocol.vocabulary import Orphans, Outcome
-from epochfence.stories.commands import shell_quote
+from epochfence.text.printable import shell_quote
 from tests.support.logs.builders import call, compensation, result, timeout
 from tests.support.logs.incident import acted_out
 from tests.support.logs.memory_archive import MemoryArchive, asked_about

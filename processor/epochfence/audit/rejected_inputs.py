@@ -17,10 +17,10 @@ from epochfence.audit.time_ranges import ALL_TIME, TimeRange, fetch_offset_bound
 from epochfence.errors import AccessError, ClusterError
 from epochfence.log.interface import Bounds, LiveHistory, LogRecord
 from epochfence.log.kafka.extra_partitions import StrayRecords
+from epochfence.log.rejections import EXTRA_PARTITION, MAX_KINDS, RejectionKind, classify_rejection, is_sender_fault
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, Input
 from epochfence.protocol.vocabulary import Verdict
-from epochfence.stories.rejections import EXTRA_PARTITION, MAX_KINDS, RejectionKind, classify_rejection, is_sender_fault
 from epochfence.text.formatting import pluralize
 from epochfence.text.printable import printable
 from epochfence.wire.codec import FRAME_BYTES, OutputDecoder, build_event_decoders, fallback_call_id, get_frame

@@ -23,10 +23,10 @@ from epochfence.audit.rejected_inputs import (
 )
 from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS, read_decisions_by_key
 from epochfence.log.kafka.reader import Stopped
+from epochfence.log.rejections import RejectionKind
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Result
 from epochfence.protocol.vocabulary import Action, EventType, Outcome, Reason, Status
-from epochfence.stories.rejections import RejectionKind
 from epochfence.wire.routing import partition_for_key
 
 _MAX_CALLS_SHOWN = 20

@@ -17,10 +17,10 @@ from collections.abc import Iterable, Sequence
 from epochfence.audit.archive import Decided, LogSource
 from epochfence.audit.call_in_range import CallInRange
 from epochfence.audit.report import CallProblem, LateCall, Report, ReportedCallId, SuccessesAfterUndo
+from epochfence.log.repeated_undos import RepeatedUndoDetector
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import EventType, Reason, Verdict
 from epochfence.simulation.last_writer import LastWriter
-from epochfence.stories.repeated_undos import RepeatedUndoDetector
 from epochfence.wire.codec import build_event_decoders
 from epochfence.wire.schemas import INPUT_TOPICS
 

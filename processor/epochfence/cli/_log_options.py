@@ -28,9 +28,9 @@ from epochfence.log.file.database import LogFile
 from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.logger import configure_logs, configure_logs_lazily
 from epochfence.settings import Settings, load_settings
-from epochfence.stories.commands import shell_quote
 from epochfence.stories.sentences import matches_tool_name
 from epochfence.text.input import CONFIG_VARIABLE, expand_home
+from epochfence.text.printable import shell_quote
 
 _LOG_LOCATION_VARIABLES = ("EPOCHFENCE_LOG", "EPOCHFENCE_BOOTSTRAP_SERVERS", "EPOCHFENCE_TOPIC_PREFIX")
 

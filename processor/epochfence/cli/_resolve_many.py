@@ -50,11 +50,11 @@ from epochfence.protocol.vocabulary import Outcome
 from epochfence.settings import Settings
 from epochfence.stories import State, state_after
 from epochfence.stories.causes import describe_escalation
-from epochfence.stories.commands import format_tool_option, shell_quote
+from epochfence.stories.commands import format_tool_option
 from epochfence.stories.resolutions import describe_resolution
 from epochfence.stories.story import CallSummary
 from epochfence.text.formatting import pluralize
-from epochfence.text.printable import printable
+from epochfence.text.printable import printable, shell_quote
 from epochfence.wire.jsonl import encode_decision_line
 
 _MAX_SHOWN_ROWS = 50

@@ -40,9 +40,9 @@ from epochfence.logger import configure_logs
 from epochfence.operations.resolving import get_user_name
 from epochfence.protocol.conventions.relations import is_undo
 from epochfence.settings import Settings, load_settings
-from epochfence.stories.commands import format_command, shell_quote
+from epochfence.stories.commands import format_command
 from epochfence.text.formatting import ellipsize, pluralize
-from epochfence.text.printable import printable
+from epochfence.text.printable import printable, shell_quote
 
 _RESPONSE_TIMEOUT_MS = 30_000
 _MAX_ARGUMENT_CHARS = 200

@@ -297,6 +297,9 @@ MOVED = _DEPRECATED_PATHS | {
     "simulation.seal_orders": "simulation.seal_scenarios",
     "wire.own_codecs": "wire.bundled_codecs",
     "wire.walker": "wire.validator",
+    # Names of release 0.7.1.
+    "stories.rejections": "log.rejections",
+    "stories.repeated_undos": "log.repeated_undos",
 }
 """Old module path -> current path, both without the `epochfence.` prefix."""
 

@@ -6,8 +6,8 @@ The first rejection of a kind (reason, topic and sender) is logged immediately, 
 import time
 from collections.abc import Callable, Mapping
 
+from epochfence.log.rejections import RejectionKind, count_rejections
 from epochfence.logger import Logger
-from epochfence.stories.rejections import RejectionKind, count_rejections
 
 log = Logger()
 

@@ -38,10 +38,12 @@ from epochfence.engine.table_writing import (
 )
 from epochfence.engine.timeout_gate import TIMEOUTS_INDEX, TimeoutGate
 from epochfence.errors import ClusterError
+from epochfence.log.doubt_resolutions import DoubtResolution, classify_doubt_resolution
 from epochfence.log.interface import Sink, SnapshotSink, TopicLayout, max_decision_bytes
+from epochfence.log.rejections import RejectionKind, classify_rejection, count_rejections, is_sender_fault
+from epochfence.log.repeated_undos import RepeatedUndoDetector
 from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.admission import Parameters
-from epochfence.protocol.conventions.finishing import DoubtResolution, classify_doubt_resolution
 from epochfence.protocol.decisions import Checkpoint, Decision, InputPosition, versioned_topic_id
 from epochfence.protocol.events import Event, Input
 from epochfence.protocol.ledgers import is_ledger_decision, is_ledger_key
@@ -50,8 +52,6 @@ from epochfence.protocol.records import CallRecord
 from epochfence.protocol.seal import SealHead
 from epochfence.protocol.snapshot import to_snapshot_mark
 from epochfence.protocol.vocabulary import Verdict
-from epochfence.stories.rejections import RejectionKind, classify_rejection, count_rejections, is_sender_fault
-from epochfence.stories.repeated_undos import RepeatedUndoDetector
 from epochfence.wire.codec import DecisionEncoder, EventDecoder, fallback_call_id
 from epochfence.wire.routing import is_in_partition
 from epochfence.wire.schemas import INPUT_TOPICS

@@ -20,8 +20,7 @@ from typing import Final, NamedTuple
 
 from epochfence.engine.merge import InputRecord, Merge
 from epochfence.errors import ClusterError
-from epochfence.protocol.conventions.state_queries import NO_INCARNATION
-from epochfence.protocol.events import Event, Timeout
+from epochfence.protocol.events import NO_INCARNATION, Event, Timeout
 from epochfence.wire.codec import EventDecoder
 from epochfence.wire.schemas import INPUT_TOPICS
 

@@ -12,8 +12,8 @@ from typing import Any
 from epochfence.audit.archive import LogSource
 from epochfence.audit.rejected_inputs import RejectionGroup, add_to_groups, fetch_offset_ranges, read_rejected
 from epochfence.log.interface import Bounds
+from epochfence.log.rejections import RejectionKind
 from epochfence.stories import State
-from epochfence.stories.rejections import RejectionKind
 from epochfence.stories.story import CallSummary
 from epochfence.system.clock import wall_clock_ms
 

@@ -23,6 +23,7 @@ MAX_MAX_EPOCHS: Final = 100
 MAX_LABELS: Final = 16
 MAX_LABEL_NAME_BYTES: Final = 64
 MAX_LABEL_BYTES: Final = 256
+NO_INCARNATION: Final = -1  # incarnations are log offsets, so no call has this one
 
 
 @final

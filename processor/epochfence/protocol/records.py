@@ -276,6 +276,24 @@ def call_digest(tool: str, arguments: bytes | None, idempotency_key: str) -> byt
     return sha256(b"".join((lengths[0], tool_bytes, lengths[1], key_bytes, body_digest(arguments)))).digest()
 
 
+def cleanup_covers_latest_effect(record: CallRecord) -> bool:
+    """Whether a cleanup is in flight that started after the latest orphaned effect, and so cannot miss it."""
+    orphan_arrived_during_cleanup = record.orphan_epoch == record.live_epoch
+    return record.cleanup_in_flight and not orphan_arrived_during_cleanup
+
+
+def needs_operator(record: CallRecord) -> bool:
+    """Whether an unwanted effect may remain, and the processor will dispatch no further undo for it."""
+    if record.status is not Status.COMMITTED:
+        return record.status is Status.ESCALATED
+    if record.committed_outcome is Outcome.SUCCESS:
+        return False
+    has_epochs_left = record.live_epoch < record.max_epochs
+    if cleanup_covers_latest_effect(record) and has_epochs_left:
+        return False
+    return record.cleanup_in_flight or record.may_stand or record.has_flagged_effect
+
+
 def has_dropped_arguments(record: CallRecord) -> bool:
     """Return whether the call had arguments that were since dropped, so that it cannot be compensated again."""
     if record.arguments is not None:

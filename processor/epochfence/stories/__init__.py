@@ -7,8 +7,7 @@ A `Story.sentence` may read: "book timed out after 5 s and succeeded 2 s later. 
   `progress` track outstanding work.
 - Text: `story` extends that view with `sentences`, a `narrative`, suggested `commands`, decoded `bodies` and the
   backend's UUID. `causes` groups similar calls.
-- Diagnostics: `rejections` finds misconfigured senders, and `repeated_undos` undos that ran twice. `probe_report` holds
-  the results of testing a tool and its undo.
+- Diagnostics: `probe_report` holds the results of testing a tool and its undo.
 """
 
 from epochfence.stories.states import State, state_after, state_of_record

@@ -3,11 +3,11 @@
 Call ids and tool names are untrusted, so they are quoted to make each command safe to paste into a shell.
 """
 
-import shlex
 from typing import NamedTuple
 
 from epochfence.stories.call_view import CallView
 from epochfence.stories.states import State
+from epochfence.text.printable import shell_quote
 
 
 class SuggestedCommand(NamedTuple):
@@ -49,16 +49,3 @@ def format_command(subcommand: str, argument: str, *options: str) -> str:
 
 def format_tool_option(tool: str) -> str:
     return shell_quote(f"--tool={tool}") if tool.startswith("-") else f"--tool {shell_quote(tool)}"
-
-
-def shell_quote(text: str) -> str:
-    """Quote a shell argument, using bash's `$'...'` escapes for control characters."""
-    return shlex.quote(text) if text.isprintable() else f"$'{''.join(map(_escape, text))}'"
-
-
-def _escape(character: str) -> str:
-    if character in "'\\":
-        return f"\\{character}"
-    if character.isprintable():
-        return character
-    return "".join(f"\\x{byte:02x}" for byte in character.encode(errors="surrogateescape"))

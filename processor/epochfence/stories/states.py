@@ -16,7 +16,7 @@ from enum import StrEnum
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions.resolutions import keeps_effect, prepares_manual_resolution, was_kept
 from epochfence.protocol.decisions import Decision
-from epochfence.protocol.records import CallRecord
+from epochfence.protocol.records import CallRecord, cleanup_covers_latest_effect, needs_operator
 from epochfence.protocol.vocabulary import CommittedBy, EventType, Outcome, Reason, Status, Verdict
 
 
@@ -98,20 +98,13 @@ def state_of_record(record: CallRecord) -> State:
         return _STATE_BY_STATUS.get(record.status, State.NEEDS_A_PERSON)
     if record.committed_outcome is Outcome.SUCCESS:
         return State.DONE
-    has_epochs_left = record.live_epoch < record.max_epochs
-    if cleanup_covers_latest_effect(record) and has_epochs_left:
-        return State.BEING_UNDONE
-    if record.cleanup_in_flight or record.may_stand or record.has_flagged_effect:  # an unwanted effect may remain
+    if needs_operator(record):
         return State.NEEDS_A_PERSON
+    if cleanup_covers_latest_effect(record):
+        return State.BEING_UNDONE
     if record.committed_by is CommittedBy.RESULT and record.settled_epoch is None:
         return State.FAILED  # the tool reported a failure, and no cleanup followed
     return State.KEPT if was_kept(record) else State.UNDONE
-
-
-def cleanup_covers_latest_effect(record: CallRecord) -> bool:
-    """Whether a cleanup is in flight that started after the latest orphaned effect, and so cannot miss it."""
-    orphan_arrived_during_cleanup = record.orphan_epoch == record.live_epoch
-    return record.cleanup_in_flight and not orphan_arrived_during_cleanup
 
 
 def state_after_rollback(undo_state: State) -> State:

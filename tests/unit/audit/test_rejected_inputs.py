@@ -10,13 +10,13 @@ from epochfence.audit.escalated_calls import EscalatedCalls
 from epochfence.audit.rejected_inputs import fetch_offset_ranges
 from epochfence.audit.rejected_successes import EffectState, read_rejections
 from epochfence.engine.rejection_log import INTERVAL_S, RejectionLog
+from epochfence.log.rejections import MAX_KINDS, RejectionKind
 from epochfence.operations.watch import AlertDispatcher
 from epochfence.operations.watch_receivers import encode_alert_json
 from epochfence.operations.watch_rejections import RejectionWatcher
 from epochfence.protocol.conventions.state_queries import build_state_query_event
 from epochfence.protocol.vocabulary import Action, Orphans, Outcome
 from epochfence.stories import Story
-from epochfence.stories.rejections import MAX_KINDS, RejectionKind
 from epochfence.system.clock import wall_clock_ms
 from tests.support.logs.builders import call, compensation, result, timeout
 from tests.support.logs.memory_archive import MemoryArchive

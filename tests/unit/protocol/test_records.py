@@ -14,9 +14,10 @@ from epochfence.protocol.records import (
     cancelled,
     copy_record,
     digest,
+    needs_operator,
     opened,
 )
-from epochfence.protocol.vocabulary import Cause, Kind, Orphans, Policy, Status
+from epochfence.protocol.vocabulary import Cause, Kind, Orphans, Outcome, Policy, Status
 from tests.support.logs import builders
 
 AT = Input("epochfence.tool-calls", 3, 41, 1_234, "e")
@@ -143,3 +144,14 @@ def test_a_checkpoint_names_its_topics_under_both_rules() -> None:
         checkpoint = Checkpoint(1, (position,), stated, 1, 0, 0, 0, Chain(b"", b""))
         assert checkpoint.topic_ids("decisions") == {"epochfence.results": "an input's id", "decisions": "the log's id"}
     assert versioned_topic_id("the log's id", 2) != "the log's id", "release 0.1.0 must refuse it"
+
+
+def test_an_operator_is_needed_once_no_further_undo_will_come() -> None:
+    running = replace(opened(builders.call(), AT, 1), max_epochs=4)
+    done = replace(running, status=Status.COMMITTED, committed_epoch=1, committed_outcome=Outcome.SUCCESS)
+    undone = replace(done, live_epoch=2, committed_epoch=2, committed_outcome=Outcome.OK)
+    cleaning = replace(undone, live_epoch=3, orphan_epoch=2, unsettled=True)
+    assert not any(map(needs_operator, (running, done, undone, cleaning)))
+    assert needs_operator(replace(running, status=Status.ESCALATED))
+    assert needs_operator(replace(cleaning, live_epoch=4))
+    assert needs_operator(replace(cleaning, orphan_epoch=3))

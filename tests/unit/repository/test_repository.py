@@ -29,7 +29,8 @@ SCHEMAS = sorted((REPOSITORY / "schemas").glob("*.avsc"))
 VERB_MODULES = sorted(path for path in (PACKAGE / "cli").glob("*.py") if path.stem != "main" and path.stem[0] != "_")
 
 FOUNDATION = {"errors", "logger", "public", "settings", "system", "text"}
-BELOW = {"compat", "stories", "wire", "protocol", *FOUNDATION}
+CORE = {"compat", "wire", "protocol", *FOUNDATION}
+BELOW = {"stories", *CORE}
 READERS = {"audit", "simulation", "replay", "log", *BELOW}
 # Who may import whom, the package itself aside. From the outside in, and no way back.
 ARROWS = {
@@ -43,10 +44,10 @@ ARROWS = {
     "protocol": {"text"},  # only its conventions
     "wire": {"protocol", "errors", "system", "text"},
     "stories": {"protocol", "errors", "text", "wire"},
-    "log": BELOW,
-    "replay": {"log", *BELOW},
+    "log": CORE,
+    "replay": {"log", *CORE},
     "broker": {"log", *FOUNDATION},
-    "engine": {"replay", "log", *BELOW},
+    "engine": {"replay", "log", *CORE},
     "simulation": BELOW,
     "audit": READERS,
     "audit.console": READERS,
@@ -182,6 +183,16 @@ def test_imports_point_from_the_outside_in() -> None:
         return (inside & packages) - {package_of(path)} - ARROWS[package_of(path)]
 
     assert list_offenders(MODULES, find_forbidden) == {}
+
+
+def test_the_engine_imports_no_client_conventions() -> None:
+    """What its metrics and retention must know of them, it asks of log/."""
+    modules = set(map(module_of, MODULES))
+
+    def find_forbidden(path: Path) -> set[str]:
+        return {module for module in own_imports_of(path, modules) if ".conventions" in module}
+
+    assert list_offenders((PACKAGE / "engine").rglob("*.py"), find_forbidden) == {}
 
 
 def test_legacy_code_serves_only_its_own_package() -> None:

@@ -20,7 +20,7 @@ from epochfence.cli._options import BootstrapServers, NoBodies, PartitionOption,
 from epochfence.cli._print_report import render_report
 from epochfence.cli._streams import notify, print_json
 from epochfence.errors import EpochfenceError, UsageError
-from epochfence.stories.rejections import SENDER_FAULTS
+from epochfence.log.rejections import SENDER_FAULTS
 from epochfence.system.clock import wall_clock_ms
 from epochfence.text.formatting import pluralize
 

@@ -17,8 +17,7 @@ from typing import Final
 from epochfence.engine.fused.digests import hash_call, sha256_digest
 from epochfence.engine.fused.events import ANY_INCARNATION, EventFields
 from epochfence.engine.fused.reading import NeedsSlowPathError, starts_with
-from epochfence.protocol.conventions.reason_codes import ReasonCode
-from epochfence.protocol.conventions.resolutions import KEPT_EXECUTION_ID
+from epochfence.log.doubt_resolutions import FINISHED_MARKER, KEPT_MARKER
 from epochfence.protocol.events import MAX_MAX_EPOCHS, MAX_TIMEOUT_MS, MIN_MAX_EPOCHS
 from epochfence.protocol.records import CallRecord, RememberedOrphan, body_digest
 from epochfence.protocol.vocabulary import (
@@ -35,8 +34,8 @@ from epochfence.protocol.vocabulary import (
 
 # These mark a call whose unknown outcome was resolved without an undo: its result was recovered (FINISHED), or its
 # effect was accepted (KEPT). They are left to the full state machine, whose decisions feed the metric for such calls.
-_FINISHED_EVENT_ID_PREFIX: Final = f"{ReasonCode.FINISHED}/".encode()
-_KEPT_EXECUTION_ID: Final = KEPT_EXECUTION_ID.encode()
+_FINISHED_EVENT_ID_PREFIX: Final = FINISHED_MARKER
+_KEPT_EXECUTION_ID: Final = KEPT_MARKER
 
 
 class DecisionTemplate:

@@ -19,10 +19,8 @@ from typing import Final
 
 from epochfence.engine.watchdog import has_open_epoch
 from epochfence.protocol.partition import TableChanges
-from epochfence.protocol.records import CallRecord
+from epochfence.protocol.records import CallRecord, cleanup_covers_latest_effect, needs_operator
 from epochfence.protocol.vocabulary import Status
-from epochfence.stories import State, state_of_record
-from epochfence.stories.states import cleanup_covers_latest_effect
 
 MAX_TOOL_LABELS: Final = 50
 """Limits label cardinality, because senders choose the tool names."""
@@ -89,7 +87,7 @@ class CallCounts:
             and self._last_escalation_epochs.get(record.call_id) != record.live_epoch
         ):
             return False
-        return state_of_record(record) is State.NEEDS_A_PERSON
+        return needs_operator(record)
 
     def _remove_closed(self, call_id: str) -> None:
         if call_id in self._open_since_ms:

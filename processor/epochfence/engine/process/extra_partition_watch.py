@@ -15,7 +15,7 @@ from epochfence.engine.rejection_log import RejectionLog
 from epochfence.errors import EpochfenceError
 from epochfence.log.interface import TopicLayout
 from epochfence.log.kafka.extra_partitions import find_stray_records
-from epochfence.stories.rejections import EXTRA_PARTITION, RejectionKind
+from epochfence.log.rejections import EXTRA_PARTITION, RejectionKind
 
 _POLL_INTERVAL_S = 5.0
 

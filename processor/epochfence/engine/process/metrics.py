@@ -20,9 +20,9 @@ from epochfence import __version__
 from epochfence.engine.process.call_counts import MAX_TOOL_LABELS, CallCounts
 from epochfence.engine.process.health import WorkerHealth
 from epochfence.engine.task import CommitResult, PartitionTask
-from epochfence.protocol.conventions.finishing import DoubtResolution
+from epochfence.log.doubt_resolutions import DoubtResolution
+from epochfence.log.rejections import SENDER_FAULTS
 from epochfence.protocol.vocabulary import RULES_VERSION, Reason, Verdict
-from epochfence.stories.rejections import SENDER_FAULTS
 from epochfence.system.clock import wall_clock_ms
 from epochfence.text.printable import printable
 

@@ -22,9 +22,7 @@ from enum import StrEnum
 
 from epochfence.protocol.conventions.reason_codes import ReasonCode, parse_event_reason
 from epochfence.protocol.conventions.relations import FORWARD_RECOVERY_LABEL
-from epochfence.protocol.conventions.resolutions import Closer, parse_resolution
 from epochfence.protocol.decisions import Decision
-from epochfence.protocol.vocabulary import Outcome, Verdict
 
 FORWARD_RECOVERY_DETAIL = "finish"
 _RESENT_SUFFIX = ", resent after its lookup found nothing"
@@ -45,14 +43,6 @@ class ResultSource(StrEnum):
     LATE_ANSWER = "late answer"
     ANOTHER_TRY = "another try"
     LOOKUP = "lookup"
-
-
-class DoubtResolution(StrEnum):
-    """How an in-doubt call was resolved with its effect left in place. The values are metric labels."""
-
-    FINISHED = "finished"  # closed by step 2
-    KEPT_BY_FENCE = "kept_by_fence"  # closed by step 3
-    KEPT_BY_PERSON = "kept_by_person"  # closed by hand, with `epochfence resolve`
 
 
 def uses_forward_recovery(labels: Mapping[str, str]) -> bool:
@@ -93,21 +83,6 @@ def parse_kept_result_seq(undo_reply: Decision) -> int | None:
     if code != ReasonCode.KEPT_BY_FENCE or not (detail.isascii() and detail.isdigit()):
         return None
     return int(detail)
-
-
-def classify_doubt_resolution(decision: Decision) -> DoubtResolution | None:
-    """Return how the decision resolves an in-doubt call while keeping its effect, or None if it does not."""
-    # COMMIT closes a call for the first time. SETTLE closes it again, after a late result has reopened it.
-    if decision.verdict is not Verdict.COMMIT and decision.verdict is not Verdict.SETTLE:
-        return None
-    if decision.outcome is Outcome.SUCCESS:  # a tool reports SUCCESS, whereas a reply to an undo request says OK
-        return None if parse_result_source(decision) is None else DoubtResolution.FINISHED
-    if decision.outcome is not Outcome.OK:
-        return None
-    resolution = parse_resolution(decision)
-    if not resolution.is_effect_kept:
-        return None
-    return DoubtResolution.KEPT_BY_FENCE if resolution.closed_by is Closer.FENCE else DoubtResolution.KEPT_BY_PERSON
 
 
 # For programs and pickles of the releases up to 0.7.0.

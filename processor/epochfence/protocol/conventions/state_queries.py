@@ -5,10 +5,8 @@ Every decision, even a rejection, reports the state of its call. A state query i
 `Decision.is_question` recognises the response.
 """
 
-from epochfence.protocol.events import Timeout
+from epochfence.protocol.events import NO_INCARNATION, Timeout
 from epochfence.protocol.vocabulary import Cause
-
-NO_INCARNATION = -1
 
 
 def build_state_query_event(event_id: str, call_id: str, source: str, now_ms: int) -> Timeout:

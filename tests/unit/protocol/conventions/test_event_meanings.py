@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from epochfence.clients import call_ids
+from epochfence.log.doubt_resolutions import DoubtResolution, classify_doubt_resolution
 from epochfence.protocol.conventions import (
     failed_undos,
     finishing,
@@ -16,7 +17,7 @@ from epochfence.protocol.conventions import (
     start_election,
 )
 from epochfence.protocol.conventions.failed_undos import UndoFailure
-from epochfence.protocol.conventions.finishing import DoubtResolution, ResultSource
+from epochfence.protocol.conventions.finishing import ResultSource
 from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD, NoEffectKind, parse_no_effect_reason
 from epochfence.protocol.conventions.reason_codes import EventReason, ReasonCode
 from epochfence.protocol.conventions.relations import Order
@@ -115,7 +116,7 @@ def test_a_url_password_is_masked_when_truncation_cuts_off_its_host():
 def test_an_ok_says_who_has_closed_a_call_and_whether_its_effect_stays(execution_id, remark, closing, doubt_end):
     log = Log(call(), timeout(1))
     ok = log.say(compensation(2, execution_id=execution_id, event_id=id_with(remark)))
-    assert (resolutions.parse_resolution(ok), finishing.classify_doubt_resolution(ok)) == (closing, doubt_end)
+    assert (resolutions.parse_resolution(ok), classify_doubt_resolution(ok)) == (closing, doubt_end)
     assert resolutions.was_kept(log.record) == closing.is_effect_kept
     assert finishing.parse_kept_result_seq(ok) == (12 if closing.closed_by is Closer.FENCE else None)
 
@@ -125,7 +126,7 @@ def test_an_ok_keeps_nothing_after_the_undo_has_answered():
     late = log.say(compensation(2, execution_id=KEPT_EXECUTION_ID, event_id=id_with("kept\nAda")))
     assert (
         resolutions.keeps_effect(late),
-        finishing.classify_doubt_resolution(late),
+        classify_doubt_resolution(late),
         resolutions.was_kept(log.record),
     ) == (
         False,
@@ -159,7 +160,7 @@ def test_the_timeout_before_a_keeping_is_known_by_its_remark(remark, prepares):
 def test_a_success_says_how_its_doubt_has_ended(by):
     success = Log(call()).say(result(1, event_id=id_with(finishing.format_recovered_reason(by) if by else "")))
     assert finishing.parse_result_source(success) is by
-    assert finishing.classify_doubt_resolution(success) is (DoubtResolution.FINISHED if by else None)
+    assert classify_doubt_resolution(success) is (DoubtResolution.FINISHED if by else None)
 
 
 @pytest.mark.parametrize("is_resent", [False, True])
@@ -176,7 +177,7 @@ def test_neither_a_stale_success_nor_a_failure_ends_a_doubt():
     finished = id_with(finishing.format_recovered_reason(ResultSource.LOOKUP))
     stale = Log(call(), timeout(1)).say(result(1, event_id=finished))
     failure = Log(call()).say(result(1, Outcome.FAILURE, event_id=finished))
-    assert (finishing.classify_doubt_resolution(stale), finishing.classify_doubt_resolution(failure)) == (None, None)
+    assert (classify_doubt_resolution(stale), classify_doubt_resolution(failure)) == (None, None)
 
 
 @pytest.mark.parametrize("finishes", [True, False])

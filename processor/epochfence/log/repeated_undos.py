@@ -11,6 +11,7 @@ Only an OK from a second undo execution is a repeat.
 from collections import OrderedDict
 from typing import NamedTuple
 
+from epochfence.log.doubt_resolutions import KEPT_MARKER
 from epochfence.protocol.conventions.reason_codes import ReasonCode, parse_event_reason
 from epochfence.protocol.conventions.resolutions import KEPT_EXECUTION_ID
 from epochfence.protocol.decisions import Decision
@@ -18,7 +19,6 @@ from epochfence.protocol.vocabulary import Outcome, Reason, Verdict
 
 _MAX_CALLS = 10_000
 _MANUAL_MARKER = ReasonCode.UNDONE_BY_HAND.encode()
-_KEPT_MARKER = KEPT_EXECUTION_ID.encode()
 
 
 class _ClosedWithoutUndo(NamedTuple):
@@ -35,7 +35,7 @@ class RepeatedUndoDetector:
 
     def may_be_relevant(self, key: bytes, value: bytes) -> bool:
         """Check, without decoding it, whether `observe` must see this Compensation even if it is not flagged."""
-        return key in self._closed_without_undo or _MANUAL_MARKER in value or _KEPT_MARKER in value
+        return key in self._closed_without_undo or _MANUAL_MARKER in value or KEPT_MARKER in value
 
     def observe(self, decision: Decision) -> bool:
         """Process the next decision, and return whether it shows a repeated undo."""
