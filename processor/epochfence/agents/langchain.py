@@ -38,8 +38,7 @@ Example:
     assert state["messages"][2].content == "booked"
 """
 
-from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from copy import copy
 from dataclasses import replace
 from functools import partial
@@ -71,6 +70,7 @@ from epochfence.agents.langchain_tool_calls import (
     to_model_tool_call,
 )
 from epochfence.agents.restoring import BOOKMARK, Restore
+from epochfence.agents.scope.accessors import raise_fatal_errors_as
 from epochfence.agents.scope.langchain_retries import track_retries
 from epochfence.calls import exclusive_runs
 from epochfence.calls.rollback.reports import RollbackReport
@@ -102,6 +102,9 @@ class RunEndsError(FenceAwayError, GraphBubbleUp):
 
 class SupersededError(exclusive_runs.SupersededError, GraphBubbleUp):
     """A newer run or a rollback replaced this exclusive run. Passes through middleware like RunEndsError."""
+
+
+_bubble_up_fatal_errors = partial(raise_fatal_errors_as, RunEndsError, SupersededError)
 
 
 class _BookmarkState(AgentState[Any]):
@@ -335,16 +338,6 @@ async def rollback_to(fence: Fence, checkpoint: StateSnapshot) -> RollbackReport
 def rollback_to_blocking(fence: Fence, checkpoint: StateSnapshot) -> RollbackReport:
     """Blocking version of `rollback_to`."""
     return restoring.rollback_to_blocking(fence, build_history(checkpoint.values, checkpoint.config))
-
-
-@contextmanager
-def _bubble_up_fatal_errors() -> Iterator[None]:
-    try:
-        yield
-    except FenceAwayError as error:
-        raise RunEndsError(str(error)) from error
-    except exclusive_runs.SupersededError as error:
-        raise SupersededError(str(error)) from error
 
 
 def _index_tools(request: ModelRequest[Any]) -> dict[str, Any]:

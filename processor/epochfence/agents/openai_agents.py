@@ -35,8 +35,7 @@ import copy
 import hashlib
 import json
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
@@ -59,6 +58,7 @@ from epochfence.agents.history.openai_agents_restorer import RequestRestorer
 from epochfence.agents.history.provider_messages import parse_arguments
 from epochfence.agents.history.turns import Turn, TurnIds, create_exclusive_run
 from epochfence.agents.restoring import History, Restore
+from epochfence.agents.scope.accessors import raise_fatal_errors_as
 from epochfence.agents.scope.call_sites import ModelCall
 from epochfence.agents.tool_copies import find_invoker
 from epochfence.agents.tool_options import FencedTool, find_fenced_tool
@@ -111,14 +111,7 @@ class SupersededError(exclusive_runs.SupersededError, _PropagatingError):
     """A newer run or a rollback replaced this exclusive run. Propagates through sub-agents like RunEndsError."""
 
 
-@contextmanager
-def _propagate_fatal_errors() -> Iterator[None]:
-    try:
-        yield
-    except FenceAwayError as error:
-        raise RunEndsError(str(error)) from error
-    except exclusive_runs.SupersededError as error:
-        raise SupersededError(str(error)) from error
+_propagate_fatal_errors = partial(raise_fatal_errors_as, RunEndsError, SupersededError)
 
 
 # ---- tools ----------------------------------------------------------------------------------------------------------

@@ -108,6 +108,7 @@ class PublisherCluster:
             monkeypatch.setattr(module, "close_admin", Admin.close)
         monkeypatch.setattr(status, "create_reconnecting_admin", partial(Admin, self))
         monkeypatch.setattr(status, "now_s", clock.monotonic)
+        monkeypatch.setattr("epochfence.engine.process.health.now_s", clock.monotonic)
         monkeypatch.setattr(admin_requests, "_missing_topics", {})
         monkeypatch.setattr(reader, "ReconnectingConsumer", partial(_Consumer, self))
         monkeypatch.setattr(gapless_writer, "Producer", partial(_Producer, self))

@@ -22,6 +22,7 @@ from tests.support.waiting import until
 def clock(monkeypatch):
     clock = SimpleNamespace(now_s=0)
     monkeypatch.setattr(module, "now_s", lambda: clock.now_s)
+    monkeypatch.setattr("epochfence.engine.process.health.now_s", lambda: clock.now_s)
     return clock
 
 

@@ -1,7 +1,8 @@
 """Give the running code access to the tool call and conversation that enclose it."""
 
 import inspect
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
 from functools import wraps
 from typing import Any, TypeVar, cast
 
@@ -67,6 +68,17 @@ def record_fatal_error(error: FenceAwayError | SupersededError) -> None:
     scope = get_current_scope()
     for model_call in () if scope is None else scope.model_tool_calls:
         model_call.fatal_error = model_call.fatal_error or error
+
+
+@contextmanager
+def raise_fatal_errors_as(away: type[FenceAwayError], superseded: type[SupersededError]) -> Iterator[None]:
+    """Convert the errors that must end a run to an adapter's subclasses, which its framework does not swallow."""
+    try:
+        yield
+    except FenceAwayError as error:
+        raise away(str(error)) from error
+    except SupersededError as error:
+        raise superseded(str(error)) from error
 
 
 def carry(function: Function) -> Function:

@@ -40,12 +40,32 @@ class _AbortStreak(NamedTuple):
     last_reason: str
 
 
-class WorkerHealth:
+class LoopHeartbeat:
+    """Records when a loop last made progress, so that another thread can tell whether it is stuck."""
+
+    def __init__(self) -> None:
+        self._heartbeat_at_s = now_s()
+
+    def with_heartbeat(self, should_stop: Callable[[], bool]) -> Callable[[], bool]:
+        """Wrap `should_stop`, which the loop calls frequently, so that each call records a heartbeat."""
+
+        def wrapper() -> bool:
+            self._heartbeat_at_s = now_s()  # a single float needs no lock
+            return should_stop()
+
+        return wrapper
+
+    @property
+    def heartbeat_age_s(self) -> float:
+        return now_s() - self._heartbeat_at_s
+
+
+class WorkerHealth(LoopHeartbeat):
     def __init__(self, slot: str, settings: Settings) -> None:
+        super().__init__()
         self._slot = slot
         self._stuck_after_s = _STUCK_MARGIN_S + 3 * settings.transaction_timeout_ms / 1000
         self._lock = threading.Lock()
-        self._heartbeat_at_s = now_s()
         self._waiting_for: str | None = "it joins the group"
         self._partitions: list[int] = []
         self._restored: set[int] = set()
@@ -57,15 +77,6 @@ class WorkerHealth:
         self._abort_streak: _AbortStreak | None = None
         self._throttled_at_s: dict[str, float] = {}
         """When a broker last throttled the `producer` or the `consumer`."""
-
-    def with_heartbeat(self, should_stop: Callable[[], bool]) -> Callable[[], bool]:
-        """Wrap `should_stop` to record a heartbeat. Both the main loop and restores call it frequently."""
-
-        def wrapper() -> bool:
-            self._heartbeat_at_s = now_s()  # a single float needs no lock
-            return should_stop()
-
-        return wrapper
 
     def on_assigned(self, partitions: list[int]) -> None:
         with self._lock:
@@ -114,10 +125,6 @@ class WorkerHealth:
     def _get_abort_streak(self) -> _AbortStreak | None:
         streak = self._abort_streak
         return None if streak is None or now_s() - streak.last_s > _ABORT_EXPIRY_S else streak
-
-    @property
-    def heartbeat_age_s(self) -> float:
-        return now_s() - self._heartbeat_at_s
 
     @property
     def throttled_clients(self) -> list[str]:

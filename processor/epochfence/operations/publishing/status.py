@@ -5,7 +5,7 @@ A decision counts as lag until its published record is acknowledged. A separate 
 """
 
 import threading
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from time import monotonic as now_s
 
@@ -15,7 +15,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 
-from epochfence.engine.process.health import HealthStatus
+from epochfence.engine.process.health import HealthStatus, LoopHeartbeat
 from epochfence.engine.process.metrics import STABLE_OFFSET_TTL_S
 from epochfence.engine.process.status_server import (
     OFFSET_POLL_INTERVAL_S,
@@ -37,10 +37,11 @@ DEFAULT_ADDRESS = "127.0.0.1:9463"  # just below the processor's port, because i
 _STUCK_AFTER_S = 300.0
 
 
-class PublisherStatus(Collector):
+class PublisherStatus(LoopHeartbeat, Collector):
     """The progress of one published topic, readable from any thread. All offsets refer to `decisions`."""
 
     def __init__(self, topic: str = OUTCOMES, metric_prefix: str = "epochfence_publisher") -> None:
+        super().__init__()
         self.topic = topic
         self._metric_prefix = metric_prefix
         self.written = 0
@@ -49,7 +50,6 @@ class PublisherStatus(Collector):
         self.topic_partitions: list[tuple[str, int]] = []
         self._lock = threading.Lock()
         self._not_ready_reason: str | None = "it has not caught up with the log yet"
-        self._heartbeat_at_s = now_s()
         self._published_offsets: dict[int, int] = {}
         self._end_offsets: Mapping[int, int] = {}
         self._polled_at_s = now_s()
@@ -57,15 +57,6 @@ class PublisherStatus(Collector):
         """The end offsets of an earlier poll. Under steady traffic, the latest ones are never reached."""
         self._target_polled_at_s = now_s()
         self._published_until_s = now_s()  # all decisions from before this moment are published
-
-    def with_heartbeat(self, should_stop: Callable[[], bool]) -> Callable[[], bool]:
-        """Wrap `should_stop`, which every publisher loop polls, so that each call also records a heartbeat."""
-
-        def wrapper() -> bool:
-            self._heartbeat_at_s = now_s()
-            return should_stop()
-
-        return wrapper
 
     def record_start(self, topic: str, positions: Mapping[int, int]) -> None:
         """Record the starting offsets. Existing ones win, because a retry may resume past unpublished outcomes."""
@@ -115,7 +106,7 @@ class PublisherStatus(Collector):
 
     def live(self) -> HealthStatus:
         """Report whether the loop is running. A cluster outage passes, since a restart would not help."""
-        if now_s() - self._heartbeat_at_s > _STUCK_AFTER_S:
+        if self.heartbeat_age_s > _STUCK_AFTER_S:
             return HealthStatus(False, {"live": False, "why": f"its loop has stopped for {_STUCK_AFTER_S:.0f} s"})
         return HealthStatus(True, {"live": True})
 
