@@ -32,7 +32,7 @@ PUBLIC_API = {
     "epochfence.audit": """
         Archive Change Decided Finding FindingKind LastWriterWins Moment Move Position Proof Report Said TimeRange
         Timeline WhatIf last_writer_wins make_report open_cluster open_export parse_move parse_position parse_time_ms
-        prove read_decisions read_inputs read_timeline timeline_page what_if write_pages
+        prove read_decisions read_inputs read_timeline timeline_page what_if write_pages LogSource
     """,
     "epochfence.broker": """
         DockerBroker LocalBroker ProvidedCluster RunningBroker default_directory find_cluster find_log pinned_image
@@ -40,7 +40,8 @@ PUBLIC_API = {
     """,
     "epochfence.calls": """
         TAKEN_BACK BusyError Calls Effect Ended Identity Key NotUndone OuterCallEndedError PersonNeeded Request
-        RunningCall TakenBack Tool Undone UnknownConversationError
+        RunningCall TakenBack Tool Undone UnknownConversationError CallResult CallRuntime ExecutionContext
+        RollbackReport
     """,
     "epochfence.clients": """
         CallConflictError CallOutcome CallRefusedError Cancelled Committed Compensated Compensating CompensationRun
@@ -72,7 +73,7 @@ PUBLIC_API = {
         Action Cause CommittedBy EventType Orphans Outcome Policy Reason Status Verdict
     """,
     "epochfence.settings": "Settings load_settings",
-    "epochfence.stories": "State Story state_after state_of_record",
+    "epochfence.stories": "CallSummary State Story state_after state_of_record",
     "epochfence.testing": """
         Checked MemoryCluster MemoryConnection MemoryFence NothingWillComeError ProbeCheck ProbeFinding ProbeReport
         RealCluster Trace UndoKeepsFailingError VirtualClockWarning VirtualTimeLoop probe probe_blocking run unfenced

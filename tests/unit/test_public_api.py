@@ -59,3 +59,19 @@ def test_the_package_offers_fence_fenced_and_connect():
 def test_a_wrong_name_is_an_attribute_error(package, name):
     with pytest.raises(AttributeError, match=re.escape(f"module {package!r} has no attribute {name!r}")):
         getattr(import_module(package), name)
+
+
+@pytest.mark.parametrize(
+    ("module", "name", "earlier"),
+    [
+        ("epochfence.audit", "LogSource", "Archive"),
+        ("epochfence.calls", "CallResult", "Ended"),
+        ("epochfence.calls", "CallRuntime", "Calls"),
+        ("epochfence.calls", "ExecutionContext", "RunningCall"),
+        ("epochfence.calls", "RollbackReport", "TakenBack"),
+        ("epochfence.stories", "CallSummary", "Story"),
+    ],
+)
+def test_a_class_is_public_under_the_name_that_signatures_use(module, name, earlier):
+    assert name in PUBLIC_API[module].split()
+    assert getattr(import_module(module), name) is getattr(import_module(module), earlier)

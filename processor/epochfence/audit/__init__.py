@@ -22,7 +22,7 @@ Example:
     assert [moment.decision.verdict for moment in read_timeline(archive, "order-7").moments] == ["OPEN", "COMMIT"]
 """
 
-from epochfence.audit.archive import Archive, Decided, Said, read_decisions, read_inputs
+from epochfence.audit.archive import Archive, Decided, LogSource, Said, read_decisions, read_inputs
 from epochfence.audit.export_reading import open_cluster, open_export
 from epochfence.audit.last_writer import LastWriterWins, last_writer_wins
 from epochfence.audit.render.report import write_pages
@@ -42,6 +42,7 @@ __all__ = [
     "Finding",
     "FindingKind",
     "LastWriterWins",
+    "LogSource",
     "Moment",
     "Move",
     "Position",

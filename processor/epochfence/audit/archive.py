@@ -61,7 +61,8 @@ class Archive(Protocol):
         """Return a reader for the committed records of one partition."""
 
 
-LogSource = Archive  # `Archive` is the released name and must stay. Internal code uses `LogSource`.
+LogSource = Archive
+"""The same class as `Archive`. Both names are public, and new code uses this one."""
 
 
 def default_extents(layout: TopicLayout) -> Mapping[int, Extent]:

@@ -314,7 +314,7 @@ class Report:
 
     @property
     def may_stand(self) -> list[WaitingCall]:
-        """The calls whose side effect may still stand, without duplicates. Each list has the longest wait first."""
+        """The calls whose side effect may still exist, without duplicates. Each list has the longest wait first."""
         lists = (self.unsettled, self.escalated, self.reported, self.flagged)
         return list({waiting.call: waiting for calls in lists for waiting in calls}.values())
 

@@ -93,7 +93,7 @@ class Moment:
 
     @property
     def said(self) -> str:
-        """What the speaker said, such as `RESULT SUCCESS`."""
+        """The event's type and what it reported, such as `RESULT SUCCESS`."""
         decision = self.decision
         if decision.event is EventType.NONE:
             return "undecodable bytes"

@@ -3,7 +3,7 @@
 `epochfence.agents` and the MCP proxy build on this package. For direct use, see the example in `Calls` and
 docs/clients/planner.md. Start reading at `Call.execute` in `lifecycle.py`.
 
-- A `Request` asks for a call, and `Ended` is its result. Requests with the same `Identity` share one call.
+- A `Request` asks for a call, and gets a `CallResult`. Requests with the same `Identity` share one call.
 - A call has one or more *runs*, each with its own call_id. A new run starts only if earlier runs left no effect.
 - A call is *in doubt* if it has no result but may have an effect. It is then aborted and undone, unless it uses
   *forward recovery* (`in_doubt="finish"`), which completes it by lookup or retry.
@@ -15,25 +15,30 @@ undo and books in a new run. A third gets the stored result without running the 
 
 from epochfence.calls.identity import Identity, Key
 from epochfence.calls.repetition_rules import TAKEN_BACK
-from epochfence.calls.request import Ended, OuterCallEndedError, Request
+from epochfence.calls.request import CallResult, Ended, OuterCallEndedError, Request
 from epochfence.calls.resources import BusyError
 from epochfence.calls.rollback import NotUndone, TakenBack, Undone, UnknownConversationError
-from epochfence.calls.run_state import RunningCall
-from epochfence.calls.runtime import Calls
+from epochfence.calls.rollback.reports import RollbackReport
+from epochfence.calls.run_state import ExecutionContext, RunningCall
+from epochfence.calls.runtime import CallRuntime, Calls
 from epochfence.calls.tools import Effect, PersonNeeded, Tool
 
 __all__ = [
     "TAKEN_BACK",
     "BusyError",
+    "CallResult",
+    "CallRuntime",
     "Calls",
     "Effect",
     "Ended",
+    "ExecutionContext",
     "Identity",
     "Key",
     "NotUndone",
     "OuterCallEndedError",
     "PersonNeeded",
     "Request",
+    "RollbackReport",
     "RunningCall",
     "TakenBack",
     "Tool",

@@ -96,7 +96,8 @@ class Ended(NamedTuple):
     run: ToolExecution | None  # None unless this request started the call, or took over its single attempt
 
 
-CallResult = Ended  # `Ended` is the released name and must stay. Internal code uses `CallResult`.
+CallResult = Ended
+"""The same class as `Ended`. Both names are public, and new code uses this one."""
 
 
 @dataclass(slots=True)

@@ -382,7 +382,8 @@ class Calls:
         await record_reported(self.log, self._services.agent, conversation, told)
 
 
-CallRuntime = Calls  # `Calls` is the released name and must stay. Internal code uses `CallRuntime`.
+CallRuntime = Calls
+"""The same class as `Calls`. Both names are public, and new code uses this one."""
 
 
 async def _noop_undo(effect: Effect) -> None:

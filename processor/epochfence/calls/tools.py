@@ -140,7 +140,7 @@ class Tool:
 
     @cached_property
     def finishes(self) -> bool:
-        """Whether a call in doubt is finished instead of undone."""
+        """Whether the tool uses forward recovery: a call in doubt is completed by lookup or retry, not undone."""
         return self.in_doubt == "finish"
 
     @cached_property

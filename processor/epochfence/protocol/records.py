@@ -185,7 +185,7 @@ class CallRecord:
 
     @property
     def may_stand(self) -> bool:
-        """Whether an unwanted effect may still stand, for any reason. An operator can then request another undo."""
+        """Whether an unwanted effect may still exist, for any reason. An operator can then request another undo."""
         return self.status is Status.ESCALATED or self.unsettled or self.has_reported_effect
 
     @property

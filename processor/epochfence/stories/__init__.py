@@ -11,6 +11,6 @@ A `Story.sentence` may read: "book timed out after 5 s and succeeded 2 s later. 
 """
 
 from epochfence.stories.states import State, state_after, state_of_record
-from epochfence.stories.story import Story
+from epochfence.stories.story import CallSummary, Story
 
-__all__ = ["State", "Story", "state_after", "state_of_record"]
+__all__ = ["CallSummary", "State", "Story", "state_after", "state_of_record"]

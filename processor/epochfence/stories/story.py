@@ -103,6 +103,7 @@ class Story(CallView):
 
 
 CallSummary = Story
+"""The same class as `Story`. Both names are public, and new code uses this one."""
 
 
 def get_backend_uuid(view: CallView) -> str | None:

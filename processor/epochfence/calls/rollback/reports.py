@@ -85,7 +85,8 @@ class TakenBack:
         return "\n".join(lines)
 
 
-RollbackReport = TakenBack  # `TakenBack` is the released name and must stay. Internal code uses `RollbackReport`.
+RollbackReport = TakenBack
+"""The same class as `TakenBack`. Both names are public, and new code uses this one."""
 
 
 def format_complete_since(complete_since: datetime) -> str:
