@@ -3,12 +3,14 @@
 A callback gets one argument, an `Undo` that describes the call. `def cancel(seat: int)` would take that for a seat,
 find none and return normally, so the booking would wrongly count as undone. For the tool `book(seat)`:
 
-    def cancel(seat: int)      rejected; only a warning if its bytecode suggests that it works anyway
-    def cancel(order: Order)   the same, but accepted if it reads an Undo field, such as `order.uuid`
-    def cancel(job: Job)       a warning if it only passes `job` on, and the tool neither takes nor returns a Job
-    def cancel(undo: dict)     a warning, unless it reads an Undo field
-    def cancel(seat)           a warning, unless it reads an Undo field or ignores `seat`
-    def cancel(booking)        accepted
+    def cancel(number: int)   refused: it is declared to take a plain value, or the tool's own argument
+    def cancel(job: Job)      a warning: the annotation may only be inexact
+    def cancel(seat)          a warning: the tool has a parameter of that name
+    def cancel(seat: Undo)    accepted
+    def cancel(booking)       accepted
+
+The signature alone decides whether there is a message, and what it says. Bytecode is read only to spare a callback
+from refusal: one that ignores its parameter, or uses it as an Undo, worked in earlier releases and gets the warning.
 """
 
 import dis
@@ -48,22 +50,14 @@ def check_callback(tool: FencedTool, option: str, callback: Callable[..., Any] |
     annotation = _resolve_annotation(parameter, function)
     tool_parameters = [param.name for param in tool.signature.parameters.values() if param.kind not in _VARIADIC]
     is_named_like_argument = name in tool_parameters and Undo not in (annotation, *typing.get_args(annotation))
-    if _rules_out_undo(annotation):
-        # If the tool takes an `order` too, `order.uuid` may mean the order's own uuid. That doubt does not apply to
-        # a decorator's wrapper that has no variable `order`.
-        may_read_tool_argument = is_named_like_argument and name in function.__code__.co_varnames
-        if _reads_undo_field(function) and not may_read_tool_argument:
-            return
-        is_named_like_undo = name in _UNDO_PARAMETER_NAMES and not is_named_like_argument
-        may_forward_undo = not is_named_like_argument and _may_forward_undo(tool, function, parameter, annotation)
-        may_work = is_named_like_undo or may_forward_undo or _may_accept_undo(callback, function, name)
-    elif is_named_like_argument and not _reads_undo_field(function) and _may_use_parameter(function, name):
-        may_work = True
-    else:
+    has_other_type = _rules_out_undo(annotation)
+    if not is_named_like_argument and not has_other_type:
         return
     problem = f"the function in {option}= gets an Undo, but its parameter {name} seems to expect another value"
     fix = _format_fix(option, callback, name, tool_parameters)
-    if not may_work:
+    is_tool_argument = is_named_like_argument and parameter.annotation == tool.signature.parameters[name].annotation
+    is_plain_value = not _is_record(annotation) and name not in _UNDO_PARAMETER_NAMES
+    if has_other_type and (is_tool_argument or is_plain_value) and not _may_accept_undo(callback, function, name):
         raise UsageError(f"{tool.name}: {problem} ({inspect.formatannotation(annotation)}): {fix}")
     tool.warn_once(problem, what_to_do=fix)
 
@@ -81,15 +75,15 @@ def warn_if_undo_returned_function(tool: FencedTool, result: object) -> None:
 
 def _format_fix(option: str, callback: object, name: str, tool_parameters: list[str]) -> str:
     callee = getattr(callback, "__name__", "")
+    is_lambda = callee == "<lambda>"
     callee = callee if callee.isidentifier() else "function"
     value = "undo.uuid"
     hint = ", or pass it a part of undo.args"
     if name in tool_parameters:
         value = f'undo.args["{name}"]'
         hint = f", and match by undo.uuid too if another call can have the same {name}"
-    return (
-        f"write {option}=lambda undo: {callee}({value}){hint}. If it does take the Undo, annotate the parameter as Undo"
-    )
+    remedy = "rename the parameter" if is_lambda else "annotate the parameter as Undo"
+    return f"write {option}=lambda undo: {callee}({value}){hint}. If it does take the Undo, {remedy}"
 
 
 def _find_function(callback: Any) -> FunctionType | None:
@@ -128,15 +122,6 @@ def _rules_out_undo(annotation: Any) -> bool:
     return not issubclass(Undo, origin) and not issubclass(origin, Undo)
 
 
-def _may_forward_undo(tool: FencedTool, function: FunctionType, parameter: inspect.Parameter, annotation: Any) -> bool:
-    """Whether the callback only passes on a record whose type the tool does not use. Its annotation may be inexact."""
-    tool_annotations = [each.annotation for each in tool.signature.parameters.values()]
-    if parameter.annotation in (*tool_annotations, tool.signature.return_annotation) or not _is_record(annotation):
-        return False
-    code = function.__code__
-    return not any(name == parameter.name and field in code.co_names for name, field in _iter_variable_reads(code))
-
-
 def _is_record(annotation: Any) -> bool:
     origin = typing.get_origin(annotation) or annotation
     if origin in (typing.Union, UnionType):
@@ -164,7 +149,7 @@ def _may_accept_undo(callback: object, function: FunctionType, name: str) -> boo
 
 def _may_use_parameter(function: FunctionType, name: str) -> bool:
     read_variables = (variable for variable, _ in _iter_variable_reads(function.__code__))
-    return hasattr(function, "__wrapped__") or name in read_variables
+    return name in read_variables
 
 
 def _reads_undo_field(function: FunctionType) -> bool:

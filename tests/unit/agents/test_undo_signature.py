@@ -82,10 +82,7 @@ def test_the_lookup_of_a_frameworks_tool_is_checked_before_it_is_wrapped():
     "function",
     [
         *map(annotated_as, (Undo, "Undo", Undo | int, Any, object, HasArguments, TypeVar("T"), "NotImported")),
-        lambda seat: release(seat.args["seat"]),
-        lambda seat: None,
-        wraps(release)(lambda undo: release(**undo.args)),
-        Theatre().read,
+        lambda undo: release(undo.args["seat"]),
         Mock(),
         [].append,
     ],
@@ -95,15 +92,15 @@ def test_a_function_that_takes_an_undo_passes_in_silence(function, caplog):
     assert not caplog.text
 
 
-def test_a_record_that_the_tool_returns_or_whose_own_field_is_read_is_refused():
-    def rent() -> Theatre: ...
+def test_a_record_is_refused_only_if_it_is_the_tools_own_parameter(caplog):
+    def rent(value: Theatre): ...
 
-    def leave(place: Theatre):
-        seats.discard(place.number)
+    def build(value: int) -> Theatre: ...
 
-    for undo, tool in ((annotated_as(Theatre), rent), (leave, book)):
-        with pytest.raises(UsageError, match="gets an Undo"):
-            fenced(undo=undo)(tool)
+    with pytest.raises(UsageError, match="gets an Undo"):
+        fenced(undo=annotated_as(Theatre))(rent)
+    fenced(undo=annotated_as(Theatre))(build)
+    assert "gets an Undo" in caplog.text
 
 
 theatre = Theatre()
@@ -121,6 +118,10 @@ def ignore(seat: int):
     "function",
     [
         lambda seat: release(int(seat)),
+        lambda seat: release(seat.args["seat"]),
+        lambda seat: None,
+        wraps(release)(lambda undo: release(**undo.args)),
+        Theatre().read,
         ignore,
         forward_to_client,
         *map(annotated_as, (CompensationRun, Theatre | None, dict[str, Any])),
