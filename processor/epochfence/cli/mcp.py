@@ -389,6 +389,7 @@ def probe(
     if not apply:
         undo = undo_probe.describe_undo()
         typer.echo(f"with --apply, {tool} is called up to 11 times on the server of {file}, and undone by {undo}")
+        typer.echo("Tools that count as reads are called too. `mcp check` shows which do so by their name alone")
         return
     typer.echo("Without the fence")
     try:
@@ -471,7 +472,10 @@ def _print_assessments(
     for assessment in assessments:
         fenced = "yes" if assessment.existing_table is not None or (applied and assessment.tool.has_effect) else ""
         name = printable(assessment.tool.name)
-        printer.print_row([Cell(name, width), Cell(fenced, 6), Cell(printable(assessment.undo_summary))])
+        summary = "only reads, by its name alone" if assessment.is_read_by_name else assessment.undo_summary
+        printer.print_row([Cell(name, width), Cell(fenced, 6), Cell(printable(summary))])
+    if any(assessment.is_read_by_name for assessment in assessments):
+        printer.print_text("A name can mislead. If such a tool writes, give it a [tools.NAME] table.")
     for assessment in assessments:
         for warning in assessment.warnings:
             printer.print_text(f"[tools.{printable(assessment.tool.name)}]: {printable(warning)}")

@@ -115,6 +115,10 @@ class ToolAssessment(NamedTuple):
         return self.existing_table is not None and bool(self.new_keys or self.comment_lines)
 
     @property
+    def is_read_by_name(self) -> bool:
+        return self.tool.is_read_by_name and self.existing_table is None
+
+    @property
     def undo_summary(self) -> str:
         """The report's text on how a call that times out is undone, such as "by delete_issue, from its answer"."""
         if not self.tool.has_effect and self.existing_table is None:
@@ -136,6 +140,7 @@ class ToolAssessment(NamedTuple):
         return {
             "tool": self.tool.name,
             "has_effect": self.tool.has_effect,
+            "read_by_name": self.is_read_by_name,
             "fenced": self.existing_table is not None,
             "undone": self.undo_summary,
             "draft": None if self.guess is None else {**self.guess._asdict(), "active": self.adds_undo},

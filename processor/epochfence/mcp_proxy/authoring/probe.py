@@ -229,6 +229,12 @@ class McpProbe:
         for warning in find_suspect_helper_tools(self._tool, self._tool_config, tools):
             warn(f"{format_header(self._tool)}: {warning}")
         readers = [name for name, tool in tools.items() if tool.is_safe_to_call]
+        guessed = [name for name in readers if tools[name].is_read_by_name and name not in self._ignored_tools]
+        if guessed:
+            warn(
+                f"these tools count as reads by their name alone, and may be called: {', '.join(guessed)}. "
+                "If one writes, check the backend, and leave it out with --ignore NAME"
+            )
         for name in self._ignored_tools:
             if name == self._tool_config.before or any(read.tool == name for read in self._extra_reads):
                 warn(f"--ignore {name} does not apply to the calls of `before` and --read, which are always compared")

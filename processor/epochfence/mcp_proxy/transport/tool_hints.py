@@ -72,6 +72,11 @@ class ListedTool:
         return not probably_reads
 
     @property
+    def is_read_by_name(self) -> bool:
+        """Whether only its name makes it count as a read. That is wrong for a tool such as `list_item_for_sale`."""
+        return self.is_read_only is None and not self.has_effect
+
+    @property
     def is_safe_to_call(self) -> bool:
         """Whether the tool is clearly read-only, so it needs no fence and `mcp probe` may call it freely."""
         if self.is_read_only is not None:
