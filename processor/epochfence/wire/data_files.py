@@ -4,6 +4,7 @@ They are inside the package in a wheel, and at the repository root in a checkout
 stem (`tool_call`), and a legacy version as `earlier/<version>/<stem>`.
 """
 
+import sys
 from functools import cache
 from pathlib import Path
 
@@ -89,6 +90,11 @@ def _find_data_dir(name: str) -> Path:
     packaged = Path(__file__).resolve().parents[1] / name
     if packaged.is_dir():
         return packaged
+    if getattr(sys, "frozen", False):
+        raise FileNotFoundError(
+            f"this program was bundled without epochfence's {name}/: include the package's data files. "
+            "With PyInstaller, install epochfence from a wheel and pass `--collect-all epochfence`"
+        )
     checkout = Path(__file__).resolve().parents[3]
     # Make sure this is the repository, not an unrelated directory above an installed package.
     if (checkout / "processor" / "epochfence").is_dir() and (checkout / name).is_dir():

@@ -20,12 +20,15 @@ from enum import StrEnum
 from functools import cache
 from typing import Any, cast
 
+from epochfence.logger import Logger
 from epochfence.protocol.decisions import Chain, Decision
 from epochfence.protocol.events import MAX_MAX_EPOCHS, MAX_TIMEOUT_MS, MIN_MAX_EPOCHS, Compensation, Event, Result
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.text.formatting import ellipsize
 from epochfence.text.input import NUL_ERROR_MESSAGE, TextError
 from epochfence.wire.schemas import CLASSES, ENUMS, load_schema
+
+log = Logger()
 
 EVENT_TYPES = ("tool_call", "timeout", "result", "compensation")
 _EXTRA_DIGEST_FIELDS = ("first_ok_execution", "continues")
@@ -64,6 +67,14 @@ class _FloatLiteral(float):
         literal.text = text
         return literal
 
+    @property
+    def is_rounded(self) -> bool:
+        """Whether it would be written as another number. 2.50 and 0.1 are not, but 1.000000000000000001 is."""
+        try:
+            return Decimal(self.text) != Decimal(repr(self))
+        except DecimalException:  # a huge exponent
+            return True
+
 
 def parse_event_line(line: bytes, line_index: int, *, now_ms: int | None = None) -> EventLine:
     """Parse one line or raise LineError. The 0-based `line_index` is the default event_id.
@@ -94,7 +105,24 @@ def parse_event_line(line: bytes, line_index: int, *, now_ms: int | None = None)
     event = CLASSES[schema["name"]](*(_parse_field(field, values) for field in schema["fields"]))
     if not is_offline:
         _validate_for_sending(event, omitted_fields=set(field_names) - values.keys())
+    for name in ("arguments", "payload"):
+        if _has_rounded_number(values.get(name)):
+            advice = f"to keep every digit, give {name} as a string that holds the JSON"
+            log.warning(f"a number in {name} is rounded to a 64-bit float", line=line_index + 1, what_to_do=advice)
     return EventLine(cast(Event, event), timestamp_ms, incarnation_omitted)
+
+
+def _has_rounded_number(body: Any) -> bool:
+    pending = [body]
+    while pending:  # JSON may be nested deeper than Python can recurse
+        value = pending.pop()
+        if isinstance(value, dict):
+            pending.extend(value.values())
+        elif isinstance(value, list):
+            pending.extend(value)
+        elif isinstance(value, _FloatLiteral) and value.is_rounded:
+            return True
+    return False
 
 
 def _pop_event_type(values: dict[str, Any]) -> str:

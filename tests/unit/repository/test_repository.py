@@ -42,7 +42,7 @@ ARROWS = {
     "settings": {"errors", "logger", "protocol", "settings_advice", "text"},
     "settings_advice": {"errors", "logger", "protocol", "text"},
     "protocol": {"text"},  # only its conventions
-    "wire": {"protocol", "errors", "system", "text"},
+    "wire": {"protocol", "errors", "logger", "system", "text"},
     "stories": {"protocol", "errors", "text", "wire"},
     "log": CORE,
     "replay": {"log", *CORE},

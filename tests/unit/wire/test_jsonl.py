@@ -447,3 +447,17 @@ def test_a_call_record_is_written_with_digests_in_hex_and_bodies_as_bytes() -> N
     for digest in (written["call_digest"], written["remembered_orphans"][0]["execution_digest"]):
         assert bytes.fromhex(digest).__len__() == 32
     json.dumps(written)
+
+
+@pytest.mark.parametrize(("base", "name"), [(CALL, "arguments"), (RESULT, "payload")])
+@pytest.mark.parametrize(
+    ("number", "is_rounded"),
+    [
+        *((number, True) for number in ("1.000000000000000001", "9007199254740993.0", "1e-400", "1e-" + "9" * 30)),
+        *((number, False) for number in ("0.1", "2.50", "1E30", "-0.0", "9" * 30)),
+    ],
+)
+def test_a_number_that_loses_digits_in_a_body_gets_a_warning(base, name, number, is_rounded, caplog) -> None:
+    parse_event_line(line(base, **{name: {"a": ["NUMBER"]}}).replace(b'"NUMBER"', number.encode()), 0)
+    assert (f"a number in {name} is rounded" in caplog.text) is is_rounded
+    assert number not in caplog.text
