@@ -1,4 +1,4 @@
-"""A running system goes from 0.1.0 or 0.6.0 to this version, slot by slot, while agents call tools."""
+"""A running system goes from 0.1.0, 0.6.0 or 0.7.1 to this version, slot by slot, while agents call tools."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from epochfence.agents import Fence
 from epochfence.settings import load_settings
 from tests.support.processes.verbs import environment, run_verb
 from tests.support.releases import earlier_version, upgrade_replica
-from tests.support.releases.earlier_version import VERSION_0_6_0, environment_of, unpack_commit
+from tests.support.releases.earlier_version import VERSION_0_6_0, VERSION_0_7_1, environment_of, unpack_commit
 from tests.support.releases.rolling_upgrade import SOME_CALLS, agent, restart, rules_of, slot
 from tests.support.servers.cluster import Cluster
 from tests.support.servers.sandbox import Sandbox
@@ -79,10 +79,11 @@ def test_an_upgrade_loses_and_doubles_no_call(cluster: Cluster, prefix: str, ear
 
 
 @pytest.mark.timeout(600)
-def test_a_rolling_upgrade_from_0_6_0_leaves_exactly_the_confirmed_orders(cluster, prefix, tmp_path, monkeypatch):
+@pytest.mark.parametrize("release", [VERSION_0_6_0, VERSION_0_7_1])
+def test_a_rolling_upgrade_leaves_exactly_the_confirmed_orders(release, cluster, prefix, tmp_path, monkeypatch):
     """The steps of docs/guides/upgrade.md. They allow any order, so processors and replicas take turns."""
     monkeypatch.chdir(tmp_path)
-    released = unpack_commit(VERSION_0_6_0, tmp_path / "released")
+    released = unpack_commit(release, tmp_path / "released")
     where = ("--bootstrap-servers", cluster.bootstrap_servers, "--prefix", prefix)
     outcomes = {}
 

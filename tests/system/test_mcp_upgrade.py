@@ -10,7 +10,7 @@ import epochfence
 from epochfence.clients import connect
 from epochfence.settings import load_settings
 from tests.support.mcp_peers.mcp_client import Fence, log_in_file, words
-from tests.support.releases.earlier_version import VERSION_0_2_0, VERSION_0_6_0, unpack_commit
+from tests.support.releases.earlier_version import VERSION_0_2_0, VERSION_0_6_0, VERSION_0_7_1, unpack_commit
 from tests.support.waiting import until
 
 BY_RESULT = 'undo = "cancel_booking"\nundo_arguments = { reference = "$.result.structuredContent.reference" }\n'
@@ -55,7 +55,13 @@ class Installation:
 
 
 # A preloaded interpreter would keep the old package after it has been replaced.
-@pytest.fixture(params=[VERSION_0_2_0, pytest.param(VERSION_0_6_0, marks=pytest.mark.cold_start)])
+@pytest.fixture(
+    params=[
+        VERSION_0_2_0,
+        pytest.param(VERSION_0_6_0, marks=pytest.mark.cold_start),
+        pytest.param(VERSION_0_7_1, marks=pytest.mark.cold_start),
+    ]
+)
 def released(request: pytest.FixtureRequest, tmp_path: Path) -> Installation:
     return Installation(request.param, tmp_path / "released")
 
@@ -93,7 +99,7 @@ def test_keys_have_their_released_call_ids_where_no_account_is_involved(fence: F
     assert ids_of_keys(fence) == RELEASED_IDS
 
 
-@pytest.mark.rotating(one_in=2)
+@pytest.mark.rotating(one_in=3)
 def test_a_key_of_the_released_version_has_no_second_effect(fence: Fence, released: Installation) -> None:
     first = book_with_keys(fence, **released.variables, SHOP_TOKEN="t")
     with fence.client(**released.variables, SHOP_TOKEN="t") as client:
@@ -110,7 +116,7 @@ def test_a_key_of_the_released_version_has_no_second_effect(fence: Fence, releas
     assert fence.held() == ["1", "2", "2"]
 
 
-@pytest.mark.rotating(one_in=2)
+@pytest.mark.rotating(one_in=3)
 def test_the_undos_that_the_released_version_owes_are_paid(fence: Fence, released: Installation) -> None:
     victim = fence.client(**released.variables).__enter__()
     victim.call("book", seat="wanted")

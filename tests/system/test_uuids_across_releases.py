@@ -8,7 +8,13 @@ import pytest
 
 from tests.support.logs.file_log import end_processors
 from tests.support.processes.verbs import environment
-from tests.support.releases.earlier_version import VERSION_0_5_0, VERSION_0_6_0, environment_of, unpack_commit
+from tests.support.releases.earlier_version import (
+    VERSION_0_5_0,
+    VERSION_0_6_0,
+    VERSION_0_7_1,
+    environment_of,
+    unpack_commit,
+)
 
 PROGRAM = """
 import os, signal, sys, threading
@@ -59,8 +65,8 @@ with Fence.start(tools, connection="file:log.epochfence") as fence:
 """
 
 
-@pytest.mark.rotating(one_in=2)
-@pytest.mark.parametrize("release", [VERSION_0_5_0, VERSION_0_6_0])
+@pytest.mark.rotating(one_in=3)
+@pytest.mark.parametrize("release", [VERSION_0_5_0, VERSION_0_6_0, VERSION_0_7_1])
 @pytest.mark.parametrize("is_old_first", [True, False])
 def test_open_and_committed_calls_are_retried_looked_up_and_undone(tmp_path, is_old_first, release):
     def run(variables, *arguments):
