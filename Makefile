@@ -139,7 +139,7 @@ test-release: lint compiled google-adk toolkits ## Run all suites with every see
 	@EPOCHFENCE_TEST_ROTATION=all $(BIN)/python -m tests.support.runner.suites --types $(SUITES)
 
 compatibility: setup ## Compare imperfect tools under faults on this tree and on the releases: a minute or two (ROWS='one_write/*': print these)
-	@set -f; $(BIN)/python -m $(if $(ROWS),tests.support.releases.table $(ROWS),pytest -q tests/unit/repository/test_compatibility_rules.py tests/system/test_compatibility_table.py)
+	@set -f; $(BIN)/python -m $(if $(ROWS),tests.releases.table $(ROWS),pytest -q tests/unit/repository/test_compatibility_rules.py tests/system/test_compatibility_table.py)
 
 bench: compiled ## Measure throughput, latency and scale, and write docs/reference/performance.md: an hour (SECTIONS='file mcp': only these)
 	@PYTHONPATH=$(COMPILED) $(BIN)/python -m bench --write $(SECTIONS)
@@ -185,19 +185,19 @@ coverage: setup ## List the branches of protocol/ that no quick test reaches: a 
 mutation: setup ## Mutation-test protocol/: ten minutes or more
 	@$(BIN)/python -m tests.support.runner.mutation
 
-chaos: compiled ## Run the chaos tests on real brokers, and write the table in tests/support/chaos/README.md: three hours (FAULTS='leader cut' or FAULTS=--stale: only these)
-	@EPOCHFENCE_TEST_PACKAGE=$(abspath $(COMPILED)) $(BIN)/python -m tests.support.chaos --write $(FAULTS)
+chaos: compiled ## Run the chaos tests on real brokers, and write the table in tests/chaos/README.md: three hours (FAULTS='leader cut' or FAULTS=--stale: only these)
+	@EPOCHFENCE_TEST_PACKAGE=$(abspath $(COMPILED)) $(BIN)/python -m tests.chaos --write $(FAULTS)
 	@$(if $(FAULTS),,$(MAKE) --no-print-directory chaos-conversations)
 
 chaos-conversations: setup ## Run 7,000 agent conversations under faults, and compare the backend with what the models read: an hour
-	@$(BIN)/python -m tests.support.chaos.conversations --write
-	@$(BIN)/python -m tests.support.chaos.conversations.stall
+	@$(BIN)/python -m tests.chaos.conversations --write
+	@$(BIN)/python -m tests.chaos.conversations.stall
 
 chaos-mutants: setup ## Check that the oracle of `make chaos` catches injected bugs: a few minutes
-	@$(BIN)/python -m tests.support.chaos.mutants --write
+	@$(BIN)/python -m tests.chaos.mutants --write
 
 chaos-backlog: compiled ## Drain a large backlog and measure memory (EVENTS=10000000)
-	@EPOCHFENCE_TEST_PACKAGE=$(abspath $(COMPILED)) $(BIN)/python -m tests.support.chaos.backlog --write --events $(or $(EVENTS),10000000)
+	@EPOCHFENCE_TEST_PACKAGE=$(abspath $(COMPILED)) $(BIN)/python -m tests.chaos.backlog --write --events $(or $(EVENTS),10000000)
 
 soak: setup ## Check that an agent's memory levels off over a million calls with faults: an hour (CALLS=1000000, KAFKA=HOST:PORT)
 	@$(BIN)/python -m tests.support.soak $(if $(CALLS),--calls $(CALLS)) $(if $(KAFKA),--kafka $(KAFKA))

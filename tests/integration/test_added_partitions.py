@@ -11,10 +11,10 @@ from epochfence.clients.confluent import Partitioner
 from epochfence.log.kafka.topic_setup import check_topics
 from epochfence.log.topics import CALL_TOPICS, load_topic_specs
 from epochfence.settings import load_settings
+from tests.releases.earlier_version import EarlierProcessor, unpack_commit
 from tests.support.logs.written_log import where
 from tests.support.markdown import section
 from tests.support.processes.verbs import ROOT, run_verb, start_verb
-from tests.support.releases.earlier_version import EarlierProcessor, unpack_commit
 from tests.support.servers.sandbox import Sandbox
 from tests.support.servers.topic_changes import create_topic
 from tests.support.waiting import until

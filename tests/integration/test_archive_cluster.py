@@ -25,12 +25,12 @@ from epochfence.protocol.admission import Parameters
 from epochfence.settings import load_settings
 from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import NoLookup, OutputDecoder
+from tests.releases.earlier_version import VERSION_0_7_1, environment_of, unpack_commit
 from tests.support.logs.archive_checks import assert_verified_without_bodies
 from tests.support.logs.file_clock import DAY_MS, FastLog, records_of
 from tests.support.logs.file_log import PATIENCE_S
 from tests.support.logs.personal_data import SECRET, give_up, personal_calls
 from tests.support.processes.verbs import run_verb
-from tests.support.releases.earlier_version import VERSION_0_7_1, environment_of, unpack_commit
 from tests.support.servers.sandbox import Sandbox
 
 RETENTION_MS = 10 * DAY_MS

@@ -4,11 +4,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.chaos.brokers import Brokers
-from tests.support.chaos.catalogue import SCENARIOS
-from tests.support.chaos.harness import inject_fault, proxied_cluster
-from tests.support.chaos.proxy import Proxy
-from tests.support.chaos.stage import Outcome
+from tests.chaos.brokers import Brokers
+from tests.chaos.catalogue import SCENARIOS
+from tests.chaos.harness import inject_fault, proxied_cluster
+from tests.chaos.proxy import Proxy
+from tests.chaos.stage import Outcome
 
 pytestmark = pytest.mark.rotating(one_in=4, files="own servers")
 

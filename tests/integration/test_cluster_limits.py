@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from tests.support.chaos.company_faults import aborts, calls
+from tests.chaos.company_faults import aborts, calls
 from tests.support.logs import builders
 from tests.support.processes.status import ANY_PORT, ports, samples
 from tests.support.processes.verbs import run_verb

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.support.chaos.conversations.director import Plan, act
+from tests.chaos.conversations.director import Plan, act
 from tests.support.servers.fenced import Fenced
 
 

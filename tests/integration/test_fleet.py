@@ -15,8 +15,8 @@ from epochfence.clients import Compensator, MemoryJournal, Planner, ToolGateway,
 from epochfence.clients.connections import kafka, kafka_feed
 from epochfence.settings import load_settings
 from epochfence.system import time_slices
-from tests.support.releases.earlier_version import environment_of, unpack_commit
-from tests.support.releases.replicas import Fleet, check_a_key_is_held, check_a_step_is_shared
+from tests.releases.earlier_version import environment_of, unpack_commit
+from tests.releases.replicas import Fleet, check_a_key_is_held, check_a_step_is_shared
 from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import until
 

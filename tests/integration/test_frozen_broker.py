@@ -2,9 +2,9 @@
 
 import pytest
 
-from tests.support.chaos.brokers import NODES
-from tests.support.chaos.catalogue import SCENARIOS
-from tests.support.chaos.harness import inject_fault, proxied_cluster
+from tests.chaos.brokers import NODES
+from tests.chaos.catalogue import SCENARIOS
+from tests.chaos.harness import inject_fault, proxied_cluster
 
 pytestmark = pytest.mark.rotating(one_in=4, files="own servers")
 

@@ -5,8 +5,8 @@ import sys
 
 import pytest
 
-from tests.support.chaos.harness import proxied_cluster
-from tests.support.chaos.proxy import FIND_COORDINATOR, OFFSET_FETCH, Fault, Trap
+from tests.chaos.harness import proxied_cluster
+from tests.chaos.proxy import FIND_COORDINATOR, OFFSET_FETCH, Fault, Trap
 from tests.support.processes.verbs import run_verb
 
 pytestmark = pytest.mark.integration

@@ -16,8 +16,8 @@ from epochfence.clients import MemoryJournal, blocking
 from epochfence.errors import UsageError
 from epochfence.log.kafka.broker_requirements import VERIFICATION_SETTING, fetch_broker_settings
 from epochfence.settings import load_settings
-from tests.support.chaos.brokers import Brokers
-from tests.support.chaos.proxy import Proxy
+from tests.chaos.brokers import Brokers
+from tests.chaos.proxy import Proxy
 from tests.support.processes.java_program import BUILT, FOLDER
 from tests.support.processes.processor_process import RunningProcessor
 from tests.support.processes.verbs import ROOT, run_verb

@@ -12,9 +12,9 @@ from epochfence.log.kafka import propagation, topic_setup
 from epochfence.log.kafka.acls_by_role import TOPIC, Acl
 from epochfence.log.topics import load_topic_specs
 from epochfence.operations.acls import apply_grants, build_grants, parse_principals
+from tests.chaos.brokers import Brokers
+from tests.chaos.proxy import FETCH, Fault, Proxy, Trap
 from tests.integration.test_topics import Topics
-from tests.support.chaos.brokers import Brokers
-from tests.support.chaos.proxy import FETCH, Fault, Proxy, Trap
 from tests.support.processes.verbs import run_verb
 from tests.support.servers.cluster import Cluster
 from tests.support.servers.topic_changes import set_topic, settings_at

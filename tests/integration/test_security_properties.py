@@ -16,7 +16,7 @@ from epochfence.errors import UsageError
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.open_transactions import CannotAskError, TransactionInspector
 from epochfence.settings import load_settings
-from tests.support.chaos.brokers import Brokers
+from tests.chaos.brokers import Brokers
 from tests.support.processes.java_program import BUILT
 from tests.support.servers.cluster import skip_or_fail
 

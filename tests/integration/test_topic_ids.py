@@ -9,11 +9,11 @@ from confluent_kafka import Producer
 from epochfence.clients import Committed, blocking
 from epochfence.errors import LogError, UsageError
 from epochfence.settings import load_settings
-from tests.support.chaos import proxy as proxy_module
-from tests.support.chaos.brokers import Brokers
+from tests.chaos import proxy as proxy_module
+from tests.chaos.brokers import Brokers
+from tests.releases.earlier_version import EarlierProcessor, environment_of, unpack_commit
 from tests.support.processes.java_program import BUILT
 from tests.support.processes.verbs import command_line, run_verb
-from tests.support.releases.earlier_version import EarlierProcessor, environment_of, unpack_commit
 from tests.support.servers.cluster import Cluster, skip_or_fail
 from tests.support.servers.sandbox import Sandbox
 

@@ -13,10 +13,10 @@ import pytest
 
 from epochfence.agents import Fence
 from epochfence.settings import load_settings
+from tests.releases import earlier_version, upgrade_replica
+from tests.releases.earlier_version import VERSION_0_6_0, VERSION_0_7_1, environment_of, unpack_commit
+from tests.releases.rolling_upgrade import SOME_CALLS, agent, restart, rules_of, slot
 from tests.support.processes.verbs import environment, run_verb
-from tests.support.releases import earlier_version, upgrade_replica
-from tests.support.releases.earlier_version import VERSION_0_6_0, VERSION_0_7_1, environment_of, unpack_commit
-from tests.support.releases.rolling_upgrade import SOME_CALLS, agent, restart, rules_of, slot
 from tests.support.servers.cluster import Cluster
 from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import until

@@ -11,10 +11,10 @@ import pytest
 from epochfence.clients import blocking, connect
 from epochfence.clients.ledgers import Ledgers, LedgersUnavailableError
 from epochfence.settings import load_settings
+from tests.releases.earlier_version import VERSION_0_2_0, environment_of, unpack_commit
+from tests.releases.rolling_upgrade import SOME_CALLS, agent, restart, rules_of, slot
 from tests.support.logs.file_log import address, end_processors, proof_of
 from tests.support.processes.verbs import run_verb
-from tests.support.releases.earlier_version import VERSION_0_2_0, environment_of, unpack_commit
-from tests.support.releases.rolling_upgrade import SOME_CALLS, agent, restart, rules_of, slot
 from tests.support.servers.sandbox import Sandbox
 
 NAMES = [f"ledger-{number}" for number in range(8)]

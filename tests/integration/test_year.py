@@ -19,8 +19,8 @@ from epochfence.operations.importing.to_cluster import ClusterImport
 from epochfence.operations.importing.to_file import import_to_file
 from epochfence.protocol.vocabulary import Reason, Verdict
 from epochfence.settings import load_settings
+from tests.releases.earlier_version import VERSION_0_2_0, environment_of, unpack_commit
 from tests.support.logs.file_clock import DAY_MS, FastLog
-from tests.support.releases.earlier_version import VERSION_0_2_0, environment_of, unpack_commit
 from tests.support.servers.sandbox import Sandbox
 
 pytestmark = pytest.mark.rotating(one_in=4, files="other versions and languages")

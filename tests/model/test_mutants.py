@@ -17,7 +17,7 @@ from epochfence.simulation.explorer import Explorer
 from epochfence.simulation.simulate import simulate
 from epochfence.simulation.traces import NamedTrace, from_file
 from epochfence.simulation.world import ExplorationSettings
-from tests.support.chaos.mutants import BROKEN
+from tests.chaos.mutants import BROKEN
 from tests.support.mutants.catalogue import ALL, ENGINE, FOLD
 from tests.support.mutants.detectors import DETECTORS, noticed
 from tests.support.mutants.swap import Mutant, in_place

@@ -15,11 +15,11 @@ from epochfence.protocol.admission import Parameters
 from epochfence.protocol.vocabulary import Cause
 from epochfence.wire.codec import get_frame
 from epochfence.wire.data_files import read_schema_text, schema_names
+from tests.releases.earlier_version import environment_of, unpack
 from tests.support.independent.checker import check_log
 from tests.support.logs.builders import call, compensation, result, timeout
 from tests.support.logs.memory_archive import DECISIONS, TABLE, MemoryArchive
 from tests.support.processes.verbs import ROOT
-from tests.support.releases.earlier_version import environment_of, unpack
 
 
 @pytest.fixture(scope="module")
@@ -43,7 +43,7 @@ def taken_over_by(
     path.write_bytes(pickle.dumps(told))
     command = [
         sys.executable,
-        str(ROOT / "tests" / "support" / "releases" / "first_version.py"),
+        str(ROOT / "tests" / "releases" / "first_version.py"),
         str(path),
         call_id,
         str(epoch),

@@ -7,9 +7,9 @@ import pytest
 
 from epochfence.agents import Fence, SupersededError, fenced, this_call
 from epochfence.agents.loop import ToolLoop
+from tests.releases.earlier_version import environment_of, unpack_commit
 from tests.support.logs.file_log import end_processors
 from tests.support.processes.verbs import environment
-from tests.support.releases.earlier_version import environment_of, unpack_commit
 
 PROGRAM = """
 import sys, uuid

@@ -4,9 +4,9 @@ from fnmatch import filter as matching
 
 import pytest
 
-from tests.support.releases.table.corrections import CORRECTIONS
-from tests.support.releases.table.outcome import Loss, losses, silent_mistakes
-from tests.support.releases.table.versions import (
+from tests.releases.table.corrections import CORRECTIONS
+from tests.releases.table.outcome import Loss, losses, silent_mistakes
+from tests.releases.table.versions import (
     THIS_TREE,
     TIMEOUT_S,
     Table,

@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.chaos.conversations.director import FRAMEWORKS, Plan, act
-from tests.support.chaos.conversations.judge import Transcript, faults_of, faults_of_permits
+from tests.chaos.conversations.director import FRAMEWORKS, Plan, act
+from tests.chaos.conversations.judge import Transcript, faults_of, faults_of_permits
 
 
 def test_the_shop_holds_what_the_models_of_three_frameworks_have_read(tmp_path: Path) -> None:

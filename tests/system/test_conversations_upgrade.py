@@ -5,9 +5,9 @@ import sys
 
 import pytest
 
+from tests.releases.earlier_version import VERSION_0_3_0, environment_of, unpack_commit
 from tests.support.logs.file_log import address, end_processors
 from tests.support.processes.verbs import environment
-from tests.support.releases.earlier_version import VERSION_0_3_0, environment_of, unpack_commit
 
 TOOLS = """
 from epochfence.agents import Fence, fenced

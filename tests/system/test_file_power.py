@@ -26,7 +26,7 @@ from epochfence.log.file.database import LogFile
 from epochfence.log.file.messages import AppendAck, DecisionRecord, MessageParser
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Event
-from tests.support.chaos.preloaded import compiled
+from tests.chaos.preloaded import compiled
 from tests.support.logs.file_log import address, end_processors, proof_of, run
 from tests.support.processes.verbs import environment
 
@@ -53,7 +53,7 @@ main()
 
 
 class Note(NamedTuple):
-    """What the processor did: see tests/support/chaos/traced_disk.c."""
+    """What the processor did: see tests/chaos/traced_disk.c."""
 
     what: str
     file: str

@@ -19,10 +19,10 @@ from epochfence.operations.compaction import compact, exclusive_access
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.vocabulary import Reason, Verdict
 from epochfence.settings import load_settings
+from tests.releases.earlier_version import VERSION_0_2_0, environment_of, unpack_commit
 from tests.support.logs.file_clock import DAY_MS, FastLog, records_of
 from tests.support.logs.file_log import address, end_processors, proof_of
 from tests.support.processes.verbs import run_verb
-from tests.support.releases.earlier_version import VERSION_0_2_0, environment_of, unpack_commit
 
 OLD_AGENT = """
 import asyncio, random, sys

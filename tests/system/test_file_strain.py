@@ -21,7 +21,7 @@ from epochfence.log.file.paths import call_with_socket_path, open_socket
 from epochfence.log.file.processor_launcher import fetch_processor_pid
 from epochfence.protocol.vocabulary import Verdict
 from epochfence.settings import Settings
-from tests.support.chaos.preloaded import compiled
+from tests.chaos.preloaded import compiled
 from tests.support.logs.file_log import address, end_processors, proof_of, run
 from tests.support.processes.verbs import command_line, environment
 

@@ -9,10 +9,10 @@ import sys
 
 import pytest
 
+from tests.releases import earlier_version
+from tests.releases.rolling_upgrade import agent
 from tests.support.logs.file_log import address, end_processors, proof_of
 from tests.support.processes.verbs import ROOT, environment
-from tests.support.releases import earlier_version
-from tests.support.releases.rolling_upgrade import agent
 
 RELEASES = {name: commit for name, commit in vars(earlier_version).items() if name.startswith("VERSION_")}
 CALLS = 18  # enough for the program's third round, whose calls are undone

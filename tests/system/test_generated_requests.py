@@ -8,10 +8,10 @@ from itertools import count
 
 import pytest
 
+from tests.releases.earlier_version import VERSION_0_7_1, environment_of, unpack_commit
 from tests.support.frameworks import python_with_google_adk, require
 from tests.support.logs.file_log import end_processors
 from tests.support.processes.verbs import environment
-from tests.support.releases.earlier_version import VERSION_0_7_1, environment_of, unpack_commit
 from tests.support.requests.models import HIDDEN, draw
 from tests.support.requests.play import judge, play_in_two_processes
 

@@ -7,9 +7,9 @@ import sys
 import pytest
 
 from epochfence.agents import Fence
+from tests.releases.earlier_version import VERSION_0_3_0, environment_of, unpack_commit
 from tests.support.logs.file_log import PATIENCE_S, end_processors
 from tests.support.programs import shared_visas
-from tests.support.releases.earlier_version import VERSION_0_3_0, environment_of, unpack_commit
 
 
 @pytest.fixture

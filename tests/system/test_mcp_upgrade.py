@@ -9,8 +9,8 @@ import pytest
 import epochfence
 from epochfence.clients import connect
 from epochfence.settings import load_settings
+from tests.releases.earlier_version import VERSION_0_2_0, VERSION_0_6_0, VERSION_0_7_1, unpack_commit
 from tests.support.mcp_peers.mcp_client import Fence, log_in_file, words
-from tests.support.releases.earlier_version import VERSION_0_2_0, VERSION_0_6_0, VERSION_0_7_1, unpack_commit
 from tests.support.waiting import until
 
 BY_RESULT = 'undo = "cancel_booking"\nundo_arguments = { reference = "$.result.structuredContent.reference" }\n'

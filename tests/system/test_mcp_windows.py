@@ -11,11 +11,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.releases.earlier_version import unpack_commit
 from tests.support.mcp_peers import workshop_server
 from tests.support.mcp_peers.mcp_client import Client, words
 from tests.support.mcp_peers.user_home import User
 from tests.support.processes.verbs import command_line
-from tests.support.releases.earlier_version import unpack_commit
 from tests.support.waiting import until
 
 

@@ -2,14 +2,14 @@
 
 import pytest
 
-from tests.support.logs.file_log import address, end_processors, proof_of
-from tests.support.releases.earlier_version import VERSION_0_2_0, VERSION_0_3_0, unpack_commit
-from tests.support.releases.replicas import (
+from tests.releases.earlier_version import VERSION_0_2_0, VERSION_0_3_0, unpack_commit
+from tests.releases.replicas import (
     Fleet,
     check_a_key_is_held,
     check_a_step_is_shared,
     check_late_effect_is_removed,
 )
+from tests.support.logs.file_log import address, end_processors, proof_of
 from tests.support.waiting import until
 
 

@@ -16,7 +16,7 @@ from epochfence.clients.tool_errors.classification import is_refusal
 from epochfence.clients.tool_errors.messages import withhold_message
 from epochfence.clients.tool_errors.user_code import is_user_class
 from epochfence.text import secret_masking
-from tests.support.releases.earlier_version import unpack_commit
+from tests.releases.earlier_version import unpack_commit
 from tests.support.servers import planned_http, sdk_clients
 from tests.support.servers.planned_http import answer, raised_by
 from tests.support.servers.planned_http import serve as serve

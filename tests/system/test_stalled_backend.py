@@ -2,7 +2,7 @@
 
 from epochfence.calls.undoing import compensation
 from epochfence.system import bulkhead
-from tests.support.chaos.conversations.stall import play
+from tests.chaos.conversations.stall import play
 
 
 def test_other_tools_and_their_rollbacks_go_on(tmp_path, monkeypatch):

@@ -4,8 +4,8 @@ import signal
 import subprocess
 import sys
 
+from tests.releases.earlier_version import environment_of, unpack_commit
 from tests.support.processes.verbs import environment
-from tests.support.releases.earlier_version import environment_of, unpack_commit
 
 PROGRAM = """
 import os, signal, sys

@@ -6,15 +6,15 @@ import sys
 
 import pytest
 
-from tests.support.logs.file_log import end_processors
-from tests.support.processes.verbs import environment
-from tests.support.releases.earlier_version import (
+from tests.releases.earlier_version import (
     VERSION_0_5_0,
     VERSION_0_6_0,
     VERSION_0_7_1,
     environment_of,
     unpack_commit,
 )
+from tests.support.logs.file_log import end_processors
+from tests.support.processes.verbs import environment
 
 PROGRAM = """
 import os, signal, sys, threading

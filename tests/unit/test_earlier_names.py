@@ -19,7 +19,7 @@ from epochfence.compat.import_paths import ELSEWHERE, MOVED, RENAMED, SPLIT_OFF
 
 pytestmark = pytest.mark.filterwarnings("ignore:epochfence.*:DeprecationWarning")
 
-RELEASES = Path(__file__).parents[1] / "support" / "releases"
+RELEASES = Path(__file__).parents[1] / "releases"
 
 
 def lines_of(pattern: str) -> list[str]:

@@ -18,7 +18,7 @@ from epochfence.clients import Planner, ToolGateway, Unknown
 from epochfence.public import PUBLIC_API
 from epochfence.testing import MemoryCluster, MemoryFence, probe
 
-RELEASES = Path(__file__).parents[1] / "support" / "releases"
+RELEASES = Path(__file__).parents[1] / "releases"
 MODULES = [module for module in PUBLIC_API if module != "epochfence.agents.google_adk"]  # has its own environment
 WRAPPERS_WITH_A_JOB = {
     "contextmanager",

@@ -126,14 +126,14 @@ class Sandbox:
         return self.see_to(HeldProcessor(self.cluster, self.prefix, where, point=point, slot=slot, cwd=self.directory))
 
     def mutated_processor(self, mutant: str, *, slot: str = "main", point: str | None = None) -> HeldProcessor:
-        """The same with one of the mutants of tests/support/chaos/mutants.py in it, held only where it is told."""
+        """The same with one of the mutants of tests/chaos/mutants.py in it, held only where it is told."""
         return self.see_to(
             HeldProcessor(
                 self.cluster,
                 self.prefix,
                 self._own_directory(),
                 point=point or "fetched",
-                module="tests.support.chaos.mutants",
+                module="tests.chaos.mutants",
                 told=("--run", mutant),
                 slot=slot,
                 cwd=self.directory,

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.chaos.mutants import BROKEN
+from tests.chaos.mutants import BROKEN
 from tests.support.mutants.swap import Mutant, in_place
 
 EDITS = [(name, edit) for name, broken in BROKEN.items() for edit in broken.edits]

@@ -5,10 +5,10 @@ from contextlib import nullcontext
 import pytest
 
 from epochfence.protocol.vocabulary import RULES_VERSION
-from tests.support.chaos import __main__ as chaos
-from tests.support.chaos import table
-from tests.support.chaos.catalogue import SCENARIOS
-from tests.support.chaos.stage import Outcome
+from tests.chaos import __main__ as chaos
+from tests.chaos import table
+from tests.chaos.catalogue import SCENARIOS
+from tests.chaos.stage import Outcome
 
 FAULTS = [entry.fault for entry in SCENARIOS.values()]
 

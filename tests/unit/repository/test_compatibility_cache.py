@@ -1,6 +1,6 @@
 """The compatibility table reuses a release's outcomes only while nothing that they depend on has changed."""
 
-from tests.support.releases.table import cache
+from tests.releases.table import cache
 from tests.support.runner import rotation
 
 

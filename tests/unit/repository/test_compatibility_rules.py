@@ -6,10 +6,10 @@ import time
 
 import pytest
 
+from tests.releases.table import lockstep
+from tests.releases.table.corrections import CORRECTIONS, Correction
+from tests.releases.table.outcome import UNDER_WAY, Answer, Loss, Outcome, losses
 from tests.support.processes.verbs import ROOT
-from tests.support.releases.table import lockstep
-from tests.support.releases.table.corrections import CORRECTIONS, Correction
-from tests.support.releases.table.outcome import UNDER_WAY, Answer, Loss, Outcome, losses
 
 ORDER = Answer("order")
 NOT_DONE = Answer(error="NotDone")

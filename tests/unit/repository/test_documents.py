@@ -20,7 +20,7 @@ ROOT = Path(__file__).resolve().parents[3]
 COMMANDS = dict(verbs.commands())
 DOCUMENTS = [
     *(ROOT / name for name in ("README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md")),
-    *(ROOT / folder / "README.md" for folder in ("bench", "topics", "tests/vectors", "tests/support/chaos")),
+    *(ROOT / folder / "README.md" for folder in ("bench", "topics", "tests/vectors", "tests/chaos")),
     *sorted((ROOT / "docs").rglob("*.md")),
 ]
 

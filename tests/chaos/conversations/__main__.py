@@ -1,0 +1,83 @@
+"""Holds conversations under faults, and prints a row for each run.
+
+    python -m tests.chaos.conversations [--framework NAME] [--log file|kafka] [--without INGREDIENT] [--write]
+
+Without a choice it makes all runs: each framework on each log, and each ingredient left out. Exit code 1 if a
+conversation is wrong, or if none is wrong without an ingredient. The evidence of such a run stays in a temporary
+folder.
+"""
+
+import argparse
+import shutil
+import sys
+import tempfile
+import time
+from contextlib import ExitStack
+from dataclasses import replace
+from itertools import product
+from pathlib import Path
+
+from tests.chaos import table
+from tests.chaos.conversations.director import FRAMEWORKS, INGREDIENTS, Plan, act
+from tests.support.processes.verbs import ROOT
+from tests.support.servers.cluster import provide
+from tests.support.servers.fenced import fence
+
+_SHOWN = ("conversations", "kills", "interrupted turns", "rollbacks", "edits", "superseded runs", "items with a person")
+_SHOWN += ("mails", "made twice", "left undone")
+HEAD = (
+    "| framework | log | mails in doubt | left out | " + " | ".join(_SHOWN) + " | wrong |",
+    "|---" * (len(_SHOWN) + 5) + "|",
+)
+
+
+def run(plan: Plan, log: str) -> tuple[str, bool]:
+    """The row of a run, and whether it is as it must be."""
+    folder, began_s = Path(tempfile.mkdtemp(prefix="conversations-")), time.monotonic()
+    plan = replace(plan, kill_every=max(1, min(plan.kill_every, plan.conversations)))
+    with ExitStack() as stack:
+        if log == "kafka":
+            cluster = stack.enter_context(provide(ROOT / "var" / "chaos" / "broker"))
+            plan = replace(plan, log=stack.enter_context(fence(cluster, folder)).variables)
+        result = act(plan, folder)
+    is_right = bool(result.wrong) if plan.without else not result.wrong and not result.errors
+    cells = [", ".join(plan.frameworks), log, plan.in_doubt, plan.without or "nothing"]
+    row = f"| {' | '.join([*cells, *(f'{result.counts[name]:,}' for name in _SHOWN), str(len(result.wrong))])} |"
+    print(f"{row}\n  {time.monotonic() - began_s:.0f} s, {dict(result.counts)}", flush=True)
+    if is_right:
+        shutil.rmtree(folder, ignore_errors=True)
+    else:
+        print(*result.wrong.items(), *result.errors[:3], f"{len(result.errors)} errors; see {folder}", sep="\n")
+    return row, is_right
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description="Conversations under faults.")
+    parser.add_argument("--framework", choices=FRAMEWORKS, action="append")
+    parser.add_argument("--log", choices=("file", "kafka"), action="append")
+    parser.add_argument("--without", choices=INGREDIENTS, action="append")
+    parser.add_argument("--in-doubt", choices=("finish", "undo"), action="append", help="for the mails")
+    parser.add_argument("--conversations", type=int, default=1000, help="of a run; a fifth without an ingredient")
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--write", action="store_true", help="write the table to tests/chaos/README.md")
+    given = parser.parse_args()
+    if given.write and (given.framework or given.log or given.without or given.in_doubt):
+        parser.error("--write replaces the whole table, so it needs all runs")
+    frameworks, logs = tuple(given.framework or FRAMEWORKS), given.log or ("file", "kafka")
+    plan = Plan(frameworks, given.conversations, given.seed, edit_share=0.5, overlap_share=0.5)
+    runs = []
+    for framework, log in () if given.without else product(frameworks, logs):
+        # Unless a mode is chosen, the mails are undone in doubt only in one more run on the first log.
+        modes = given.in_doubt or (("finish", "undo") if log == logs[0] else ("finish",))
+        runs += [(replace(plan, frameworks=(framework,), in_doubt=mode), log) for mode in modes]
+    for without in given.without or (() if given.framework or given.log or given.in_doubt else INGREDIENTS):
+        runs.append((replace(plan, conversations=given.conversations // 5, without=without), logs[0]))
+    rows, verdicts = zip(*(run(*one) for one in runs), strict=True)
+    print("", *HEAD, *rows, sep="\n")
+    if given.write:
+        table.write_conversations("\n".join([*HEAD, *rows]))
+    return 0 if all(verdicts) else 1
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,128 @@
+"""The table of figures: lines for a person while it runs, and the page README.md beside this file."""
+
+import os
+import platform
+import re
+from datetime import UTC, datetime
+from pathlib import Path
+
+import confluent_kafka
+
+from epochfence.broker.java import read_pom
+from epochfence.protocol.vocabulary import RULES_VERSION
+from tests.chaos.stage import Outcome
+
+PAGE = Path(__file__).with_name("README.md")
+HEAD = (
+    "| fault | inputs | findings | first decision, s | every partition, s | remark |",
+    "|---|---|---|---|---|---|",
+)
+_PART = ("<!-- made by `{0}` -->", "<!-- end of what `{0}` makes -->")
+
+
+def line(outcome: Outcome) -> str:
+    """One row, as Markdown."""
+    if outcome.failed:
+        return f"| {outcome.fault} | – | **not judged** | – | – | FAILED: {outcome.failed} |"
+    counts = {"lost": outcome.lost, "doubled": outcome.doubled, "contradicted": outcome.contradicted}
+    judged = ", ".join(f"{count} {kind}" for kind, count in counts.items() if count) or "0"
+    first, every = _seconds(outcome.first_s), _seconds(outcome.all_s)
+    if outcome.limit_s is not None:
+        first += f" (limit {outcome.limit_s:.0f})"
+    return f"| {outcome.fault} | {outcome.inputs:,} | {judged} | {first} | {every} | {outcome.remark} |"
+
+
+def _seconds(value: float | None) -> str:
+    return "–" if value is None else f"{value:.1f}"
+
+
+def _short(outcome: Outcome) -> str:
+    """A row for the page. What a processor did after the fault is for the person at the terminal."""
+    if outcome.ok:
+        hidden = ("kept running", "exit code", "its parent")
+        remark = "; ".join(part for part in outcome.remark.split("; ") if not part.startswith(hidden))
+        result = [_seconds(outcome.first_s), _seconds(outcome.all_s), remark]
+    else:
+        found, first = line(outcome).split(" | ")[2:4]
+        result = [_FAILED, "", outcome.failed or f"findings: {found}; first decision: {first}"]
+    cells = [outcome.fault, str(RULES_VERSION), f"{datetime.now(UTC):%Y-%m-%d}", *result]
+    return f"| {' | '.join(cell.replace('|', '/') for cell in cells)} |".replace("|  |", "| |")
+
+
+_FAILED = "**failed**"
+_SHORT_HEAD = (
+    "| fault | rules | last run | first decision, s | every partition, s | remark |",
+    "|---|---|---|---|---|---|",
+)
+
+
+def up_to_date() -> set[str]:
+    """The faults whose row on the page has passed under today's rules."""
+    cells = {fault: row.split(" | ") for fault, row in _rows("make chaos").items()}
+    return {fault for fault, row in cells.items() if row[1] == str(RULES_VERSION) and row[3] != _FAILED}
+
+
+def as_markdown(outcomes: list[Outcome]) -> str:
+    """The whole table."""
+    return "\n".join([*HEAD, *map(line, outcomes)])
+
+
+_MUTANTS_HEAD = (
+    "| fault in the engine | scenario | findings without the fault | findings with it |",
+    "|---|---|---|---|",
+)
+
+
+def write(outcomes: list[Outcome], order: list[str]) -> None:
+    """Put the rows into README.md. Rows of other faults stay as they are, or say that they were never run.
+
+    `order`: all faults, as they stand in the table.
+    """
+    never = {fault: f"| {fault} | – | never | – | – | |" for fault in order}
+    _put("make chaos", _SHORT_HEAD, never | _rows("make chaos") | {one.fault: _short(one) for one in outcomes}, order)
+
+
+def write_mutants(rows: dict[str, str], order: list[str]) -> None:
+    """The same for the mutated engines."""
+    _put("make chaos-mutants", _MUTANTS_HEAD, rows, order)
+
+
+def write_backlog(text: str) -> None:
+    """The lines about a long backlog."""
+    _replace("make chaos-backlog", text)
+
+
+def write_conversations(text: str) -> None:
+    """The table of the conversations."""
+    _replace("make chaos-conversations", text, "one broker")
+
+
+def _rows(command: str) -> dict[str, str]:
+    """The rows that the command has written, by their first cell."""
+    begin, end = (part.format(command) for part in _PART)
+    made = PAGE.read_text("utf-8").split(begin)[1].split(end)[0]
+    return {row.split(" | ")[0].removeprefix("| "): row for row in re.findall(r"^\| .+ \|$", made, re.MULTILINE)}
+
+
+def _put(command: str, head: tuple[str, ...], new: dict[str, str], order: list[str]) -> None:
+    rows = _rows(command) | new
+    _replace(command, "\n".join([*head, *(rows[name] for name in order if name in rows)]))
+
+
+def _replace(command: str, text: str, brokers: str = "three brokers") -> None:
+    begin, end = (part.format(command) for part in _PART)
+    before, rest = PAGE.read_text("utf-8").split(begin)
+    _, after = rest.split(end)
+    PAGE.write_text(f"{before}{begin}\n\n{circumstances(brokers)}\n\n{text}\n\n{end}{after}", "utf-8")
+
+
+def circumstances(brokers: str = "three brokers") -> str:
+    """Where and when, for a reader of the figures."""
+    kafka = re.search(rb"<kafka.version>(.*)</kafka.version>", read_pom())
+    busy, day = os.getloadavg()[2], datetime.now(UTC)
+    return (
+        f"{day:%Y-%m-%d}, {os.cpu_count()} cores, load average {busy:.0f}; "
+        f"Apache Kafka {kafka[1].decode() if kafka else '?'}, {brokers}; Python {platform.python_version()}, "
+        f"confluent-kafka {confluent_kafka.version()}"
+        f"{'' if os.environ.get('EPOCHFENCE_TEST_PACKAGE') else '; the processor is not compiled'}."
+    )
