@@ -46,13 +46,15 @@ def _all_tests_of(module: ModuleType) -> None:
         if not name.startswith("test_"):
             continue
         wanted = inspect.signature(test).parameters
-        fresh = {"partition": partitions.Partition(Parameters(retention_ms=partitions.RETENTION_MS))}
-        fixtures = {name: value for name, value in fresh.items() if name in wanted}
+        partition = partitions.Partition(Parameters(retention_ms=partitions.RETENTION_MS))
         tables = [mark.args for mark in getattr(test, "pytestmark", []) if mark.name == "parametrize"]
         (table,) = tables or [((), [()])]
         names = table[0].split(",") if isinstance(table[0], str) else table[0]
         for values in table[1]:
-            test(**dict(zip(names, values if len(names) != 1 else (values,), strict=True)), **fixtures)
+            row = dict(zip(names, values if len(names) != 1 else (values,), strict=True))
+            with pytest.MonkeyPatch.context() as monkeypatch:
+                fixtures = {"partition": partition, "monkeypatch": monkeypatch}
+                test(**{name: value for name, value in fixtures.items() if name in wanted}, **row)
 
 
 def trace() -> str | None:
