@@ -9,20 +9,21 @@ from tests.support.logs.shop import scene
 
 
 @pytest.mark.parametrize(("deleted", "waits"), [(7, True), ("plan", True), ("older", False)])
+@pytest.mark.parametrize("result", [{"id": 7}, 7, "Created note #7.", '{"id":7}', {"@id": "/notes/7"}])
 @scene
-async def test_a_last_undo_does_not_recreate_a_record_that_the_rollback_has_removed(shop, deleted, waits):
+async def test_a_last_undo_does_not_recreate_a_record_that_the_rollback_has_removed(shop, deleted, waits, result):
     notes = {"older"}
 
     async def remove(undo):
-        notes.difference_update({undo.result["id"], undo.args["title"]})
+        notes.difference_update({7, undo.args["title"]})
 
     async def recreate(undo):
         notes.add(undo.args["note"])
 
     @fenced(undo=remove)
-    async def create(title: str) -> dict:
+    async def create(title: str):
         notes.update({7, title})
-        return {"id": 7}
+        return result
 
     @fenced(undo=recreate, resource=lambda args: str(args["note"]), settle=8)
     async def delete(note: int | str) -> None:

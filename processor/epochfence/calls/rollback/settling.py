@@ -6,6 +6,7 @@ undos on its resources. The rollback goes on after the first undo, which announc
 """
 
 import asyncio
+import re
 from collections.abc import Coroutine, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, Final, Literal
@@ -27,6 +28,7 @@ from epochfence.wire.routing import partition_for_key
 
 Settling = Literal["settling"]
 SETTLING: Final[Settling] = "settling"
+_WORD = re.compile(r"\w+")
 
 
 async def fetch_result_ms(call_log: CallLog, success: Committed) -> int:
@@ -45,23 +47,30 @@ def find_dependent_ids(newest_first: Sequence[LoadedCall]) -> set[str]:
     """Return the calls whose resource an earlier call may have created. A rollback waits for their last undos.
 
     `create_note` cannot lock an id that the backend has yet to assign. If it were undone before the last undo of
-    `delete_note(7)`, that one would recreate the note. A value that the two share by chance only causes a wait.
+    `delete_note(7)`, that one would recreate the note. Values are compared by their words, because a result may be a
+    sentence or a URL. Words that two calls share by chance only cause a wait.
     """
-    created_names: set[str] = set()
+    created_words: set[str] = set()
     dependent_ids = set()
     for state, call in reversed(newest_first):
         arguments = list(_iter_scalars(parse_json_object(call.arguments)))
-        if LOCK_COUNT_LABEL in call.labels and not created_names.isdisjoint(map(str, arguments)):
-            dependent_ids.add(call.call_id)
-        if LOCK_COUNT_LABEL not in call.labels and isinstance(state, Committed):
-            created_names.update(map(str, _iter_scalars(parse_json_object(state.payload))))
-            created_names.update(value for value in arguments if isinstance(value, str))
+        if LOCK_COUNT_LABEL in call.labels:
+            if any(_split_words(value) <= created_words for value in arguments):
+                dependent_ids.add(call.call_id)
+        elif isinstance(state, Committed):
+            names = [value for value in arguments if isinstance(value, str)]
+            for value in (*names, *_iter_scalars(parse_json_object(state.payload))):
+                created_words |= _split_words(value)
     return dependent_ids
+
+
+def _split_words(value: str | int) -> set[str]:
+    return set(_WORD.findall(str(value))) or {str(value)}
 
 
 def _iter_scalars(value: Any) -> Iterator[str | int]:
     if isinstance(value, dict):
-        value = [item for key, item in value.items() if not key.startswith("@")]  # those are the fence's own
+        value = [item for key, item in value.items() if key != "@types"]  # that one is the fence's own
     if isinstance(value, list):
         for item in value:
             yield from _iter_scalars(item)
