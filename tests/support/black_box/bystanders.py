@@ -11,20 +11,24 @@ from epochfence.agents.loop import ToolLoop
 from epochfence.agents.take_back import take_back_tool
 from epochfence.audit.time_ranges import TimeRange
 from epochfence.cli import _resolve_many
-from epochfence.clients.operator import NothingToResolveError, Operator
+from epochfence.clients.operator import Operator
 from epochfence.operations.call_selection import CallFilter
+from tests.support.black_box.hardships import OUTAGE_S
 
 
 class _SlowOperator(Operator):
     async def standing(self, **options):
         calls = await super().standing(**options)
-        await asyncio.sleep(25)  # the outage goes on between the command's reads
+        while not calls and asyncio.get_running_loop().time() < OUTAGE_S / 2:
+            await asyncio.sleep(2)
+            calls = await super().standing(**options)
+        await asyncio.sleep(OUTAGE_S / 2)  # the outage goes on between the command's reads
         return calls
 
 
-async def resolve_in_bulk(seed, cluster, on_call):
+async def resolve_in_bulk(seed, cluster, on_call, report_fault):
     """Select as `epochfence resolve` does. The operator looks into the listed calls, and into no other."""
-    await asyncio.sleep(random.Random(f"review {seed}").uniform(25, 50))
+    await asyncio.sleep(random.Random(f"review {seed}").uniform(0, 20))
     request = SimpleNamespace(bootstrap_servers=None, prefix=None)
     everything = CallFilter(None, TimeRange(None, None), None)
     async with cluster.connect() as connection:
@@ -37,8 +41,7 @@ async def resolve_in_bulk(seed, cluster, on_call):
         listed = {call.record.call_id for call in dry_run.calls}
         for call_id in (call.record.call_id for call in applied.calls):
             if call_id not in listed:
-                with suppress(NothingToResolveError):
-                    _ = [committed async for committed in operator.done(call_id)]
+                report_fault("selected, but not reviewed", call_id)
             elif call_id in on_call.open_calls():
                 await on_call.resolve(call_id)
     await on_call.follow_up()

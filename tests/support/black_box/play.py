@@ -101,7 +101,7 @@ class Scenario:
                 async with asyncio.timeout(_PATIENCE_S):
                     work = list(map(self._converse, self._histories))
                     if OUTAGE in self.plan.hardships:
-                        work.append(bystanders.resolve_in_bulk(self.plan.seed, self.cluster, self.on_call))
+                        work.append(bystanders.resolve_in_bulk(self.plan.seed, self.cluster, self.on_call, self._fault))
                     await asyncio.gather(*work)
                     for _ in range(2):
                         await asyncio.sleep(_REST_S)
