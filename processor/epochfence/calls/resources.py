@@ -32,6 +32,7 @@ from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState, has_no_effect, is_settled
 from epochfence.calls.resource_queue import Ticket, is_foreign_ticket, watch_queue
 from epochfence.calls.run_state import ToolExecution
+from epochfence.calls.start_limit import max_lost_ms
 from epochfence.calls.typed_ledger import TypedLedger
 from epochfence.clients.connections.interface import Watch
 from epochfence.clients.ledgers import LedgerHead
@@ -200,7 +201,7 @@ class Resources:
         """Claim the resources. Return each one's previous writer and co-holders, or None if another call was first."""
         ancestors = [] if execution.parent is None else execution.parent.chain
         # The tool's requests take effect within `quiet_ms` of its start. Only an undo could write later.
-        quiet_ms = execution.max_start_delay_ms + execution.tool.quiet_ms
+        quiet_ms = execution.max_start_delay_ms + max_lost_ms(execution.tool.timeout_ms) + execution.tool.quiet_ms
         free_after_ms = quiet_ms if execution.tool.undo is None else None
         positions = {}
         for resource in resources_to_lock:

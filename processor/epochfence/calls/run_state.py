@@ -169,6 +169,8 @@ class ToolExecution:
         self.max_start_delay_ms = 0
         self.start_delay_s: float | None = None
         """How long after the opening the tool's clock started."""
+        self.lost_s = 0.0
+        """How long after its clock the tool itself started."""
         self.waits_for_log_until_s = 0.0
         """Set while the tool's task only waits for the log. The deadline does not pass before this time."""
 
@@ -201,7 +203,9 @@ class ToolExecution:
             return deadline_s
         return max(deadline_s, min(self._loop.time() + _LOG_WAIT_POLL_S, self.waits_for_log_until_s))
 
-    def resume_clock(self, start_delay_s: float) -> None:
+    def resume_clock(self, waited_s: float) -> None:
+        start_delay_s = min(waited_s, self.max_start_delay_ms / 1000)
+        self.lost_s = waited_s - start_delay_s
         self.deadline.extend(start_delay_s - (self.start_delay_s or 0.0))
         self.start_delay_s = start_delay_s
         self.waits_for_log_until_s = 0.0

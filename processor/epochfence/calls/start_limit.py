@@ -24,12 +24,19 @@ from epochfence.system.asyncio_compat import TimeLimit
 
 Value = TypeVar("Value")
 
-_TOLERATED_SHARE = 0.1
-"""A tool loses up to this share of its timeout before another run is worth its round trips."""
+_MAX_LOST_MS = 3_000
 
 
 class StartMissedError(Exception):
     """The log has delayed the start for longer than the run allows."""
+
+
+def max_lost_ms(timeout_ms: int) -> int:
+    """A tool loses up to this much of its timeout before another run is worth its round trips.
+
+    Its request still has the whole `timeout + settle` to land.
+    """
+    return min(timeout_ms // 10, _MAX_LOST_MS)
 
 
 def choose_allowance_ms(*, waited_ms: int, missed_runs: int, timeout_ms: int, limit_ms: int) -> int:
@@ -43,7 +50,7 @@ class StartLimit:
     def __init__(self, call_log: CallLog, tool: Tool) -> None:
         self._call_log = call_log
         self._tool = tool
-        self._tolerated_s = tool.timeout_ms / 1000 * _TOLERATED_SHARE
+        self._tolerated_s = max_lost_ms(tool.timeout_ms) / 1000
         self.allowance_ms = call_log.info.start_allowance_ms
         """For the next run that this request opens."""
         self.is_missed = False
@@ -86,7 +93,7 @@ class StartLimit:
             raise StartMissedError
         self._waited_s += now_s - self._waiting_since_s
         self._waiting_since_s = None
-        execution.resume_clock(start_delay_s=min(self._waited_s, execution.max_start_delay_ms / 1000))
+        execution.resume_clock(self._waited_s)
         return value
 
     def end(self, execution: ToolExecution) -> None:

@@ -14,5 +14,10 @@ def backoff_delay(retry_count: int, initial: Delay, cap: Delay) -> Delay:
     return min(initial * (1 << min(retry_count, _MAX_DOUBLINGS)), cap)
 
 
+def grow_allowance(allowance: Delay, waited: Delay, step: Delay) -> Delay:
+    """Allow twice the latest wait, but grow gradually, so that one long stall does not yield a huge lease."""
+    return min(2 * waited, 2 * allowance + step)
+
+
 def backoff_delays(initial: Delay, cap: Delay) -> Iterator[Delay]:
     return (backoff_delay(retry_count, initial, cap) for retry_count in count())

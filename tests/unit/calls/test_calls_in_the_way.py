@@ -30,10 +30,10 @@ from tests.support.logs.scripted_calls import (
 @pytest.mark.parametrize(
     ("first", "second", "at_s", "starts_at"),
     [
-        ("trip", "trip", 1, 16),
-        ("t" * 300, "t" * 300, 1, 16),
+        ("trip", "trip", 1, 17),
+        ("t" * 300, "t" * 300, 1, 17),
         ("trip", "other", 9.9, 9.9),
-        ("trip", "other", 10.1, 16),
+        ("trip", "other", 10.1, 17),
         (None, None, 1, 1),
     ],
     ids=["same", "long name", "other", "overdue", "none"],

@@ -84,7 +84,7 @@ async def test_the_fencing_of_a_dead_replicas_call_is_retried(fleet, request_to_
     replica = await fleet.replica()
     replica.fail(request_to_log, times=2)
     await asyncio.sleep(30)
-    assert fleet.undo.times == about([13, 16])
+    assert fleet.undo.times == about([13, 17])
 
 
 @pytest.mark.parametrize(("beat_at", "overdue_at"), [(1.9, 12), (2, 16)])
@@ -109,7 +109,7 @@ async def test_without_ledgers_other_replicas_wait_for_max_timeout(fleet):
     await fleet.crash_in_call("a", max_timeout_ms=20_000, idempotent=True)
     await fleet.replica(max_timeout_ms=20_000, idempotent=True)
     await asyncio.sleep(30)
-    assert (fleet.undo.times, fleet.states) == (about([22, 26]), {"a": "undone"})
+    assert (fleet.undo.times, fleet.states) == (about([22, 27]), {"a": "undone"})
 
 
 @scenario
@@ -117,7 +117,7 @@ async def test_a_call_keeps_its_timeout_after_a_deploy_has_shortened_it(fleet):
     await fleet.crash_in_call("a")
     await fleet.replica(timeout_ms=2_000)
     await asyncio.sleep(30)
-    assert fleet.undo.times == about([12, 16])
+    assert fleet.undo.times == about([12, 17])
 
 
 @pytest.mark.parametrize(("timeout_ms", "last_at"), [(10_000, 19), (4_000, 12)])

@@ -95,4 +95,4 @@ async def test_an_idempotent_call_is_undone_although_its_opener_has_not_started_
     replica.fail(of_type(ToolCall, call_id="a"), is_written=True)
     await replica.start("a")
     await asyncio.sleep(20)
-    assert (fleet.states, fleet.undo.times) == ({"a": "undone"}, about([12, 16]))
+    assert (fleet.states, fleet.undo.times) == ({"a": "undone"}, about([12, 17]))

@@ -125,6 +125,42 @@ async def test_the_last_undo_counts_from_the_real_start(shop, delay_s, does_cras
     await asyncio.gather(call, return_exceptions=True)
 
 
+@pytest.mark.parametrize("in_doubt", ["undo", "finish"])
+@pytest.mark.parametrize("does_crash", [False, True])
+@scene
+async def test_a_start_that_is_just_tolerated_does_not_shorten_the_time_to_land(shop, does_crash, in_doubt):
+    taken, started = [], asyncio.Event()
+
+    async def release(undo):
+        taken.clear()
+
+    async def find(call):
+        return 1 if taken else None
+
+    options = {"lookup": find, "in_doubt": "finish", "max_timeout": 400} if in_doubt == "finish" else {}
+
+    @fenced(undo=release, timeout=100, settle=4, **options)
+    async def book() -> int:
+        asyncio.get_running_loop().call_later(103.9, taken.append, 1)
+        started.set()
+        await asyncio.sleep(1)
+        raise ConnectionResetError
+
+    other = await shop.open(book)
+    fence, crash = await shop.mortal(book)
+    delay_appends(fence, is_in_conversation, 3.9)
+    call = asyncio.create_task(shop.ask(fence, book, step=1))
+    await started.wait()
+    if does_crash:
+        await asyncio.sleep(0.5)
+        crash()
+        await asyncio.sleep(50)
+        await shop.ask(other, book, step=1)
+    await asyncio.sleep(600)
+    assert taken == ([1] if in_doubt == "finish" else [])
+    await asyncio.gather(call, return_exceptions=True)
+
+
 @scene
 async def test_a_slow_tool_still_times_out_after_a_stall(shop):
     seats = Seats()

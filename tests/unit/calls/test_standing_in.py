@@ -127,7 +127,7 @@ async def test_a_replica_owns_an_adopted_call_until_it_is_undone(fleet):
     replica = await fleet.replica()
     await fleet.crash_in_call("a")
     owned = []
-    for at_s in (11, 13, 17):
+    for at_s in (11, 13, 18):
         await asyncio.sleep(at_s - now())
         owned.append(replica.calls.unfinished.is_local("a"))
     assert (owned, fleet.seats) == ([False, True, False], [])

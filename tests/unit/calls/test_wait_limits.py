@@ -58,11 +58,11 @@ async def test_the_wait_for_the_last_undo_of_an_equal_call(fleet, resources, spa
 @both_sides
 @scenario
 async def test_the_wait_for_the_requests_of_a_call_without_an_undo(fleet, spare_ms):
-    replica = await fleet.replica(wait_timeout_ms=16_000 + spare_ms, undo=None)  # with one second for its start
+    replica = await fleet.replica(wait_timeout_ms=17_000 + spare_ms, undo=None)  # with two seconds for its start
     fleet.tool.replies = [FAILS]
     await replica.book("a", resources=["row"])
     await book_unless_busy(replica, spare_ms, "b", resources=["row"])
-    assert fleet.tool.times == about([0, 16] if spare_ms > 0 else [0])
+    assert fleet.tool.times == about([0, 17] if spare_ms > 0 else [0])
 
 
 @both_sides

@@ -79,7 +79,8 @@ class AttemptReporter:
         self.error_reason = reason
         await self._lease.stop_renewing()
         now_ms = self._call.call_log.latest_now_ms()
-        deadline_ms = now_ms + round((self._execution.deadline_s - asyncio.get_running_loop().time()) * 1000)
+        deadline_s = self._execution.deadline_s + self._execution.lost_s
+        deadline_ms = now_ms + round((deadline_s - asyncio.get_running_loop().time()) * 1000)
         until_ms = landing.lands_until_ms(deadline_ms=deadline_ms, ended_ms=now_ms, settle_ms=self._call.tool.settle_ms)
         attempts = await self._record_attempt_end(schedule, until_ms, give_up=give_up)
         if attempt_state.has_ended_without_result(attempts):

@@ -27,6 +27,7 @@ from epochfence.calls.finishing.attempt_ledger import AttemptLedger, AttemptSnap
 from epochfence.calls.run_state import ToolExecution
 from epochfence.errors import ClusterError
 from epochfence.protocol.conventions.attempts import Attempts
+from epochfence.system.backoff import grow_allowance
 from epochfence.system.lazy_timer import LazyTimer
 
 _MIN_FORWARD_RECOVERY_LEASE_MS = 2_000
@@ -97,7 +98,7 @@ class AttemptLease:
         clock, deadline = asyncio.get_running_loop().time, self._execution.deadline
         sent_at_s, allowance_s = lease.sent_at_s, 0.0
         while (waited_s := clock() - sent_at_s) > (allowance_s or _PROMPT_ANSWER_S):
-            allowance_s = min(2 * waited_s, 2 * allowance_s + self._duration_ms / 1000)
+            allowance_s = grow_allowance(allowance_s, waited_s, step=self._duration_ms / 1000)
             sent_at_s = clock()
             deadline.restart(max_timeout_s=self._max_timeout_s)
             deadline.extend(allowance_s)
@@ -120,7 +121,9 @@ class AttemptLease:
         return not has_expired and waited_ms < max(self._duration_ms, self._execution.tool.timeout_ms)
 
     async def __aenter__(self) -> None:
-        if self._ledger.uses_forward_recovery:
+        if self._execution.lost_s:  # the tool starts later than the other replicas assume
+            due_s = asyncio.get_running_loop().time()
+        elif self._ledger.uses_forward_recovery:
             due_s = self._execution.deadline_s
         else:
             due_s = asyncio.get_running_loop().time() + self._duration_ms / 1000 / 2

@@ -16,6 +16,7 @@ from dataclasses import replace
 from epochfence.calls.finishing.attempt_ledger import MAX_START_DELAY_MS
 from epochfence.calls.finishing.attempt_state import settled_at_ms
 from epochfence.calls.run_state import ExecutionPhase
+from epochfence.calls.start_limit import max_lost_ms
 from epochfence.calls.tools import Tool
 from epochfence.calls.undoing.effect_lookup import EffectLookup
 from epochfence.calls.undoing.guard import UndoGuard
@@ -83,11 +84,12 @@ class ToolProgress:
         """Count from the tool's start. Only its own process knows that, and the others assume the latest one."""
         execution = self._open_calls.executions.get(call.call_id)
         if execution is not None and execution.start_delay_s is not None:
-            start_delay_ms = round(execution.start_delay_s * 1000)
+            start_delay_ms = round((execution.start_delay_s + execution.lost_s) * 1000)
             timeout_ms, max_timeout_ms = execution.tool.timeout_ms, execution.tool.longest_ms
         else:
-            start_delay_ms = MAX_START_DELAY_MS
             timeout_ms, max_timeout_ms = call.timeout_limits_ms
+            lost_ms = max(max_lost_ms(timeout_ms) - self._get_head_start_ms(call), 0)  # the head start is added later
+            start_delay_ms = MAX_START_DELAY_MS + lost_ms
         # This errs on the late side if this replica missed the opening.
         started_ms = self._target.estimate_opened_ms(call) + start_delay_ms
         hard_deadline_ms = started_ms + max_timeout_ms + self.deadline_extension_ms

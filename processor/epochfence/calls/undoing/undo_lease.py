@@ -29,6 +29,7 @@ from epochfence.logger import Logger
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import UndoInDoubt, UndoLeaseEntry
 from epochfence.protocol.conventions.relations import get_undo_target
+from epochfence.system.backoff import grow_allowance
 
 log = Logger()
 
@@ -87,9 +88,8 @@ class UndoLease:
         """
         allowance_ms = _MIN_ALLOWANCE_MS
         while True:
-            # Allow twice the time just taken, but grow gradually, so that one long stall does not yield a huge lease.
             taken_ms = self._call_log.latest_now_ms() - self._requested_ms
-            allowance_ms = max(min(2 * taken_ms, 2 * allowance_ms + self.duration_ms), _MIN_ALLOWANCE_MS)
+            allowance_ms = max(grow_allowance(allowance_ms, taken_ms, step=self.duration_ms), _MIN_ALLOWANCE_MS)
             await self._renew_and_verify(call, base_entry, allowance_ms)
             if self._covers_start_now():
                 self._started_ms = self._call_log.latest_now_ms()
