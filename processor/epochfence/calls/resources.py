@@ -371,3 +371,6 @@ class _WaitQueues:
 
     def create_ticket(self, name: str, is_call_running: Callable[[str], bool]) -> Ticket:
         return Ticket(self._call_log, name, self._waiter_id, is_call_running)
+
+
+Turn = ResourceWait  # its name in earlier releases

@@ -299,4 +299,5 @@ class RunningCall(ToolRun):
         self.run.heartbeat()
 
 
-ExecutionContext = RunningCall  # `RunningCall` is the released name and must stay.
+ExecutionContext = RunningCall
+"""The same class as `RunningCall`. Both names are public, and new code uses this one."""
