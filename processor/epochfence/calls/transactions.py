@@ -203,6 +203,12 @@ class Transaction:
         tools = self._services.open_calls.tools
         return all(tools[self._services.agent + name].undo is not None for name in self.calls_with_effect.values())
 
+    @property
+    def tools_that_settle(self) -> list[str]:
+        """The tools of `calls_with_effect` that may answer before their effect. See `rollback/settling.py`."""
+        settling = {name for name, tool in self._services.open_calls.tools.items() if tool.settles_after_answer}
+        return sorted({name for name in self.calls_with_effect.values() if self._services.agent + name in settling})
+
     def abort(self, error: BaseException) -> None:
         """Start rolling back the transaction, unless it is already committing. Does not wait."""
         self._end_block(error)

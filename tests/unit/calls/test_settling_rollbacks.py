@@ -8,21 +8,23 @@ from epochfence.agents import fenced
 from tests.support.logs.shop import scene
 
 
-@pytest.mark.parametrize(("deleted", "waits"), [(7, True), ("plan", True), ("older", False)])
-@pytest.mark.parametrize("result", [{"id": 7}, 7, "Created note #7.", '{"id":7}', {"@id": "/notes/7"}])
+@pytest.mark.parametrize(("deleted", "waits"), [(7, True), ("notes/7", True), ("plan", True), ("older", False)])
+@pytest.mark.parametrize(
+    "result", [{"id": 7}, 7, "Created note #7.", "note_7", "已创建笔记7", '{"id":7}', {"@id": "/notes/7"}]
+)
 @scene
 async def test_a_last_undo_does_not_recreate_a_record_that_the_rollback_has_removed(shop, deleted, waits, result):
     notes = {"older"}
 
     async def remove(undo):
-        notes.difference_update({7, undo.args["title"]})
+        notes.difference_update({7, "notes/7", undo.args["title"]})
 
     async def recreate(undo):
         notes.add(undo.args["note"])
 
     @fenced(undo=remove)
     async def create(title: str):
-        notes.update({7, title})
+        notes.update({7, "notes/7", title})
         return result
 
     @fenced(undo=recreate, resource=lambda args: str(args["note"]), settle=8)
@@ -36,6 +38,21 @@ async def test_a_last_undo_does_not_recreate_a_record_that_the_rollback_has_remo
     await asyncio.sleep(60)
     assert notes == {"older"}
     assert bool(report.settling) is not waits
+
+
+@pytest.mark.parametrize("settle", [0, 8])
+@scene
+async def test_the_error_of_a_transaction_says_that_an_effect_may_still_land(shop, settle):
+    fence, add = await shop.replica(settle=settle)
+
+    async def fail():
+        async with fence.transaction("trip"):
+            await add("row")
+            raise KeyError
+
+    with pytest.raises(KeyError) as raised:
+        await fail()
+    assert ("An effect of add may land" in str(raised.value.__notes__)) == bool(settle)
 
 
 @pytest.mark.parametrize("is_in_history", [False, True])

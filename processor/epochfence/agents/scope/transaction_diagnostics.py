@@ -103,6 +103,11 @@ def add_timeout_note(error: BaseException, call_result: CallResult) -> None:
         error.add_note(_TIMEOUT_HINT)
 
 
+def add_settling_note(error: BaseException, transaction: Transaction, call_result: CallResult) -> None:
+    if isinstance(call_result.outcome, Compensated) and (tools := transaction.tools_that_settle):
+        error.add_note(f"An effect of {' or '.join(tools)} may land until its `settle` is over. A last undo runs then.")
+
+
 def add_already_committed_note(error: BaseException, display_name: str) -> None:
     error.add_note(f"An earlier run of {display_name} was committed. Its calls remain in effect, and were not undone.")
     if isinstance(error.__cause__, OuterCallEndedError):  # the block made a call that the earlier run did not

@@ -21,6 +21,7 @@ from epochfence.agents.scope.call_sites import CallScope, OpenBlock, create_tran
 from epochfence.agents.scope.transaction_diagnostics import (
     OutsideCallChecks,
     add_already_committed_note,
+    add_settling_note,
     add_timeout_note,
     describe_rollback,
     raise_unless_committed,
@@ -160,6 +161,7 @@ class TransactionBlock:
         error.add_note(describe_rollback(self._label, self._transaction, call_result, undo_failure))
         self._outside_calls.report_outside_calls(error)
         add_timeout_note(error, call_result)
+        add_settling_note(error, self._transaction, call_result)
 
     def _report_log_outage(self, outage: FenceAwayError, error: BaseException | None) -> None:
         if error is None:

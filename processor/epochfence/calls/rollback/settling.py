@@ -28,7 +28,7 @@ from epochfence.wire.routing import partition_for_key
 
 Settling = Literal["settling"]
 SETTLING: Final[Settling] = "settling"
-_WORD = re.compile(r"\w+")
+_WORD = re.compile(r"[0-9A-Za-z]+|[^\W0-9A-Za-z_]+")  # some scripts put no space before an id
 
 
 async def fetch_result_ms(call_log: CallLog, success: Committed) -> int:
@@ -47,25 +47,25 @@ def find_dependent_ids(newest_first: Sequence[LoadedCall]) -> set[str]:
     """Return the calls whose resource an earlier call may have created. A rollback waits for their last undos.
 
     `create_note` cannot lock an id that the backend has yet to assign. If it were undone before the last undo of
-    `delete_note(7)`, that one would recreate the note. Values are compared by their words, because a result may be a
-    sentence or a URL. Words that two calls share by chance only cause a wait.
+    `delete_note(7)`, that one would recreate the note. A result may be a sentence and an argument a path, so an
+    argument's last word is looked for among the earlier call's words. A match by chance only causes a wait.
     """
     created_words: set[str] = set()
     dependent_ids = set()
     for state, call in reversed(newest_first):
         arguments = list(_iter_scalars(parse_json_object(call.arguments)))
         if LOCK_COUNT_LABEL in call.labels:
-            if any(_split_words(value) <= created_words for value in arguments):
+            if any(_split_words(value)[-1] in created_words for value in arguments):
                 dependent_ids.add(call.call_id)
         elif isinstance(state, Committed):
             names = [value for value in arguments if isinstance(value, str)]
             for value in (*names, *_iter_scalars(parse_json_object(state.payload))):
-                created_words |= _split_words(value)
+                created_words.update(_split_words(value))
     return dependent_ids
 
 
-def _split_words(value: str | int) -> set[str]:
-    return set(_WORD.findall(str(value))) or {str(value)}
+def _split_words(value: str | int) -> list[str]:
+    return _WORD.findall(str(value)) or [str(value)]
 
 
 def _iter_scalars(value: Any) -> Iterator[str | int]:
