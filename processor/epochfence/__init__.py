@@ -19,6 +19,6 @@ else:
     __getattr__, __dir__ = make_lazy_exports(__name__, _EXPORTS_BY_MODULE)
 
 __all__ = ["Fence", "NotDone", "connect", "fenced", "is_error_result", "is_refusal", "this_call"]
-__version__ = "0.8.0.dev0"
+__version__ = "0.8.0"
 
 install_legacy_import_hooks()
