@@ -23,6 +23,7 @@ from epochfence.calls.tools import PersonNeeded
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Kept, Running
 from epochfence.errors import LogError
 from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.failed_undos import has_no_undo
 from epochfence.protocol.conventions.ledgers import CallRef, Claim, ClaimPosition
 from epochfence.protocol.conventions.relations import LOCK_COUNT_LABEL, PARENT_LABEL, RESUMED_FROM_LABEL, to_undo_id
 
@@ -160,6 +161,8 @@ async def _has_parent_effect(call_log: CallLog, position: ClaimPosition, ids_to_
         state = await call_log.fetch_state(parent.call_id)
         if isinstance(state, Kept):
             return True
+        if isinstance(state, Committed) and has_no_undo(await call_log.fetch_tool_call(*parent)):
+            return True  # even if a rollback planned to abort it, and lost the race with its result
         is_outside_rollback = parent.call_id not in ids_to_undo
         if isinstance(state, Committed) and is_outside_rollback and not await _has_undo_started(call_log, parent):
             return True
