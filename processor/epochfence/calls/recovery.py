@@ -40,6 +40,7 @@ from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Logger
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import EventType, Verdict
+from epochfence.stories.progress import is_transient_undo_failure
 from epochfence.system.abandoned_tasks import inherit_abandonment
 from epochfence.system.asyncio_compat import timeout
 
@@ -126,6 +127,8 @@ class CallRecovery(RecoveryPolicy):
             self.spawn(repair)
         call = self.open_calls.apply(committed)
         decision = committed.decision
+        if call is not None and call.is_undo_refused and is_transient_undo_failure(decision):
+            call.is_undo_refused = False  # only the latest attempt counts, as it does for whoever waits for this undo
         is_undo_escalated = decision.verdict is Verdict.ESCALATE and decision.event is EventType.COMPENSATION
         if call is not None and is_undo_escalated:
             self._retry_or_drop_escalated(call)

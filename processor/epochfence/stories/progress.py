@@ -18,6 +18,7 @@ Times are those of the decisions, because deadlines and backoffs start when an e
 
 from dataclasses import dataclass
 
+from epochfence.protocol.conventions.failed_undos import UndoFailure, classify_undo_failure
 from epochfence.protocol.conventions.finishing import opens_with_forward_recovery, parse_result_source
 from epochfence.protocol.conventions.reason_codes import ReasonCode, parse_event_reason
 from epochfence.protocol.decisions import Decision
@@ -88,6 +89,12 @@ class CallProgress:
 
 def _is_undo_failure(decision: Decision) -> bool:
     return decision.event is EventType.COMPENSATION and decision.verdict in (Verdict.FENCE, Verdict.ESCALATE)
+
+
+def is_transient_undo_failure(decision: Decision) -> bool:
+    if not _is_undo_failure(decision):
+        return False
+    return classify_undo_failure(parse_event_reason(decision.input.event_id)) is UndoFailure.PASSING
 
 
 def ends_call(decision: Decision) -> bool:

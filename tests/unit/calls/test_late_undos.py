@@ -231,6 +231,16 @@ async def test_an_outer_tool_on_the_resource_waits_for_the_last_undo_of_its_inne
 
 
 @in_virtual_time
+async def test_an_undo_that_was_refused_once_and_then_fails_is_still_retried():
+    hall = Hall(**RESOURCE)
+    hall.undos = [raises(PersonNeeded("boarding")), *[raises(ConnectionError())] * 8]
+    async with hall.open() as fence:
+        await asyncio.wait_for(fence.undo(await hall.book(fence, 12)), 1_000)
+        await hall.book(fence, 13)
+        assert await hall.final_seats() == {13}
+
+
+@in_virtual_time
 async def test_a_refused_first_undo_is_not_reported_as_undone():
     hall = Hall(settle=20)
     hall.undos = [raises(PersonNeeded("boarded"))] * 20
