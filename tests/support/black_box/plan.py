@@ -176,7 +176,8 @@ class Plan:
         if self._focus == "shared key" and self.tools[0].key:
             kind = chance.choice(["step", "transaction"])
             pause_s = first.pause_s + chance.choice([0, 0.3, 0.3, 5])
-            self.conversations["b"][0] = Turn(kind, pause_s, 1 - first.replica, first.jobs)
+            keyed_jobs = [job for job in first.jobs if self.tools[self.jobs[job].tool].key]  # others would run twice
+            self.conversations["b"][0] = Turn(kind, pause_s, 1 - first.replica, keyed_jobs)
         if self._focus == "duplicate":
             first.kind = "step"
             first.duplicate_after_s = chance.choice([0, 0.3] if self.is_calm else [0.3, 2, 5, 5])
