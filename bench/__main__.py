@@ -64,8 +64,7 @@ def prepare(sections: list[str]) -> None:
     stage.broker_jars()
     if {"small", "framing", "large", "latency", "rebalance", "standby"} & set(sections):
         java_program.command([])
-    with_release = {"latency", "small", "framing", "release", "start", "call", "rollback", "mcp"}
-    if {*with_release, "rebalance", "standby"} & set(sections):
+    if {"release", "start", "call", "rollback", "standby"} & set(sections):
         earlier_release.compiled_package()
     if "durable" in sections:
         compare.python_of_peers()

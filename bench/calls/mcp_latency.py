@@ -22,7 +22,6 @@ from pathlib import Path
 import epochfence
 from bench.calls.client_latency import quantiles
 from bench.harness import machine
-from bench.harness.earlier_release import RELEASE, compiled_package
 from bench.harness.report import Cell, count, figure, positive, table
 from epochfence.mcp_proxy.state_directory import DaemonFiles
 
@@ -69,15 +68,15 @@ def times_s(command: Sequence[str], tool: str, environment: dict[str, str]) -> G
 
 
 @contextmanager
-def clients(package: Path, bootstrap: str | None) -> Iterator[dict[str, Iterator[float]]]:
-    """The three clients by what they call, with the proxy of this package."""
+def clients(bootstrap: str | None) -> Iterator[dict[str, Iterator[float]]]:
+    """The three clients by what they call."""
     with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         stack.callback(_end_daemons, Path(folder))
         config = Path(folder) / "fence.toml"
         bare = [sys.executable, "-m", "bench.calls.mcp_latency", "--server"]
         config.write_text(_CONFIG.format(command=json.dumps(["env", f"PYTHONPATH={_THIS}", *bare])))
         log = {"EPOCHFENCE_BOOTSTRAP_SERVERS": bootstrap} if bootstrap else {"EPOCHFENCE_LOG": f"file:{folder}/log"}
-        environment = {**os.environ, **log, "XDG_STATE_HOME": folder, "PYTHONPATH": str(package)}
+        environment = {**os.environ, **log, "XDG_STATE_HOME": folder, "PYTHONPATH": str(_THIS)}
         proxy = [sys.executable, "-m", "epochfence", "mcp", str(config)]
         started = {
             "the server itself": times_s(bare, "free", dict(os.environ)),
@@ -87,15 +86,14 @@ def clients(package: Path, bootstrap: str | None) -> Iterator[dict[str, Iterator
         yield {name: stack.enter_context(closing(client)) for name, client in started.items()}
 
 
-def measure(packages: Sequence[Path], calls: int, bootstrap: str | None) -> list[dict[str, dict[str, float]]]:
-    """For each package, the three waits in ms with their quantiles. All clients take turns after a few calls."""
-    with ExitStack() as stack:
-        of_packages = [stack.enter_context(clients(package, bootstrap)) for package in packages]
-        took_s: dict[Iterator[float], list[float]] = {client: [] for own in of_packages for client in own.values()}
+def measure(calls: int, bootstrap: str | None) -> dict[str, dict[str, float]]:
+    """The three waits in ms with their quantiles. All clients take turns after a few calls."""
+    with clients(bootstrap) as started:
+        took_s: dict[str, list[float]] = {name: [] for name in started}
         for done in range(0, calls, _TURN):
-            for client, times in took_s.items():
-                times += itertools.islice(client, min(_TURN, calls - done))
-    return [{name: quantiles(took_s[client]) for name, client in own.items()} for own in of_packages]
+            for name, times in took_s.items():
+                times += itertools.islice(started[name], min(_TURN, calls - done))
+    return {name: quantiles(times) for name, times in took_s.items()}
 
 
 def _end_daemons(state_home: Path) -> None:
@@ -112,16 +110,15 @@ def section(rounds: int, few: bool) -> str | None:
     busy, found = [], []
     for _ in range(rounds):
         busy.append(machine.busy_share())
-        found.append(measure([_THIS, compiled_package()], calls, None))
+        found.append(measure(calls, None))
     if not machine.was_quiet(busy):
         return None
     rows: list[list[Cell]] = []
-    for wait in found[0][0]:
-        times_ms = [figure(now[wait][name] for now, _ in found) for name in ("p50", "p99")]
-        ratio = figure(now[wait]["p50"] / released[wait]["p50"] for now, released in found)
-        rows.append([wait, *times_ms, ratio])
+    for wait in found[0]:
+        times_ms = [figure(one[wait][name] for one in found) for name in ("p50", "p99")]
+        rows.append([wait, *times_ms])
     said = f"{count(rounds, 'round')} of {calls} calls. {machine.conditions(busy)}"
-    return f"{table(['call to', 'p50, ms', 'p99, ms', f'p50 beside {RELEASE}'], rows)}\n{said}"
+    return f"{table(['call to', 'p50, ms', 'p99, ms'], rows)}\n{said}"
 
 
 def main() -> None:
@@ -133,7 +130,7 @@ def main() -> None:
     if given.server:
         server()
         return
-    (found,) = measure([_THIS], given.calls, given.bootstrap_servers)
+    found = measure(given.calls, given.bootstrap_servers)
     print("| wait, ms | p50 | p99 |\n|---|---|---|")
     for name, times in found.items():
         print(f"| {name} | {times['p50']} | {times['p99']} |")

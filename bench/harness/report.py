@@ -69,6 +69,12 @@ def figure(rounds: Iterable[float | None]) -> Cell:
     return steady(values) or f"{cell(min(values))} to {cell(max(values))}"
 
 
+def full_range(rounds: Sequence[float]) -> str:
+    """From the lowest round to the highest, for a claim that no round may contradict."""
+    low, high = cell(min(rounds)), cell(max(rounds))
+    return low if low == high else f"{low} to {high}"
+
+
 def table(head: Sequence[str], rows: Sequence[Sequence[Cell]]) -> str:
     """A table of Markdown, without the columns that have no figure."""
     kept = [number for number in range(len(head)) if any(row[number] is not None for row in rows)]

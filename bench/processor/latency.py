@@ -28,7 +28,7 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 from bench.calls.client_latency import quantiles
 from bench.harness import machine
 from bench.harness.backlog import WrongRunError
-from bench.harness.contestants import RELEASED, Contestant, kafka_streams, ours, pass_through, released
+from bench.harness.contestants import Contestant, kafka_streams, ours, pass_through
 from bench.harness.processes import running
 from bench.harness.report import Cell, cell, count, figure, table
 from bench.harness.stage import Stage, broker, new_stage
@@ -192,7 +192,7 @@ def tool_calls(calls: int, partitions: int) -> Iterator[Ready]:
 def contestants() -> list[Contestant]:
     """Kafka Streams commits by the clock, and its best interval depends on the rate. So it runs with two."""
     streams = [replace(kafka_streams(1, ms), name=f"{_STREAMS}, {ms} ms") for ms in (1, 10)]
-    return [ours(1), released(1), pass_through(), *streams]
+    return [ours(1), pass_through(), *streams]
 
 
 def section(rounds: int, few: bool) -> str | None:
@@ -224,10 +224,7 @@ def ratios_to_streams(measured: Measured) -> str:
     p50s = {
         key: statistics.median(one["p50"] if one else math.inf for one in rounds) for key, rounds in measured.items()
     }
-    said = f"The ratio of epochfence's p50 to the better one of Kafka Streams is {_ratios(p50s, ours(1).name)}."
-    if any(name == RELEASED for _, name in p50s):
-        said += f" For {RELEASED} it is {_ratios(p50s, RELEASED)}."
-    return said
+    return f"The ratio of epochfence's p50 to the better one of Kafka Streams is {_ratios(p50s, ours(1).name)}."
 
 
 def _ratios(p50s: dict[tuple[int, str], float], program: str) -> str:

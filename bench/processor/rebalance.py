@@ -25,7 +25,7 @@ from confluent_kafka import Producer
 from confluent_kafka.admin import NewTopic
 
 from bench.harness import machine, made_table
-from bench.harness.contestants import RELEASED, Contestant, kafka_streams, ours, released
+from bench.harness.contestants import Contestant, kafka_streams, ours
 from bench.harness.probe import Probe, probing
 from bench.harness.processes import Running, running
 from bench.harness.report import Cell, count, table
@@ -73,7 +73,6 @@ CASES = (
     Case(STANDBY, 1_000_000, events_per_s=5_000),
     Case(STANDBY, 100_000, are_open=True),
     Case(PLAIN, 1_000_000),
-    Case(RELEASED, 1_000_000, (SIGTERM, KILL)),
 )
 
 
@@ -108,7 +107,7 @@ def _prepare(case: Case, stage: Stage, rows: list[made_table.Row], directory: Pa
         environment["EPOCHFENCE_STANDBY"] = "true"
     if case.program == ON_DISK:
         environment["EPOCHFENCE_STORE_DIRECTORY"] = str(directory / "stores")
-    return as_worker(released(1) if case.program == RELEASED else ours(1), environment)
+    return as_worker(ours(1), environment)
 
 
 def as_worker(who: Contestant, environment: dict[str, str]) -> Contestant:

@@ -1,30 +1,29 @@
 """What standbys cost in rate and memory. Two processes share the partitions, and work off a backlog.
 
-They stand still while the backlog is sent, so that no rebalance falls into the run.
+They start together, so that their rebalance is over before the second half of the run, which is timed.
 
     python -m bench standby
 """
 
-import os
-import signal
 import statistics
 import subprocess
 from collections import defaultdict
 from collections.abc import Mapping
+from contextlib import AbstractContextManager
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
 from bench.harness import machine
-from bench.harness.backlog import Backlog, Expectations, noted
+from bench.harness.backlog import Backlog, Expectations, WrongRunError, noted
 from bench.harness.contestants import RELEASED, Contestant, kafka_streams, ours, released
-from bench.harness.processes import Running
+from bench.harness.processes import Running, running
 from bench.harness.report import Cell, count, figure, table
 from bench.harness.stage import Stage, broker, new_stage
 from bench.harness.watching import second_half, wait_until_decided
 from bench.harness.workload import SMALL, Sent, records
 from bench.processor import rebalance
-from bench.processor.rebalance import PLAIN, STANDBY, STREAMS, STREAMS_STANDBY, Program
+from bench.processor.rebalance import PLAIN, STANDBY, STREAMS, STREAMS_STANDBY
 from epochfence.system.clock import wall_clock_ms
 
 EVENTS = 1_000_000
@@ -47,16 +46,14 @@ def _build_contestant(name: str, stage: Stage) -> Contestant:
 def measure(name: str, sent: list[Sent], bootstrap: str, directory: Path) -> Cost:
     """Raises WrongRunError if a decision is wrong."""
     stage = new_stage("standby", bootstrap)
-    program, home = Program(_build_contestant(name, stage), stage), directory / stage.prefix
+    who, home = _build_contestant(name, stage), directory / stage.prefix
     expected: Expectations = {}
-    with rebalance.start(program, home / "a") as first, rebalance.start(program, home / "b") as second:
+    stage.fill(noted(sent, stage.prefix, expected))
+    with _start(who, stage, home / "a") as first, _start(who, stage, home / "b") as second:
         rebalance.wait_until_shared(stage, first, second)
+        if stage.ends("decisions") > len(sent) / 2 and len(sent) >= EVENTS:
+            raise WrongRunError(f"{name} has no rate: its rebalance lasted into the second half")
         both = replace(first, pids=first.pids + second.pids)
-        _signal(both, signal.SIGSTOP)
-        try:
-            stage.fill(noted(sent, stage.prefix, expected))
-        finally:
-            _signal(both, signal.SIGCONT)
         begin, end = second_half(wait_until_decided(stage, both, len(sent)))
         for process in (first, second):
             rebalance.wait_until_idle(process)
@@ -68,9 +65,9 @@ def measure(name: str, sent: list[Sent], bootstrap: str, directory: Path) -> Cos
     return Cost(events / (end.at_s - begin.at_s), cpu_s / events * 1e6, size / 1e6)
 
 
-def _signal(processes: Running, number: int) -> None:
-    for pid in processes.pids:
-        os.kill(pid, number)
+def _start(who: Contestant, stage: Stage, directory: Path) -> AbstractContextManager[Running]:
+    directory.mkdir(parents=True)
+    return running(who.name, who.command(stage, directory), directory, readies=0, environment=who.environment)
 
 
 def _measure_live_heap(pid: int) -> int:

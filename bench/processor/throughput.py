@@ -18,18 +18,16 @@ from typing import Any
 from bench.harness import machine, registry
 from bench.harness.backlog import Backlog, fill
 from bench.harness.contestants import (
-    RELEASED,
     WITH_REGISTRY,
     Contestant,
     kafka_streams,
     ours,
     pass_through,
     profiled,
-    released,
     with_registry,
 )
 from bench.harness.processes import running
-from bench.harness.report import Cell, cell, count, figure, positive, table
+from bench.harness.report import Cell, cell, count, figure, full_range, positive, table
 from bench.harness.stage import broker, new_stage
 from bench.harness.watching import second_half, wait_until_decided
 from bench.harness.workload import FENCED, HUGE, LARGE, REGISTERED, SMALL, Mix
@@ -92,7 +90,7 @@ def describe(run: Run) -> str:
 def contestants(mix: Mix) -> list[Contestant]:
     """Those of the page, in the order of a round. Each program has a worker or a thread for each of two cores."""
     if mix is SMALL:
-        return [pass_through(), released(2), ours(2), kafka_streams(2)]
+        return [pass_through(), ours(2), kafka_streams(2)]
     if mix is LARGE:
         return [ours(2), kafka_streams(2)]
     return [pass_through(), ours(2)]
@@ -123,7 +121,7 @@ def section(mix: Mix, rounds: int, few: bool) -> str:
 def framing_section(rounds: int, few: bool) -> str:
     """For the page: the small events in the default framing and in Confluent's."""
     with broker() as (bootstrap, directory), registry.serving() as url:
-        entries = [(released(2), SMALL)]
+        entries: list[Entry] = []
         for who in (ours(2), kafka_streams(2)):
             entries += [(who, SMALL), (with_registry(who, url), REGISTERED)]
         runs = bench(entries, EVENTS[SMALL] // (50 if few else 1), rounds, bootstrap, directory)
@@ -143,29 +141,29 @@ def render(runs: list[Run]) -> str:
             rates[run.who].append(run.events_per_s)
     rows = [[name, figure(rates[name]), figure(cpus[name])] for name in names]
     said = [f"{count(len(runs) // len(names), 'round')} of {runs[0].events:,} events."]
-    if ratio := _ratio_of_best(rates, max, "pass-through"):
+    if ratio := figure(_ratios_of_best(rates, max, "pass-through")):
         said.append(f"The best row of epochfence has {cell(ratio)} of the rate of the pass-through.")
-    if ratio := _ratio_of_best(rates, max, "Kafka Streams"):
-        said.append(f"epochfence has {cell(ratio)} times the warm rate of Kafka Streams.")
-    if ratio := _ratio_of_best(cpus, min, "Kafka Streams"):
+    if ratios := _ratios_of_best(rates, max, "Kafka Streams"):
+        said.append(f"epochfence has {full_range(ratios)} times the warm rate of Kafka Streams.")
+    if ratio := figure(_ratios_of_best(cpus, min, "Kafka Streams")):
         said.append(f"Its CPU time is {cell(ratio)} times that of Kafka Streams.")
-    if ratio := _ratio_of_best(rates, max, RELEASED):
-        said.append(f"It has {cell(ratio)} of the rate of {RELEASED}.")
-    if ratio := _ratio_of_best(rates, max, "epochfence", f"{WITH_REGISTRY}epochfence"):
+    if ratio := figure(_ratios_of_best(rates, max, "epochfence", f"{WITH_REGISTRY}epochfence")):
         said.append(f"With registry framing it has {cell(ratio)} of its rate with the default framing.")
     said.append(machine.conditions(busy))
     return f"{table(['program', 'warm events/s', 'CPU µs/event'], rows)}\n{' '.join(said)}"
 
 
-def _ratio_of_best(figures: Rounds, best: Callable[..., list[float]], peer: str, subject: str = "epochfence") -> Cell:
-    """Compares the best rows round by round. None if a row has no figure, because that row could be the best."""
+def _ratios_of_best(
+    figures: Rounds, best: Callable[..., list[float]], peer: str, subject: str = "epochfence"
+) -> list[float]:
+    """Compares the best rows round by round. Empty if a row has no figure, because that row could be the best."""
     bests = []
     for program in (subject, peer):
         own = [rounds for name, rounds in figures.items() if name.startswith(program)]
         if not own or not all(own):
-            return None
+            return []
         bests.append(best(own, key=statistics.median))
-    return figure(mine / theirs for mine, theirs in zip(*bests, strict=False))
+    return [mine / theirs for mine, theirs in zip(*bests, strict=False)]
 
 
 def parts(mix: Mix, events: int, bootstrap: str, directory: Path) -> str:

@@ -230,6 +230,11 @@ def test_the_ratio_is_between_the_best_counts_of_both_programs() -> None:
     assert "2.0 times the warm rate" in text
 
 
+def test_the_ratio_to_kafka_streams_leaves_out_no_round() -> None:
+    text = throughput.render(runs("epochfence", 80, 100, 100, 100, 120) + runs("Kafka Streams", *[100] * 5))
+    assert "0.80 to 1.2 times the warm rate" in text
+
+
 def test_registry_framing_is_compared_with_the_default_framing_and_is_not_the_best_row() -> None:
     ours = runs("epochfence, 2 workers", 100_000) + runs("registry framing: epochfence, 2 workers", 110_000)
     text = throughput.render(ours + runs("Kafka Streams, 2 threads", 50_000))
