@@ -122,12 +122,17 @@ def two_runs_with_one_slot(stage: Stage) -> str:
         stage.decided_more(60)
         stage.strike()
         two.start()
+        stage.until(lambda: _count_fenced(one) + _count_fenced(two) > 0, "a worker is fenced")
         time.sleep(TWINS_S)
-        ends = [run.stderr.read_text("utf-8").count('"exit_code": 5') for run in (one, two)]
-        assert 0 < sum(ends) <= ENDS_MAX, f"{ends} workers were fenced in {TWINS_S:.0f} s"
+        ends = [_count_fenced(one), _count_fenced(two)]
+        assert sum(ends) <= ENDS_MAX, f"{ends} workers were fenced in {TWINS_S:.0f} s"
         assert two.stop() == 0, two.excerpt()
         stage.recovered()
     return f"{sum(ends)} workers ended with exit code 5 in {TWINS_S:.0f} s; each restart came later"
+
+
+def _count_fenced(run: RunningProcessor) -> int:
+    return run.stderr.read_text("utf-8").count('"exit_code": 5')
 
 
 def a_clock_that_jumps(stage: Stage) -> str:
