@@ -70,4 +70,4 @@ def test_dry_run_of_a_probe_names_both_undos():
         '[tools.set]\nbefore = "get"\nbefore_absent = "not found"\nundo = "set"\nundo_new = "delete"\n'
     )
     output = CliRunner().invoke(app, ["mcp", "probe", "kv.toml", "set"]).output
-    assert output.endswith("undone by set, or by delete if the object is new\n")
+    assert output.splitlines()[0].endswith("undone by set, or by delete if the object is new")

@@ -408,9 +408,10 @@ async def test_a_client_gets_a_task_from_the_server_and_the_log_gets_its_end(wor
 # ---- resources ------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("habit", "takes_s", "waits_s"), [("answers", 2, 1), ("refuses", 50, 0), ("stops", 50, 2)])
+@pytest.mark.parametrize(("habit", "takes_s", "waits_s"), [("answers", 2, 1), ("refuses", 50, 0), ("stops", 50, 5)])
 @scene
 async def test_a_resource_is_free_when_the_server_has_answered_or_stays_silent(world, habit, takes_s, waits_s):
+    """After silence, the lock lasts until the latest start (4 s) plus `settle_s`. The client gives up after 1 s."""
     async with world.held(ON_A_FILE) as fence:
         client = world.client(fence, habit)
         await client.give_up("add", file="f", value="a", after_s=takes_s)
