@@ -174,10 +174,10 @@ def measure(case: Case, program: Program, directory: Path, rounds: int) -> Stall
     return stalls
 
 
-def start(program: Program, directory: Path) -> AbstractContextManager[Running]:
+def start(program: Program, directory: Path, *, readies: int = 1) -> AbstractContextManager[Running]:
     directory.mkdir(parents=True, exist_ok=True)
     who = program.who
-    return running(who.name, who.command(program.stage, directory), directory, 1, who.environment)
+    return running(who.name, who.command(program.stage, directory), directory, readies, who.environment)
 
 
 def wait_until_shared(stage: Stage, *processes: Running) -> None:

@@ -9,7 +9,6 @@ import statistics
 import subprocess
 from collections import defaultdict
 from collections.abc import Mapping
-from contextlib import AbstractContextManager
 from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
@@ -17,7 +16,6 @@ from typing import NamedTuple
 from bench.harness import machine
 from bench.harness.backlog import Backlog, Expectations, WrongRunError, noted
 from bench.harness.contestants import RELEASED, Contestant, kafka_streams, ours, released
-from bench.harness.processes import Running, running
 from bench.harness.report import Cell, count, figure, table
 from bench.harness.stage import Stage, broker, new_stage
 from bench.harness.watching import second_half, wait_until_decided
@@ -46,10 +44,14 @@ def _build_contestant(name: str, stage: Stage) -> Contestant:
 def measure(name: str, sent: list[Sent], bootstrap: str, directory: Path) -> Cost:
     """Raises WrongRunError if a decision is wrong."""
     stage = new_stage("standby", bootstrap)
-    who, home = _build_contestant(name, stage), directory / stage.prefix
+    program = rebalance.Program(_build_contestant(name, stage), stage)
+    home = directory / stage.prefix
     expected: Expectations = {}
     stage.fill(noted(sent, stage.prefix, expected))
-    with _start(who, stage, home / "a") as first, _start(who, stage, home / "b") as second:
+    with (
+        rebalance.start(program, home / "a", readies=0) as first,
+        rebalance.start(program, home / "b", readies=0) as second,
+    ):
         rebalance.wait_until_shared(stage, first, second)
         if stage.ends("decisions") > len(sent) / 2 and len(sent) >= EVENTS:
             raise WrongRunError(f"{name} has no rate: its rebalance lasted into the second half")
@@ -63,11 +65,6 @@ def measure(name: str, sent: list[Sent], bootstrap: str, directory: Path) -> Cos
     Backlog(stage, SMALL, len(sent), expected).check(name, decides=True)
     events = (end.offset - begin.offset) * len(sent) / end.offset
     return Cost(events / (end.at_s - begin.at_s), cpu_s / events * 1e6, size / 1e6)
-
-
-def _start(who: Contestant, stage: Stage, directory: Path) -> AbstractContextManager[Running]:
-    directory.mkdir(parents=True)
-    return running(who.name, who.command(stage, directory), directory, readies=0, environment=who.environment)
 
 
 def _measure_live_heap(pid: int) -> int:
