@@ -52,7 +52,7 @@ async def test_the_error_of_a_transaction_says_that_an_effect_may_still_land(sho
 
     with pytest.raises(KeyError) as raised:
         await fail()
-    assert ("An effect of add may land" in str(raised.value.__notes__)) == bool(settle)
+    assert ("If the `settle` of add is not over" in str(raised.value.__notes__)) == bool(settle)
 
 
 @pytest.mark.parametrize("is_in_history", [False, True])

@@ -105,7 +105,8 @@ def add_timeout_note(error: BaseException, call_result: CallResult) -> None:
 
 def add_settling_note(error: BaseException, transaction: Transaction, call_result: CallResult) -> None:
     if isinstance(call_result.outcome, Compensated) and (tools := transaction.tools_that_settle):
-        error.add_note(f"An effect of {' or '.join(tools)} may land until its `settle` is over. A last undo runs then.")
+        names = " or ".join(tools)
+        error.add_note(f"If the `settle` of {names} is not over, its effect may still land, and a last undo follows.")
 
 
 def add_already_committed_note(error: BaseException, display_name: str) -> None:
