@@ -21,12 +21,11 @@ from typing import NamedTuple
 
 from epochfence.calls.admission import Admission
 from epochfence.calls.call_states import CallState, is_settled, require_known
-from epochfence.calls.finishing.attempt_ledger import MAX_START_DELAY_MS
 from epochfence.calls.opening_event import build_opening_event
 from epochfence.calls.registration import Registration
 from epochfence.calls.request import OuterCallEndedError, Request, Services
 from epochfence.calls.run_sequence import RunSequence
-from epochfence.calls.start_limit import StartLimit
+from epochfence.calls.start_limit import MAX_START_DELAY_MS, StartLimit
 from epochfence.clients.call_state import CallSubscription
 from epochfence.clients.outcomes import Cancelled, Escalated, Running
 from epochfence.clients.planner_call import CallDriver

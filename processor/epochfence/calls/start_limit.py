@@ -16,7 +16,6 @@ from collections.abc import Awaitable
 from typing import TypeVar
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.finishing.attempt_ledger import MAX_START_DELAY_MS
 from epochfence.calls.run_state import ToolExecution
 from epochfence.calls.tools import Tool
 from epochfence.errors import ClusterError
@@ -24,6 +23,8 @@ from epochfence.system.asyncio_compat import TimeLimit
 
 Value = TypeVar("Value")
 
+MAX_START_DELAY_MS = 1_000
+"""Every replica allows for a first attempt whose clock starts this long after its call opened."""
 _MAX_LOST_MS = 3_000
 
 

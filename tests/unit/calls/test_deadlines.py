@@ -68,7 +68,7 @@ async def test_the_last_undo_runs_when_no_request_can_land(fleet, reply, options
     assert (fleet.undo.times, fleet.states) == (about(times), {"a": "undone"})
 
 
-@pytest.mark.parametrize(("options", "overdue_at"), [({}, 12), ({"in_doubt": "finish"}, 18)])
+@pytest.mark.parametrize(("options", "overdue_at"), [({}, 12), ({"in_doubt": "finish"}, 19)])
 @scenario
 async def test_a_dead_replicas_call_is_fenced_two_seconds_after_its_time(fleet, options, overdue_at):
     await fleet.crash_in_call("a", **options)

@@ -107,7 +107,7 @@ async def test_a_call_is_followed_after_a_reconnection_and_a_failed_read(fleet):
 
 @pytest.mark.parametrize(
     ("asks_at", "account", "is_open", "pending"),
-    [(12.9, "ada", True, []), (13.1, "ada", False, ["a"]), (12.9, "bo", False, [])],
+    [(13.9, "ada", True, []), (14.1, "ada", False, ["a"]), (13.9, "bo", False, [])],
 )
 @scenario
 async def test_an_equal_call_of_a_dead_replica_runs_until_its_lease_ends(fleet, asks_at, account, is_open, pending):

@@ -58,7 +58,7 @@ async def test_an_undo_starts_although_each_answer_takes_longer_than_its_lease(f
 @scenario
 async def test_a_first_try_whose_lease_is_confirmed_too_late_sends_no_second_request(fleet):
     stalled, other = [await fleet.replica(in_doubt="finish", lookup=True) for _ in range(2)]
-    stalled.delay(of_type(ToolCall, call_id="a"), 2, is_written=True)
+    stalled.delay(of_type(ToolCall, call_id="a"), 2.1, is_written=True)
     stalled.delay(to_ledger("tries/"), 21, is_written=True)
     caller = await stalled.start("a")
     await asyncio.sleep(19)

@@ -126,9 +126,9 @@ async def test_the_last_undo_counts_from_the_real_start(shop, delay_s, does_cras
 
 
 @pytest.mark.parametrize("in_doubt", ["undo", "finish"])
-@pytest.mark.parametrize("does_crash", [False, True])
+@pytest.mark.parametrize("crashes", ["never", "at the request", "later"])
 @scene
-async def test_a_start_that_is_just_tolerated_does_not_shorten_the_time_to_land(shop, does_crash, in_doubt):
+async def test_a_start_that_is_just_tolerated_does_not_shorten_the_time_to_land(shop, crashes, in_doubt):
     taken, started = [], asyncio.Event()
 
     async def release(undo):
@@ -142,6 +142,8 @@ async def test_a_start_that_is_just_tolerated_does_not_shorten_the_time_to_land(
     @fenced(undo=release, timeout=100, settle=4, **options)
     async def book() -> int:
         asyncio.get_running_loop().call_later(103.9, taken.append, 1)
+        if crashes == "at the request":
+            crash()
         started.set()
         await asyncio.sleep(1)
         raise ConnectionResetError
@@ -151,7 +153,7 @@ async def test_a_start_that_is_just_tolerated_does_not_shorten_the_time_to_land(
     delay_appends(fence, is_in_conversation, 3.9)
     call = asyncio.create_task(shop.ask(fence, book, step=1))
     await started.wait()
-    if does_crash:
+    if crashes != "never":
         await asyncio.sleep(0.5)
         crash()
         await asyncio.sleep(50)

@@ -11,12 +11,10 @@ from typing import NamedTuple
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.finishing import attempt_state
 from epochfence.calls.legacy.undo_barrier import set_undo_barrier
+from epochfence.calls.start_limit import MAX_START_DELAY_MS, max_lost_ms
 from epochfence.calls.typed_ledger import TypedLedger
 from epochfence.protocol.conventions.attempts import IMPLICIT_FIRST_LEASE, AttemptOutcome, Attempts, attempts_ledger
 from epochfence.protocol.conventions.ledgers import UNDO_KEEP_MS, CallRef
-
-MAX_START_DELAY_MS = 1_000
-"""Every replica allows for a first attempt whose clock starts this long after its call opened."""
 
 
 class AttemptSnapshot(NamedTuple):
@@ -28,7 +26,8 @@ class AttemptSnapshot(NamedTuple):
 
 def initial_attempts(opened_ms: int, timeout_ms: int) -> Attempts:
     """Return the state implied by an empty ledger: the first attempt holds the lease."""
-    return Attempts(lease_until_ms=opened_ms + MAX_START_DELAY_MS + timeout_ms)
+    latest_start_ms = opened_ms + MAX_START_DELAY_MS + max_lost_ms(timeout_ms)
+    return Attempts(lease_until_ms=latest_start_ms + timeout_ms)
 
 
 async def read_attempt_outcome(call_log: CallLog, call_ref: CallRef) -> AttemptOutcome | None:

@@ -121,9 +121,7 @@ class AttemptLease:
         return not has_expired and waited_ms < max(self._duration_ms, self._execution.tool.timeout_ms)
 
     async def __aenter__(self) -> None:
-        if self._execution.lost_s:  # the tool starts later than the other replicas assume
-            due_s = asyncio.get_running_loop().time()
-        elif self._ledger.uses_forward_recovery:
+        if self._ledger.uses_forward_recovery:
             due_s = self._execution.deadline_s
         else:
             due_s = asyncio.get_running_loop().time() + self._duration_ms / 1000 / 2
