@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from epochfence.agents import fenced
+from epochfence.agents import NotDone, fenced
 from tests.support.logs.shop import scene
 
 
@@ -53,6 +53,39 @@ async def test_the_error_of_a_transaction_says_that_an_effect_may_still_land(sho
     with pytest.raises(KeyError) as raised:
         await fail()
     assert ("If the `settle` of add is not over" in str(raised.value.__notes__)) == bool(settle)
+
+
+async def time_out(fence, tool):
+    async with fence.transaction("late", timeout=2):
+        await tool("row")
+        await asyncio.sleep(3)
+
+
+@pytest.mark.parametrize(("settle", "text"), [(0, "has been undone"), (8, "is being undone")])
+@scene
+async def test_a_transaction_that_times_out_does_not_call_a_settling_effect_undone(shop, settle, text):
+    fence, add = await shop.replica(settle=settle)
+    with pytest.raises(NotDone, match=text) as raised:
+        await time_out(fence, add)
+    assert ("If the `settle` of add is not over" in str(raised.value.__notes__)) == bool(settle)
+
+
+@pytest.mark.parametrize("fails_by", [NotDone, KeyError])
+@scene
+async def test_a_transaction_that_times_out_does_not_call_a_shared_effect_undone(shop, fails_by):
+    fence, add = await shop.replica(settle=0, key=lambda args: "one")
+    await shop.ask(fence, add, "row")
+
+    async def add_and_outlast(row):
+        await add(row)
+        await asyncio.sleep(3)
+        if fails_by is KeyError:
+            raise KeyError
+
+    with pytest.raises(fails_by) as raised:
+        await time_out(fence, add_and_outlast)
+    assert "has been undone" not in str(raised.value)
+    assert "was not undone: another call" in str(raised.value.__notes__)
 
 
 @pytest.mark.parametrize("is_in_history", [False, True])

@@ -88,13 +88,23 @@ class OutsideCallChecks:
             )
 
 
-def raise_unless_committed(display_name: str, transaction: Transaction, call_result: CallResult) -> None:
+def raise_unless_committed(
+    display_name: str, transaction: Transaction, call_result: CallResult, undo_failure: NotUndone | None = None
+) -> None:
     if isinstance(call_result.outcome, Failed):
         raise build_no_effect_error(display_name, call_result.outcome, "it did not begin")
     if not isinstance(call_result.outcome, Committed):
-        error = build_aborted_error(display_name, call_result.outcome, AdviceInputs(can_undo=transaction.has_all_undos))
+        inputs = AdviceInputs(
+            can_undo=transaction.has_all_undos,
+            has_settling_call=bool(transaction.tools_that_settle),
+            has_remaining_call=undo_failure is not None,
+        )
+        error = build_aborted_error(display_name, call_result.outcome, inputs)
+        if undo_failure is not None:
+            error.add_note(describe_rollback(display_name, transaction, call_result, undo_failure))
         if has_timed_out(error):
             error.add_note(_TIMEOUT_HINT)
+        add_settling_note(error, transaction, call_result)
         raise error
 
 

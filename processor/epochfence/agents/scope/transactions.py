@@ -154,7 +154,7 @@ class TransactionBlock:
         self, call_result: CallResult, undo_failure: NotUndone | None, error: BaseException | None
     ) -> None:
         if error is None:
-            raise_unless_committed(self._label, self._transaction, call_result)
+            raise_unless_committed(self._label, self._transaction, call_result, undo_failure)
             assert self._block is not None
             self._block.is_committed = True  # a task that outlives the block must not nest new blocks in it
             return

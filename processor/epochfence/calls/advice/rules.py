@@ -64,6 +64,10 @@ class AdviceInputs:
     wait_timeout_ms: int = 0
     """How long a call may wait for an earlier one before it is rejected."""
     error: ErrorSummary | None = None
+    has_settling_call: bool = False
+    """A transaction has ended, but the last undo of one of its calls may be still to come."""
+    has_remaining_call: bool = False
+    """A transaction has ended, but a call that it shares by a key was not undone."""
 
 
 class ReportedEffect(Enum):

@@ -69,6 +69,7 @@ _EFFECT_MESSAGES = {
     ReportedEffect.KEPT: "An operator has decided that its effect stays.",
 }
 _CHECKED_NO_EFFECT = "It has been checked since, and no effect of it stands."
+_SHARED_CALL_REMAINS = "A call that it shares with other work was not undone."
 _LAST_REQUEST_PENDING = "It will not be sent again, but what was sent may have taken effect or may still do so."
 _CAUSE_MESSAGES = {
     "deadline": "it did not answer in time",
@@ -87,9 +88,7 @@ def describe_failure(tool: str, state: AbortedState, inputs: AdviceInputs, cause
     cause = cause or _describe_cause(state, inputs)
     effect = classify_effect(state, inputs)
     if effect in NOT_DONE_EFFECTS:
-        # Do not claim that the effect "has been undone" if none was found, or if the tool has no undo.
-        was_checked = effect is ReportedEffect.ABSENT and (inputs.lookup_found_nothing or not inputs.can_undo)
-        return f"{tool} was not done: {cause}. {_CHECKED_NO_EFFECT if was_checked else _EFFECT_MESSAGES[effect]}"
+        return f"{tool} was not done: {cause}. {_describe_undo(effect, inputs)}"
     if effect is ReportedEffect.KEPT:
         return f"{tool} was given up: {cause}. {_EFFECT_MESSAGES[effect]}"
     if effect is ReportedEffect.UNDER_WAY and not inputs.has_used_all_attempts:
@@ -97,6 +96,16 @@ def describe_failure(tool: str, state: AbortedState, inputs: AdviceInputs, cause
     if effect is ReportedEffect.UNDER_WAY:
         return f"It is not known yet whether {tool} was done: {cause}. {_LAST_REQUEST_PENDING}"
     return f"It is not known whether {tool} was done: {cause}. {_EFFECT_MESSAGES[effect]}"
+
+
+def _describe_undo(effect: ReportedEffect, inputs: AdviceInputs) -> str:
+    """Claim that the effect "has been undone" only if an undo has run, and nothing may remain."""
+    if inputs.has_remaining_call:
+        return _SHARED_CALL_REMAINS
+    if effect is ReportedEffect.BEING_UNDONE or inputs.has_settling_call:
+        return _EFFECT_MESSAGES[ReportedEffect.BEING_UNDONE]
+    was_checked = inputs.lookup_found_nothing or not inputs.can_undo
+    return _CHECKED_NO_EFFECT if was_checked else _EFFECT_MESSAGES[ReportedEffect.ABSENT]
 
 
 def describe_advice(state: AbortedState, inputs: AdviceInputs) -> str:
