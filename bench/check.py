@@ -3,9 +3,9 @@ Events with Confluent's framing are compared with those in the default framing i
 to a standby with that on a tenth of the table.
 
 It compares ratios of one run and the bytes of a closed call, never times. They are much the same on another machine,
-but with large bodies they depend on its speed of SHA-256. Rates and latencies feel every other program, so on a busy
-machine only CPU time and memory count. Noise comes and goes, and a regression stays: the guard fails only if a ratio is
-worse than its tolerance in every attempt. The counts of a turn have little noise, and are measured once.
+but the largest bodies have a second baseline for a CPU without SHA instructions. Rates and latencies feel every other
+program, so on a busy machine only CPU time and memory count. Noise comes and goes, and a regression stays: the guard
+fails only if a ratio is worse than its tolerance in every attempt. The counts of a turn are measured once.
 
     python -m bench.check            # `make bench-check`: some minutes
     python -m bench.check --write    # expect the medians of this run from now on
@@ -28,7 +28,7 @@ from bench.harness.backlog import Backlog, fill
 from bench.harness.contestants import ours, pass_through, with_registry
 from bench.harness.processes import ROOT, running
 from bench.harness.stage import Stage, broker, new_stage
-from bench.harness.workload import HUGE, LARGE, REGISTERED, SMALL
+from bench.harness.workload import HUGE, LARGE, REGISTERED, SMALL, Mix
 from bench.processor import latency, rebalance
 from bench.processor.throughput import Run, measure
 from bench.turns import counts
@@ -41,6 +41,7 @@ _HANDOVERS = 5
 _ATTEMPTS = 3
 _LATENCY_S = 4.0
 _WARM_UP_S = 8.0
+_FAST_SHA_BYTES_PER_S = 800e6
 
 Ratios = dict[str, float]
 """By their kind and their subject: `cpu small`, `rate small`, `latency p50`, `memory closed call` …"""
@@ -76,13 +77,15 @@ def attempts(bootstrap: str, directory: Path, *, few: bool = False) -> Iterator[
         made_table.write(stage, calls, closed=True, body_bytes=SMALL.body_bytes)
     if not few:
         latency.warm_broker(bootstrap, directory)
+    sha_bytes_per_s = machine.sha256_bytes_per_s()
     for _ in range(_ATTEMPTS):
         busy: list[float] = []
         found = _start_ratios(tables, directory)
         for backlog in backlogs:
             peer, mine = (measure(backlog, who, directory) for who in (pass_through(), ours(1)))
             busy += [peer.busy_share, mine.busy_share]
-            found |= _throughput_ratios(mine, peer, f"rate {mine.mix}")
+            subject = name_baseline(backlog.mix, sha_bytes_per_s)
+            found |= _throughput_ratios(mine, peer, f"rate {subject}", f"cpu {subject}")
             if backlog.mix is SMALL:
                 found |= _framing_ratios(registered, mine, directory)
         if few or machine.was_quiet(busy):
@@ -95,16 +98,22 @@ def attempts(bootstrap: str, directory: Path, *, few: bool = False) -> Iterator[
         yield found
 
 
+def name_baseline(mix: Mix, sha_bytes_per_s: float) -> str:
+    """Hashing takes most of the time for the largest bodies, and the pass-through does not hash."""
+    return f"{mix.name}, slow SHA-256" if mix is HUGE and sha_bytes_per_s < _FAST_SHA_BYTES_PER_S else mix.name
+
+
 def _framing_ratios(registered: Backlog, default: Run, directory: Path) -> Ratios:
     """Events with Confluent's framing beside the same events with the default framing."""
     with registry.serving() as url:
-        return _throughput_ratios(measure(registered, with_registry(ours(1), url), directory), default, "framing rate")
+        framed = measure(registered, with_registry(ours(1), url), directory)
+    return _throughput_ratios(framed, default, "framing rate", f"cpu {framed.mix}")
 
 
-def _throughput_ratios(mine: Run, peer: Run, rate_name: str) -> Ratios:
+def _throughput_ratios(mine: Run, peer: Run, rate_name: str, cpu_name: str) -> Ratios:
     found = {rate_name: mine.events_per_s / peer.events_per_s}
     if mine.cpu_us_per_event and peer.cpu_us_per_event:
-        found[f"cpu {mine.mix}"] = mine.cpu_us_per_event / peer.cpu_us_per_event
+        found[cpu_name] = mine.cpu_us_per_event / peer.cpu_us_per_event
     return found
 
 

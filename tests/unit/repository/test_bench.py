@@ -251,6 +251,14 @@ def test_the_guard_demands_nine_tenths_of_the_default_framings_rate() -> None:
     }
 
 
+def test_the_guard_has_a_baseline_of_the_largest_bodies_for_each_kind_of_cpu() -> None:
+    expected = json.loads(check.EXPECTED.read_text())
+    slow, fast = (check.name_baseline(check.HUGE, bytes_per_s) for bytes_per_s in (300e6, 1_500e6))
+    assert expected[f"cpu {slow}"] > expected[f"cpu {fast}"]
+    assert expected[f"rate {slow}"] < expected[f"rate {fast}"]
+    assert f"cpu {check.name_baseline(check.SMALL, 300e6)}" in expected
+
+
 def test_the_share_of_the_pass_through_needs_no_other_peer() -> None:
     text = throughput.render(runs("pass-through", 10_000) + runs("epochfence, 2 workers", 7_000))
     assert "0.70 of the rate of the pass-through" in text
