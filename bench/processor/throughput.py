@@ -38,7 +38,7 @@ EVENTS = {SMALL: 2_000_000, LARGE: 800_000, HUGE: 40_000, FENCED: 500_000}
 """The JVM is warm after half of these. With HUGE it would need 13 GB of inputs, so Kafka Streams does not take part.
 It knows no ledgers, so it does not take part with FENCED either."""
 _WARM_UP_RUNS = 3
-"""A new broker's JVM compiles its own code during so many runs, on the cores that the contestant needs."""
+"""A new broker uses more CPU in its first runs, which would put the first contestant at a disadvantage."""
 
 Entry = tuple[Contestant, Mix]
 Rounds = dict[str, list[float]]
@@ -72,23 +72,15 @@ def measure(backlog: Backlog, who: Contestant, directory: Path) -> Run:
     return Run(who.name, backlog.mix.name, backlog.events, counted / (last.at_s - first.at_s), cpu_us, busy)
 
 
-def warm_broker(backlog: Backlog, directory: Path) -> None:
-    """Drain the backlog a few times without counting it, so that the first contestant is not at a disadvantage."""
-    who, stage = ours(2), backlog.stage
-    for _ in range(_WARM_UP_RUNS):
-        stage.clear_outputs()
-        with running(who.name, who.command(stage, directory), directory, 1, who.environment) as process:
-            first, last = second_half(wait_until_decided(stage, process, backlog.events))
-        print(f"the broker's warm-up: {(last.offset - first.offset) / (last.at_s - first.at_s):,.0f}/s", flush=True)
-
-
 def bench(entries: list[Entry], events: int, rounds: int, bootstrap: str, directory: Path) -> list[Run]:
     """All runs: the contestants one after the other, round by round, each on so many events of its mix."""
     mixes = dict.fromkeys(mix for _, mix in entries)
     backlogs = {mix: fill(new_stage("bench", bootstrap), mix, events) for mix in mixes}
     first_mix = next(iter(mixes))
     if events >= EVENTS[first_mix]:  # a shorter run is not warm anyway
-        warm_broker(backlogs[first_mix], directory)
+        for _ in range(_WARM_UP_RUNS):
+            uncounted = measure(backlogs[first_mix], ours(2), directory)
+            print(f"warm-up: {describe(uncounted)}", flush=True)
     runs = []
     for who, mix in entries * rounds:
         runs.append(measure(backlogs[mix], who, directory))
