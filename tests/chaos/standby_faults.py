@@ -45,6 +45,15 @@ def _wake(stage: Stage, sleeper: ComparedProcessor, other: ComparedProcessor) ->
     _wait_shared(stage, other, sleeper)
 
 
+def _wait_standing_by(stage: Stage, follower: ComparedProcessor, owner: ComparedProcessor) -> None:
+    """A worker that restarts within its session serves its own partitions first, and loads its standbys afterwards."""
+
+    def has_copies() -> bool:
+        return set(owner.owned) <= set(logged(follower, "standing by")[-1]["partitions"])
+
+    stage.until(has_copies, "it has copies of the other worker's tables")
+
+
 def _stop(stage: Stage, leaving: ComparedProcessor, *staying: ComparedProcessor) -> None:
     stage.decided_more(60)
     stage.strike()
@@ -87,6 +96,7 @@ def zombie(stage: Stage, on_disk: bool, point: str) -> str:
         assert heir.count_cold_loads() == PARTITIONS
         sleeper.release()
         _wake(stage, sleeper, heir)
+        _wait_standing_by(stage, sleeper, heir)
         _stop(stage, heir, sleeper)
     assert sleeper.count_cold_loads() == 0
     return _judge(heir, sleeper)
