@@ -7,7 +7,6 @@ that went through.
 import re
 from collections import Counter
 from collections.abc import Callable, Container, Sequence
-from enum import Enum, auto
 
 from epochfence.agents.history.missed_calls import CallPath
 from epochfence.agents.history.restored_ids import list_restored_ids
@@ -19,12 +18,6 @@ _LEGACY_ID_SUFFIX = re.compile(r"_restored\d+$")
 """Version 0.3.0 gave this suffix to the id of a call that it added back to a history."""
 
 
-class _Match(Enum):
-    MISSING = auto()
-    ORIGINAL = auto()
-    RESTORED = auto()  # an earlier report added the real result to the history, under a generated id
-
-
 class HistoryMatcher:
     """Pairs the logged requests, oldest first, with the tool results in one agent's history.
 
@@ -33,6 +26,9 @@ class HistoryMatcher:
 
     Models may reuse a tool_call_id, so each call in the path also has a unique hash. For the same reason,
     `consume_result` (usually `UnmatchedResults.consume`) uses up the result that it finds, so ask it once per hash.
+
+    One tool call of the model may make several logged calls, such as a run that missed its start and the next run. Its
+    *original* result covers them all. A *restored* result, which has a generated id, covers only its own logged call.
     """
 
     def __init__(
@@ -47,7 +43,8 @@ class HistoryMatcher:
         self._never_lost_hashes = never_lost_hashes
         """The calls that sub-agents made during the running attempt of their tool. No crash can have lost them."""
         self._overridden_call_ids = overridden_call_ids
-        self._match_by_unique_id: dict[str, _Match] = {}
+        self._has_restored: dict[tuple[str, str], bool] = {}
+        self._has_original: dict[str, bool] = {}
 
     def consume_and_check_missing(self, entry: ledgers.CallRequested | RequestView) -> bool:
         """Use up the entry's result in the history, if any. Return True if the history lacks its real result."""
@@ -61,17 +58,22 @@ class HistoryMatcher:
             return False  # that tool's own result covers it
         call_hash, tool_call_id, name = path[depth]
         unique_id = call_hash or entry.call_id  # the hash is empty if unknown, so fall back to the log's id
-        if unique_id not in self._match_by_unique_id:
-            self._match_by_unique_id[unique_id] = self._match_call(entry.call_id, call_hash, tool_call_id, name)
-        match = self._match_by_unique_id[unique_id]
-        return match is _Match.MISSING or (match is _Match.ORIGINAL and entry.call_id in self._overridden_call_ids)
+        if self._consume_restored(unique_id, entry.call_id, name):
+            return False
+        is_shown = self._consume_original(unique_id, tool_call_id, name) or call_hash in self._never_lost_hashes
+        return not is_shown or entry.call_id in self._overridden_call_ids
 
-    def _match_call(self, call_id: str, call_hash: str, tool_call_id: str, name: str) -> _Match:
-        if any(self._consume_result(restored_id, name) for restored_id in list_restored_ids(call_id)):
-            return _Match.RESTORED
-        if self._consume_result(tool_call_id, name) or call_hash in self._never_lost_hashes:
-            return _Match.ORIGINAL
-        return _Match.MISSING
+    def _consume_restored(self, unique_id: str, call_id: str, name: str) -> bool:
+        key = (unique_id, call_id)
+        if key not in self._has_restored:
+            restored_ids = list_restored_ids(call_id)
+            self._has_restored[key] = any(self._consume_result(restored_id, name) for restored_id in restored_ids)
+        return self._has_restored[key]
+
+    def _consume_original(self, unique_id: str, tool_call_id: str, name: str) -> bool:
+        if unique_id not in self._has_original:
+            self._has_original[unique_id] = self._consume_result(tool_call_id, name)
+        return self._has_original[unique_id]
 
 
 def count_results(results: Sequence[tuple[str, str]]) -> Counter[tuple[str, str]]:
