@@ -58,6 +58,7 @@ def main() -> int:
     parser.add_argument("--without", choices=INGREDIENTS, action="append")
     parser.add_argument("--in-doubt", choices=("finish", "undo"), action="append", help="for the mails")
     parser.add_argument("--conversations", type=int, default=1000, help="of a run; a fifth without an ingredient")
+    parser.add_argument("--late-starts", type=float, default=0, metavar="SHARE", help="of runs that the log delays")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--write", action="store_true", help="write the table to tests/chaos/README.md")
     given = parser.parse_args()
@@ -65,6 +66,7 @@ def main() -> int:
         parser.error("--write replaces the whole table, so it needs all runs")
     frameworks, logs = tuple(given.framework or FRAMEWORKS), given.log or ("file", "kafka")
     plan = Plan(frameworks, given.conversations, given.seed, edit_share=0.5, overlap_share=0.5)
+    plan = replace(plan, late_start_share=given.late_starts)
     runs = []
     for framework, log in () if given.without else product(frameworks, logs):
         # Unless a mode is chosen, the mails are undone in doubt only in one more run on the first log.

@@ -58,6 +58,8 @@ class Plan:
     """The share of the conversations with turn ids whose user edits the second message."""
     overlap_share: float = 0
     """The share of the conversations with turn ids whose runs are exclusive, and whose first message is sent twice."""
+    late_start_share: float = 0
+    """The share of the runs that the log delays so long that they may miss their start, and need another run."""
 
 
 @dataclass
@@ -279,7 +281,7 @@ class Director:
         plan, log = self._plan, self._plan.log or {"EPOCHFENCE_LOG": f"file:{self._folder}/log"}
         setup = {"shop": shop, "director": director, "folder": str(self._folder), "is_kafka": bool(plan.log)}
         setup |= {"frameworks": plan.frameworks, "without": plan.without, "timeout_s": plan.timeout_s}
-        setup |= {"in_doubt": plan.in_doubt}
+        setup |= {"in_doubt": plan.in_doubt, "late_start_share": plan.late_start_share}
         command = [sys.executable, "-m", "tests.chaos.conversations.replica", json.dumps(setup)]
         with (self._folder / "replicas.txt").open("wb") as output:
             options = {"stdin": subprocess.PIPE, "stdout": output, "stderr": output, "bufsize": 0, "cwd": ROOT}
@@ -314,6 +316,8 @@ class Director:
                 message = json.loads(line)
                 if "person" in message:
                     self._told_a_person.append(message["person"])
+                elif "count" in message:
+                    self._result.counts[message["count"]] += 1
                 elif "asked" in message:
                     self._asked.pop(message["asked"]).set_result(None)
                 elif "slot" in message:

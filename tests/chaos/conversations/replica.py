@@ -10,6 +10,7 @@ import asyncio
 import gc
 import json
 import os
+import random
 import sys
 import traceback
 from functools import partial
@@ -19,9 +20,13 @@ from pathlib import Path
 from epochfence.agents import Fence, SupersededError
 from epochfence.agents.recall import recall_tool
 from epochfence.calls import UnknownConversationError
+from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD
+from epochfence.protocol.events import Result, ToolCall
 from epochfence.stories import Story
 from tests.chaos.conversations.model import Model
 from tests.chaos.conversations.tools import mail_tools, patch_the_core, tools_of
+
+_START_DELAY_S = 1.5
 
 
 class Replica:
@@ -35,6 +40,8 @@ class Replica:
         tools += mail_tools(setup["shop"], setup["timeout_s"], setup["in_doubt"])
         journal = self._folder / f"journal-{self._slot}"
         async with Fence.open(tools, journal=journal, on_attention=self._tell_a_person) as self._fence:
+            if setup["late_start_share"]:
+                self._delay_starts(setup["late_start_share"])
             options = {"restore": "nothing"} if setup["without"] == "restoring" else {}
             of_the_model = [*tools, with_transaction, recall_tool(self._fence)]
             self._clerks = {
@@ -51,6 +58,21 @@ class Replica:
                 working.add(task := asyncio.create_task(self._obey(**json.loads(line))))
                 task.add_done_callback(working.discard)
             os._exit(0)
+
+    def _delay_starts(self, share: float) -> None:
+        """Acknowledge some requests in the conversations' ledgers late, as a partition does that fails over."""
+        connection = self._fence._bridge.runtime.log.connection
+        append = connection.append
+
+        async def acknowledge_late(event: object) -> object:
+            position = await append(event)
+            if isinstance(event, Result) and event.payload == NOT_STARTED_PAYLOAD:
+                self._say(count="runs that did not start")
+            if _is_request_in_conversation(event) and random.random() < share:
+                await asyncio.sleep(_START_DELAY_S)
+            return position
+
+        connection.append = acknowledge_late
 
     def _say(self, **message: object) -> None:
         self._director.write(json.dumps(message).encode() + b"\n")
@@ -94,6 +116,11 @@ class Replica:
         calls = self._fence._bridge.runtime
         await calls.until_log_is_read()
         return [call.call_id for call in calls.unfinished if not call.is_escalated]
+
+
+def _is_request_in_conversation(event: object) -> bool:
+    is_in_ledger = isinstance(event, ToolCall) and event.call_id.startswith("~ledger/conversation/")
+    return is_in_ledger and b'"call":' in (event.arguments or b"")
 
 
 def _module_of(framework: str) -> object:
