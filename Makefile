@@ -141,7 +141,7 @@ test-release: lint compiled google-adk toolkits ## Run all suites with every see
 compatibility: setup ## Compare imperfect tools under faults on this tree and on the releases: a minute or two (ROWS='one_write/*': print these)
 	@set -f; $(BIN)/python -m $(if $(ROWS),tests.releases.table $(ROWS),pytest -q tests/unit/repository/test_compatibility_rules.py tests/system/test_compatibility_table.py)
 
-bench: compiled ## Measure throughput, latency and scale, and write docs/reference/performance.md: an hour (SECTIONS='file mcp': only these)
+bench: compiled ## Measure throughput, latency and scale, and write docs/reference/performance.md: 90 minutes (SECTIONS='file mcp': only these)
 	@PYTHONPATH=$(COMPILED) $(BIN)/python -m bench --write $(SECTIONS)
 
 bench-check: compiled ## Check for performance regressions against bench/expected.json: a few minutes
