@@ -32,6 +32,7 @@ from epochfence.agents.history.missed_reader import MissedCallsReader
 from epochfence.agents.history.model_messages import FenceAwayError
 from epochfence.agents.history.overridden_results import OverriddenResultFinder, ResultGetter
 from epochfence.agents.history.retained_history import RetainedHistory
+from epochfence.agents.history.reused_ids import ResultLister
 from epochfence.agents.history.rewinding import (
     build_unknown_conversation_report,
     fetch_call_ids_after,
@@ -101,6 +102,8 @@ class History:
     """The tool_call_ids of new answers that may have bypassed the tool, because the user denied the call."""
     list_calls: Callable[[], Sequence[tuple[str, str]]] = tuple
     """Returns (tool_call_id, tool name) of each call that the model sees, oldest first, for notes to refer to."""
+    list_answers: ResultLister | None = None
+    """Returns the contents behind a pair in `answered`. Without a bookmark, they tell apart calls that share an id."""
 
 
 @dataclass(frozen=True)
@@ -185,6 +188,8 @@ def _prepare_missed_query(fence: Fence, history: History, restore: Restore) -> C
         consume_matching_result=UnmatchedResults(history.answered, history.turn).consume,
         has_unanswered_calls=bool(history.unanswered),
         tool_call_ids={tool_call_id for tool_call_id, _ in count_results(history.answered)},
+        list_results=history.list_answers,
+        restored_call_ids=history.successes,
     )
     # Both find the missed calls. TurnReader also assigns them to user messages, which a sub-agent does not have.
     if history.turn is None or reader.is_sub_agent:

@@ -33,9 +33,11 @@ from epochfence.testing import probe_blocking
 from epochfence.testing.adapter_scenes import SCENES, Ask, Script, play
 from tests.support.frameworks import chat_buttons, neutral_chats, on_langchain, overlapping_runs, rewinds, slow_agents
 from tests.support.frameworks.conversation import Seats, books, in_a_fence
+from tests.support.frameworks.interrupted_chats import FIRST_TURNS, check_each_booking_is_read_once
 from tests.support.frameworks.on_google_adk import Drives, DrivesTwoAgents, Follows, agent_with
 from tests.support.frameworks.ready_made_page import Page
 from tests.support.logs.file_log import address, end_processors
+from tests.support.logs.shop import scene as in_a_shop
 from tests.support.processes.docstring_examples import run_example
 from tests.support.providers import transparency
 from tests.support.providers.clients import CLIENTS_OF_ADK, through
@@ -54,6 +56,13 @@ def test_the_example_in_the_docstring_runs(tmp_path, monkeypatch) -> None:
 @pytest.mark.parametrize("scene", SCENES)
 def test_the_adapter_passes_the_scene(scene: str) -> None:
     play(scene, Drives)
+
+
+@pytest.mark.parametrize("second", ["saved", "lost"])
+@pytest.mark.parametrize("first", FIRST_TURNS)
+@in_a_shop
+async def test_a_model_that_reuses_an_id_reads_each_booking_once(shop, first, second):
+    await check_each_booking_is_read_once(shop, Drives("trip-7"), first, second)
 
 
 @pytest.mark.rotating

@@ -36,6 +36,7 @@ class Provider:
     def forget(self) -> None:
         self.requests: list[list[Said]] = []
         self.refusals: list[str] = []
+        self.reused_id: str | None = None  # if set, every tool call gets this id
         self._scripts: dict[frozenset[str], Script] = {}
         self._answered: dict[str, list[Said]] = {}
 
@@ -67,7 +68,7 @@ class Provider:
         if isinstance(reply, str):
             return Said("model", f"{reply} {token}", token=token)
         asks = [reply] if isinstance(reply, Ask) else reply
-        calls = [Call(next(tokens), ask.tool, ask.arguments) for ask in asks]
+        calls = [Call(self.reused_id or next(tokens), ask.tool, ask.arguments) for ask in asks]
         return Said("model", f"One moment. {token}", calls, token=token)
 
 

@@ -1,6 +1,5 @@
 """One tool call of a model may have several runs in the log. Each is restored, and recognized, under its own id."""
 
-import asyncio
 from contextlib import suppress
 from itertools import product
 
@@ -9,11 +8,12 @@ import pytest
 from epochfence.agents.history.history_matcher import HistoryMatcher, UnmatchedResults
 from epochfence.agents.history.restored_ids import make_success_id
 from epochfence.protocol.conventions.request_metadata import RequestView
-from epochfence.protocol.events import Result
 from epochfence.testing.adapter_scenes import Script
 from tests.support.frameworks import on_langchain, on_openai_agents, on_pydantic_ai
 from tests.support.frameworks.conversation import Seats, books
+from tests.support.frameworks.interrupted_chats import FailsAtItsReply, slow_down_the_conversation
 from tests.support.logs.shop import scene
+from tests.support.providers.mock import ProviderDownError
 
 DRIVERS = {
     "LangChain": on_langchain.Drives,
@@ -21,35 +21,6 @@ DRIVERS = {
     "OpenAI Agents without a session": on_openai_agents.DrivesWithoutSession,
     "Pydantic AI": on_pydantic_ai.Drives,
 }
-
-
-class ModelDownError(Exception):
-    pass
-
-
-class FailsAtItsReply(Script):
-    def reply(self, answers, texts):
-        reply = super().reply(answers, texts)
-        if reply == "done":
-            raise ModelDownError
-        return reply
-
-
-def slow_down_the_conversation(fence):
-    """A call's first run then misses its start. Returns a set that collects the runs with a result."""
-    connection = fence._bridge.runtime.log.connection
-    append = connection.append
-    runs = set()
-
-    async def acknowledge_late(event):
-        if isinstance(event, Result):
-            runs.add(event.call_id)
-        position = await append(event)
-        await asyncio.sleep(3 if "conversation/" in event.call_id else 0)
-        return position
-
-    connection.append = acknowledge_late
-    return runs
 
 
 @pytest.mark.parametrize("second_model", [Script, FailsAtItsReply])
@@ -62,7 +33,7 @@ async def test_the_rollback_of_a_restored_second_run_is_told(shop, framework, se
     runs = slow_down_the_conversation(slow)
 
     async def turn(fence, script):
-        with suppress(ModelDownError):
+        with suppress(ProviderDownError):
             await driver.turn(fence, {"book": book}, script)
         return script
 

@@ -40,13 +40,19 @@ def contains_return_value(result: Any, return_value: Any) -> bool:
     A short value can match by accident ("booked" in "not booked"), so it may be surrounded by markup only.
     """
     expected = _extract_words(_iter_strings(return_value))
+    if len(expected) > _SHORT_VALUE_MAX_WORDS:
+        return expected <= _extract_words(_iter_strings(result))
+    return is_return_value(result, return_value)
+
+
+def is_return_value(result: Any, return_value: Any) -> bool:
+    """Return whether a result has the words and numbers of the tool's return value, and otherwise only markup."""
+    expected = _extract_words(_iter_strings(return_value))
     texts = list(_iter_strings(result))
     if not expected:
         return not _extract_words(texts)
     if not expected <= _extract_words(texts):
         return False
-    if len(expected) > _SHORT_VALUE_MAX_WORDS:
-        return True
     extra_words = _extract_words(_MARKUP.sub(" ", text) for text in texts) - expected
     return extra_words <= _BLOCK_TYPES
 

@@ -37,16 +37,20 @@ def build_history(
     """
     calls = [item for item in full_input if item.get("type") == "function_call"]
     tool_by_id = {item["call_id"]: item["name"] for item in calls}
+    outputs: dict[tuple[str, str], list[Any]] = {}
     answered = []  # a placeholder result, "This call was interrupted…", does not count
     for item in unchecked_items:
         if item.get("type") == "function_call":
             tool_by_id[item["call_id"]] = item["name"]
         elif item.get("type") == "function_call_output" and not rules.is_placeholder_result(get_text(item)):
-            answered.append((item["call_id"], tool_by_id.get(item["call_id"], "")))
+            id_and_tool = (item["call_id"], tool_by_id.get(item["call_id"], ""))
+            answered.append(id_and_tool)
+            outputs.setdefault(id_and_tool, []).append(item.get("output"))
     return History(
         conversation,
         bookmark,
         answered=answered,
+        list_answers=lambda tool_call_id, tool: outputs.get((tool_call_id, tool), []),
         # The model is not told again what these texts already say.
         said=[get_text(item) for item in (*unchecked_items, *full_input) if item.get("role") != "assistant"],
         tool_call_ids={item["call_id"] for item in calls},

@@ -18,6 +18,8 @@ from epochfence.agents.history.history_matcher import HistoryMatcher
 from epochfence.agents.history.missed_calls import Missed, MissedCall
 from epochfence.agents.history.missed_reader import MissedCallsReader, add_undos_to_report
 from epochfence.agents.history.overridden_results import OverriddenResultFinder
+from epochfence.agents.history.restored_ids import list_restored_ids
+from epochfence.agents.history.reused_ids import Attribution, ResultLister, fetch_attribution
 from epochfence.agents.history.text_turns import is_from_earlier_turn
 from epochfence.agents.history.turn_log import TurnLog
 from epochfence.agents.history.turns import Turn
@@ -44,6 +46,9 @@ class HistoryResults:
     """Takes a tool_call_id and a tool name. Returns False if no such result is left."""
     has_unanswered_calls: bool
     """If so, a turn without explicit ids takes no bookmark from the log, which could skip those calls."""
+    list_results: ResultLister | None = None
+    restored_call_ids: Container[str] = ()
+    """The successes that the adapter knows to be restored, possibly under the model's own tool_call_id."""
 
 
 @dataclass
@@ -112,15 +117,23 @@ class TurnReader:
         # 2. Match each logged call with a result in the history, using that result up. Unmatched calls are missed.
         matcher = HistoryMatcher(self.results.consume_matching_result, [], overridden_call_ids=overridden_ids)
         is_bookmark_from_log = bookmark != self.history_bookmark
-        if is_bookmark_from_log:
-            await self._consume_older_results(matcher, records, bookmark, head)
+        older = await self._read_older_requests(records, bookmark, head) if is_bookmark_from_log else []
+        requests = [*older, *(record.entry for record in find_first_requests(records, reader.agent))]
+        attribution = await self._attribute_results(requests)
+        for request in requests:  # calls that are known to be in the history go first, and the rest by age
+            if request.call_id in attribution.shown_ids or request.call_id in self.results.restored_call_ids:
+                matcher.consume_and_check_missing(request)
+        for request in older:
+            matcher.consume_and_check_missing(request)
         changes = await reader.fetch_changes(
             conversation, bookmark, matcher.consume_and_check_missing, head, exclusive_run
         )
 
         # A missed call that was undone needs no mention, unless the history shows it or a reply may describe it.
+        maybe_shown_ids = overridden_ids | attribution.maybe_shown_ids
+
         def may_be_in_history(logged: LoggedCall) -> bool:
-            return logged.call.call_id in overridden_ids or turn_log.was_undone_after_its_turn(logged)
+            return logged.call.call_id in maybe_shown_ids or turn_log.was_undone_after_its_turn(logged)
 
         add_undos_to_report(changes, may_be_in_history)
 
@@ -166,23 +179,34 @@ class TurnReader:
         await turn_log.assign_to_current_turn([logged.call.call_id for logged in changes.lost if logged not in earlier])
         return earlier
 
-    async def _consume_older_results(
-        self, matcher: HistoryMatcher, new_records: _Records, bookmark: str | None, head: LedgerHead
-    ) -> None:
-        """Let the calls before `bookmark` use up their results.
+    async def _attribute_results(self, requests: Sequence[ledgers.CallRequested]) -> Attribution:
+        """A call that was restored under a generated id has no claim to a result under the model's id."""
+        list_results, result_ids = self.results.list_results, self.results.tool_call_ids
+        if list_results is None:
+            return Attribution(set(), set())
+        unrestored = [
+            request
+            for request in requests
+            if not any(restored_id in result_ids for restored_id in list_restored_ids(request.call_id))
+        ]
+        return await fetch_attribution(self._call_log, unrestored, list_results)
+
+    async def _read_older_requests(
+        self, new_records: _Records, bookmark: str | None, head: LedgerHead
+    ) -> list[ledgers.CallRequested]:
+        """Return the calls before `bookmark`, if they have to use up their results.
 
         A history without its own bookmark offers all its results for matching. If an old call and a missed one both
         have the id "call_0", the missed one would otherwise match the old result and go unreported.
         """
         if not any(_get_tool_call_id(record.entry) in self.results.tool_call_ids for record in new_records):
-            return
+            return []
         ledger = self._call_log.ledger(ledgers.conversation(self.conversation))
         seen_count = bookmark_to_position(bookmark, head)
         # A request that an agent run made after being locked out never ran, so it has no result.
         records = drop_superseded_requests(await ledger.read_records(head), self.reader.agent)
-        for record in find_first_requests(records, self.reader.agent):
-            if record.number <= seen_count:
-                matcher.consume_and_check_missing(record.entry)
+        requests = find_first_requests(records, self.reader.agent)
+        return [record.entry for record in requests if record.number <= seen_count]
 
 
 def _get_tool_call_id(entry: ledgers.ConversationEntry) -> str | None:

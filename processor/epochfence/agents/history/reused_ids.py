@@ -1,0 +1,81 @@
+"""Decide whose results a chat history has, if the model gave several calls the same tool_call_id.
+
+`HistoryMatcher` gives such results to the oldest calls. That is wrong if the history has left an older one out:
+
+    the log        call_0 book(seat=1), timed out and undone | call_0 book(seat=2), returned "seat 2 is yours"
+    the history    call_0: "seat 2 is yours"
+
+So if an id has more calls than results, the results are compared with what those calls returned.
+"""
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
+
+from epochfence.agents.history.matching import is_return_value
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_states import CallState
+from epochfence.calls.typed_ledger import parse_json_object
+from epochfence.clients.outcomes import Committed
+from epochfence.protocol.conventions.ledgers import CallRequested
+
+ResultLister = Callable[[str, str], Sequence[Any]]
+"""Returns the contents of the results that have this tool_call_id and tool name."""
+
+
+class Attribution(NamedTuple):
+    shown_ids: set[str]
+    """The call_ids that should be matched first, because the history has their return values."""
+    maybe_shown_ids: set[str]
+    """The call_ids that cannot be ruled out. The model must hear of their rollback, even if they count as lost."""
+
+
+def attribute_results(results: Sequence[Any], states: Mapping[str, CallState | None]) -> Attribution:
+    """Give each result to the oldest call that returned it. `states` is by call_id, oldest first.
+
+    A call whose state is unknown (None) may have returned anything, so then no result is attributed.
+    """
+    if None in states.values():
+        return Attribution(set(), set(states))
+    return_values = {
+        call_id: parse_json_object(state.payload).get("returned")
+        for call_id, state in states.items()
+        if isinstance(state, Committed)
+    }
+    attribution = Attribution(set(), set())
+    for result in results:
+        matching_ids = [call_id for call_id, value in return_values.items() if is_return_value(result, value)]
+        free_ids = [call_id for call_id in matching_ids if call_id not in attribution.shown_ids]
+        attribution.shown_ids.update(free_ids[:1])
+        attribution.maybe_shown_ids.update(matching_ids or return_values)  # an output hook may have rewritten it
+    return attribution
+
+
+async def fetch_attribution(
+    call_log: CallLog, requests: Iterable[CallRequested], list_results: ResultLister
+) -> Attribution:
+    """Attribute the results of each (tool_call_id, tool name) that has too few. Other calls cost no query."""
+    requests_by_key = defaultdict(list)
+    for request in requests:
+        if request.path and request.tool_depth == 0:
+            model_call = request.path[0]
+            requests_by_key[model_call.tool_call_id, model_call.name].append(request)
+    total = Attribution(set(), set())
+    for (tool_call_id, name), group in requests_by_key.items():
+        model_call_count = len({request.path[0].site_id or request.call_id for request in group})
+        results = list_results(tool_call_id, name)
+        if not 0 < len(results) < model_call_count:
+            continue
+        states = await asyncio.gather(*(_fetch_comparable_state(call_log, request) for request in group))
+        state_by_id = {request.call_id: state for request, state in zip(group, states, strict=True)}
+        attribution = attribute_results(results, state_by_id)
+        total.shown_ids.update(attribution.shown_ids)
+        total.maybe_shown_ids.update(attribution.maybe_shown_ids)
+    return total
+
+
+async def _fetch_comparable_state(call_log: CallLog, request: CallRequested) -> CallState | None:
+    """If another tool made the call, the history has that tool's result, which the log does not know."""
+    is_models_own_call = request.is_direct and len(request.path) == 1
+    return await call_log.fetch_state(request.call_id) if is_models_own_call else None
