@@ -235,7 +235,7 @@ def _build_additions(missed: Missed, history: History, restore: Restore) -> Rest
         builder.add(missed.calls, missed.news)
     can_recall = RECALL_TOOL_NAME in (history.tools or ())
     additions = Restored(missed.bookmark, in_place=builder.recovered_results, can_recall=can_recall)
-    additions = additions.with_lines(builder.format_notes(history.list_calls))
+    additions = additions.with_lines(builder.format_notes(history.list_calls, missed.tools_by_id))
     # If the user has resent "book it", show the booking of the earlier try after it, or the model would book again.
     copies, lines = builder.copy_for_resent_message(missed.of_earlier_tries, additions.note)
     return replace(additions, calls=[*copies, *builder.calls]).with_lines(lines)

@@ -1,12 +1,16 @@
 """A model names every call `call_0`, and its history lacks some of them."""
 
+import asyncio
 import json
 
 import pytest
 
 from epochfence.agents.history.reused_ids import attribute_results
+from epochfence.agents.loop import ToolLoop
 from epochfence.clients.outcomes import Committed, Compensated
-from tests.support.frameworks import on_loop
+from epochfence.testing.adapter_scenes import Ask, Script
+from tests.support.frameworks import on_loop, on_pydantic_ai
+from tests.support.frameworks.conversation import Seats
 from tests.support.frameworks.interrupted_chats import FIRST_TURNS, Chat, check_each_booking_is_read_once
 from tests.support.logs.shop import scene
 from tests.support.providers.clients import through
@@ -64,4 +68,87 @@ TRIP = {"name": "Ann Lee", "seat": 2, "to": "Oslo"}
     ],
 )
 def test_a_result_goes_to_the_oldest_call_that_returned_it(results, a, b, shown, maybe_shown):
-    assert attribute_results(results, {"a": a, "b": b}) == (set(shown), set(maybe_shown))
+    attribution = attribute_results(results, {"a": a, "b": b})
+    assert (attribution.shown_ids, attribution.maybe_shown_ids) == (set(shown), set(maybe_shown))
+
+
+@pytest.mark.parametrize("answer", ["seat {} is yours", "yours"])
+@scene
+async def test_the_undo_of_a_lost_call_is_not_attributed_to_a_standing_one(shop, driver, answer):
+    chat = Chat(shop, driver, answer)
+    await chat.play("saved", "lost")
+    fence = await shop.open(chat.book)
+    await fence.undo((await fence.calls_of("trip-7"))[-1].call_id)
+    model = await chat.ask()
+    assert chat.seats.taken == [1]
+    assert model.times_read("your last call") == 0
+    if answer != "yours":
+        assert model.times_read("taken back") == 0
+
+
+@pytest.mark.parametrize("is_fenced", [False, True])
+@scene
+async def test_a_note_does_not_point_at_another_tools_call(shop, driver, is_fenced):
+    async def other(seat: int) -> str:
+        """Look for a seat."""
+        return "free"
+
+    book = Seats().booking()
+    fence, tools = await shop.open(book), {"book": book, "other": book if is_fenced else other}
+    for seat, name in enumerate(tools):
+        await driver.turn(fence, tools, Script(Ask(name, {"seat": seat}, "call_0")))
+    await fence.undo((await fence.calls_of("trip-7"))[0].call_id)
+    await driver.turn(fence, tools, model := Script())
+    assert (model.times_read("taken back"), model.times_read("call of other")) == (1, 0)
+
+
+@pytest.mark.parametrize("pause_s", [0, 30])
+@pytest.mark.parametrize("saves_stopped", [False, True])
+@scene
+async def test_an_earlier_equal_result_does_not_hide_an_interrupted_call(shop, saves_stopped, pause_s):
+    chat, messages = Chat(shop, None, "yours"), []
+    fence = await shop.open(chat.book)
+
+    def answer(text):
+        messages.append({"type": "function_call_output", "call_id": "call_0", "output": text})
+
+    async def turn(seat):
+        messages.append({"role": "user", "content": f"Book {seat}"})
+        loop, arguments = ToolLoop(fence, "trip-7", messages, [chat.book], api="responses"), {"seat": seat, "wait": 2}
+        await loop.restore()
+        messages.append(
+            {"type": "function_call", "call_id": "call_0", "name": "book", "arguments": json.dumps(arguments)}
+        )
+        answer(await loop.call("book", arguments, response_id=str(seat), tool_call_id="call_0"))
+        await loop.restore()
+        messages.append({"role": "assistant", "content": "done"})
+        await loop.end_turn()
+
+    await turn(1)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(turn(2), 1)
+    if saves_stopped:
+        answer("Stopped")
+        messages.append({"role": "user", "content": "And now?"})
+    await asyncio.sleep(pause_s)
+    await ToolLoop(fence, "trip-7", messages, [chat.book], api="responses").restore()
+    assert (chat.seats.taken, str(messages).count("yours")) == ([1, 2], 2)
+
+
+@scene
+async def test_an_earlier_equal_result_does_not_hide_a_stopped_call_of_pydantic_ai(shop):
+    driver = on_pydantic_ai.Drives("trip-7")
+    chat = Chat(shop, driver, "yours")
+    fence = await shop.open(chat.book)
+
+    def turn(seat):
+        return driver.turn(fence, {"book": chat.book}, Script(Ask("book", {"seat": seat, "wait": 2}, "call_0")))
+
+    await turn(1)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(turn(2), 1)
+    stopped = {"part_kind": "tool-return", "tool_name": "book", "tool_call_id": "call_0", "content": "Stopped"}
+    driver.kept = json.dumps([*json.loads(driver.kept)[:6], {"kind": "request", "parts": [stopped]}])
+    await asyncio.sleep(30)
+    model = await chat.ask()
+    assert (chat.seats.taken, model.times_read("Stopped"), model.times_read("yours")) == ([1, 2], 1, 2)

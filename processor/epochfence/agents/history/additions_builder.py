@@ -16,7 +16,7 @@ A `call_id` names a call in the log, and a `tool_call_id` names it in the histor
 from the call_id, so finding one in the history shows that the call has been inserted before.
 """
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import count
 from typing import NamedTuple
@@ -113,13 +113,18 @@ class AdditionsBuilder:
         elif call.is_earlier:  # it goes before the user's message, where trimming may drop it
             self._notes.append(_Note(note))
 
-    def format_notes(self, list_history_calls: Callable[[], Sequence[tuple[str, str]]]) -> list[str]:
+    def format_notes(
+        self, list_history_calls: Callable[[], Sequence[tuple[str, str]]], tools_by_id: Mapping[str, Sequence[str]]
+    ) -> list[str]:
         """Return the notes, each with a reference such as "your last call of book"."""
         # References count a tool's calls, so inserting one into an earlier turn could make them wrong.
         shifted_tools = {call.name for call in self.calls if call.is_earlier}
         history_calls = list_history_calls() if self._notes else ()
         citable = [(tool_call_id, tool) for tool_call_id, tool in history_calls if tool not in shifted_tools]
-        return [prefix_call_reference(note.tool_call_id, note.text, citable) for note in self._notes]
+        return [
+            prefix_call_reference(note.tool_call_id, note.text, citable, tools_by_id.get(note.tool_call_id or "", ()))
+            for note in self._notes
+        ]
 
     def copy_for_resent_message(
         self, calls: Sequence[MissedCall], notes_text: str

@@ -45,6 +45,8 @@ class HistoryMatcher:
         self._overridden_call_ids = overridden_call_ids
         self._has_restored: dict[tuple[str, str], bool] = {}
         self._has_original: dict[str, bool] = {}
+        self.without_result: dict[str, str] = {}
+        """The tool_call_id, by call_id, of each call for which no result was left."""
 
     def consume_and_check_missing(self, entry: ledgers.CallRequested | RequestView) -> bool:
         """Use up the entry's result in the history, if any. Return True if the history lacks its real result."""
@@ -61,6 +63,8 @@ class HistoryMatcher:
         if self._consume_restored(unique_id, entry.call_id, name):
             return False
         is_shown = self._consume_original(unique_id, tool_call_id, name) or call_hash in self._never_lost_hashes
+        if not is_shown:
+            self.without_result[entry.call_id] = tool_call_id
         return not is_shown or entry.call_id in self._overridden_call_ids
 
     def _consume_restored(self, unique_id: str, call_id: str, name: str) -> bool:

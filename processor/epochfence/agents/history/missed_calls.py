@@ -100,6 +100,8 @@ class Missed:
     """The changes in calls' states since the model last saw them."""
     of_earlier_tries: list[MissedCall] = field(default_factory=list)
     """For adapters, when a user message is retried: the successful calls of earlier tries, if still in effect."""
+    tools_by_id: dict[str, list[str]] = field(default_factory=dict, compare=False, repr=False)
+    """For adapters, if there is anything to report: the tools of the recent calls that had each tool_call_id."""
 
     @property
     def text(self) -> str:

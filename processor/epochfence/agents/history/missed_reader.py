@@ -15,6 +15,7 @@ from epochfence.agents.history.call_descriptions import to_missed_call
 from epochfence.agents.history.history_matcher import HistoryMatcher
 from epochfence.agents.history.missed_calls import Audience, CallPath, IsKnown, Missed, assume_known
 from epochfence.agents.history.pending_updates import fetch_pending_updates
+from epochfence.agents.history.reused_ids import fetch_tools_by_id
 from epochfence.agents.history.step_outcomes import StepOutcomes
 from epochfence.agents.scope.call_sites import CallScope
 from epochfence.agents.tool_options import FencedTool
@@ -134,6 +135,7 @@ class MissedCallsReader:
 
         calls = [to_missed_call(logged, len(agent_path), tools.get(logged.call.tool)) for logged in changes.lost]
         updates = await fetch_pending_updates(runtime.log, conversation, changes, tools, agent_path)
+        tools_by_id = await fetch_tools_by_id(runtime.log, conversation, len(agent_path)) if calls or updates else {}
 
         updated_ids = {update.call_id for update in updates}
         ended = [logged for logged in changes.ends if logged.call.call_id in updated_ids]
@@ -144,6 +146,7 @@ class MissedCallsReader:
             bookmark=changes.bookmark,
             calls=calls,
             news=updates,
+            tools_by_id=tools_by_id,
             notes=[update.note for update in updates if update.audience is Audience.EVERY],
             corrections={update.mark: update.note for update in updates if update.audience is not Audience.EVERY},
         )

@@ -30,16 +30,21 @@ def _redact(value: Any) -> str:
     return "…"
 
 
-def prefix_call_reference(tool_call_id: str | None, sentence: str, calls: Sequence[tuple[str, str]] = ()) -> str:
+def prefix_call_reference(
+    tool_call_id: str | None, sentence: str, calls: Sequence[tuple[str, str]] = (), logged_tools: Sequence[str] = ()
+) -> str:
     """Prefix a note line with the id and position of the call it refers to, where known.
 
     Many models never see tool_call_ids, hence the position ("your 2nd-to-last call of book"). It counts from the end
     because trimming drops the oldest calls. `calls` has the (id, tool) of each call before the note.
+    `logged_tools` has the tool of each call with this id in the log, including those that the history lacks.
     """
     if tool_call_id is None or not _SAFE_ID.fullmatch(tool_call_id):
         return sentence
     tools = [tool for other_id, tool in calls if other_id == tool_call_id]
-    if len(tools) != 1 or not _SAFE_ID.fullmatch(tools[0]):  # models reuse ids
+    if len(logged_tools) > 1 or len({*logged_tools, *tools}) > 1:
+        return f"One of several tool calls with the id {tool_call_id}, possibly one that is not shown: {sentence}"
+    if len(tools) != 1 or not _SAFE_ID.fullmatch(tools[0]):
         return f"Tool call {tool_call_id}: {sentence}"
     newest_first = [other_id for other_id, tool in reversed(calls) if tool == tools[0]]
     position = _format_position(newest_first.index(tool_call_id) + 1)

@@ -12,7 +12,6 @@ Lost calls are then *restored* to the messages, and other changes are told in a 
 
 from collections.abc import Collection, Sequence
 from dataclasses import replace
-from functools import partial
 from typing import Any, TypeGuard
 
 from epochfence.agents.history import rules
@@ -60,6 +59,11 @@ def build_history(
     calls = [part for message in messages for part in message.parts if isinstance(part, ToolCallPart)]
     all_metadata = [message.metadata or {} for message in messages]
     ends_with_prompt = any(isinstance(part, UserPromptPart) for message in messages[-1:] for part in message.parts)
+
+    def list_newest_results(tool_call_id: str) -> list[Any]:
+        """If the model reuses the id, the results before the bookmark belong to other calls."""
+        return list_results(messages[bookmark_index + 1 :], tool_call_id) or list_results(messages, tool_call_id)
+
     return History(
         conversation,
         bookmark,
@@ -73,7 +77,7 @@ def build_history(
         list_calls=lambda: [(call.tool_call_id, call.tool_name) for call in calls],
         # What to verify against the log. Between runs, the application may have saved "Stopped" as a call's result.
         bypassed={denial.tool_call_id for denial in denials},
-        answers_to=partial(list_results, messages) if is_first_request else None,
+        answers_to=list_newest_results if is_first_request else None,
         # How to restore a lost call.
         tools=tools,
         unanswered=find_unanswered_calls(messages),

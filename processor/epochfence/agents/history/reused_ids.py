@@ -5,7 +5,7 @@
     the log        call_0 book(seat=1), timed out and undone | call_0 book(seat=2), returned "seat 2 is yours"
     the history    call_0: "seat 2 is yours"
 
-So if an id has more calls than results, the results are compared with what those calls returned.
+So if several calls share an id, its results are compared with what those calls returned.
 """
 
 import asyncio
@@ -18,10 +18,14 @@ from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState
 from epochfence.calls.typed_ledger import parse_json_object
 from epochfence.clients.outcomes import Committed
+from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRequested
 
 ResultLister = Callable[[str, str], Sequence[Any]]
 """Returns the contents of the results that have this tool_call_id and tool name."""
+
+_RECENT_ENTRIES = 256
+"""Bounds the cost of a note in a long conversation. A model that reuses ids does so within a few calls."""
 
 
 class Attribution(NamedTuple):
@@ -29,6 +33,8 @@ class Attribution(NamedTuple):
     """The call_ids that should be matched first, because the history has their return values."""
     maybe_shown_ids: set[str]
     """The call_ids that cannot be ruled out. The model must hear of their rollback, even if they count as lost."""
+    outnumbered_ids: set[str]
+    """The call_ids whose return value is in the history, but only as the result of an older call."""
 
 
 def attribute_results(results: Sequence[Any], states: Mapping[str, CallState | None]) -> Attribution:
@@ -37,42 +43,57 @@ def attribute_results(results: Sequence[Any], states: Mapping[str, CallState | N
     A call whose state is unknown (None) may have returned anything, so then no result is attributed.
     """
     if None in states.values():
-        return Attribution(set(), set(states))
+        return Attribution(set(), set(states), set())
     return_values = {
         call_id: parse_json_object(state.payload).get("returned")
         for call_id, state in states.items()
         if isinstance(state, Committed)
     }
-    attribution = Attribution(set(), set())
+    attribution = Attribution(set(), set(), set())
     for result in results:
         matching_ids = [call_id for call_id, value in return_values.items() if is_return_value(result, value)]
         free_ids = [call_id for call_id in matching_ids if call_id not in attribution.shown_ids]
         attribution.shown_ids.update(free_ids[:1])
         attribution.maybe_shown_ids.update(matching_ids or return_values)  # an output hook may have rewritten it
+        attribution.outnumbered_ids.update(matching_ids)
+    attribution.outnumbered_ids.difference_update(attribution.shown_ids)
     return attribution
 
 
 async def fetch_attribution(
     call_log: CallLog, requests: Iterable[CallRequested], list_results: ResultLister
 ) -> Attribution:
-    """Attribute the results of each (tool_call_id, tool name) that has too few. Other calls cost no query."""
+    """Attribute the results of each (tool_call_id, tool name) that was reused. Other calls cost no query."""
     requests_by_key = defaultdict(list)
     for request in requests:
         if request.path and request.tool_depth == 0:
             model_call = request.path[0]
             requests_by_key[model_call.tool_call_id, model_call.name].append(request)
-    total = Attribution(set(), set())
+    total = Attribution(set(), set(), set())
     for (tool_call_id, name), group in requests_by_key.items():
         model_call_count = len({request.path[0].site_id or request.call_id for request in group})
         results = list_results(tool_call_id, name)
-        if not 0 < len(results) < model_call_count:
+        if model_call_count == 1 or not results:
             continue
         states = await asyncio.gather(*(_fetch_comparable_state(call_log, request) for request in group))
         state_by_id = {request.call_id: state for request, state in zip(group, states, strict=True)}
         attribution = attribute_results(results, state_by_id)
         total.shown_ids.update(attribution.shown_ids)
         total.maybe_shown_ids.update(attribution.maybe_shown_ids)
+        total.outnumbered_ids.update(attribution.outnumbered_ids)
     return total
+
+
+async def fetch_tools_by_id(call_log: CallLog, conversation: str, depth: int = 0) -> dict[str, list[str]]:
+    """Return, for each tool_call_id, the tool names of its recent calls. `depth` is 0 for the main agent's calls."""
+    ledger = call_log.ledger(ledgers.conversation(conversation))
+    head = await ledger.fetch_head()
+    records = [] if head is None else await ledger.read_records(head, max(head.count - _RECENT_ENTRIES, 0))
+    paths = [record.entry.path for record in records if isinstance(record.entry, CallRequested)]
+    tools_by_id: dict[str, list[str]] = {}
+    for model_call in dict.fromkeys(path[depth] for path in paths if len(path) > depth):
+        tools_by_id.setdefault(model_call.tool_call_id, []).append(model_call.name)
+    return tools_by_id
 
 
 async def _fetch_comparable_state(call_log: CallLog, request: CallRequested) -> CallState | None:

@@ -19,7 +19,7 @@ from epochfence.agents.history.missed_calls import Missed, MissedCall
 from epochfence.agents.history.missed_reader import MissedCallsReader, add_undos_to_report
 from epochfence.agents.history.overridden_results import OverriddenResultFinder
 from epochfence.agents.history.restored_ids import list_restored_ids
-from epochfence.agents.history.reused_ids import Attribution, ResultLister, fetch_attribution
+from epochfence.agents.history.reused_ids import Attribution, ResultLister, fetch_attribution, fetch_tools_by_id
 from epochfence.agents.history.text_turns import is_from_earlier_turn
 from epochfence.agents.history.turn_log import TurnLog
 from epochfence.agents.history.turns import Turn
@@ -112,14 +112,14 @@ class TurnReader:
                 has_model_replied=self._has_model_replied,
             )
             denied_ids = await finder.fetch_denied_call_ids(self._call_log, records)
-        overridden_ids = stopped_ids | denied_ids
 
         # 2. Match each logged call with a result in the history, using that result up. Unmatched calls are missed.
-        matcher = HistoryMatcher(self.results.consume_matching_result, [], overridden_call_ids=overridden_ids)
         is_bookmark_from_log = bookmark != self.history_bookmark
         older = await self._read_older_requests(records, bookmark, head) if is_bookmark_from_log else []
         requests = [*older, *(record.entry for record in find_first_requests(records, reader.agent))]
         attribution = await self._attribute_results(requests)
+        overridden_ids = stopped_ids | denied_ids | attribution.outnumbered_ids
+        matcher = HistoryMatcher(self.results.consume_matching_result, [], overridden_call_ids=overridden_ids)
         for request in requests:  # calls that are known to be in the history go first, and the rest by age
             if request.call_id in attribution.shown_ids or request.call_id in self.results.restored_call_ids:
                 matcher.consume_and_check_missing(request)
@@ -128,6 +128,7 @@ class TurnReader:
         changes = await reader.fetch_changes(
             conversation, bookmark, matcher.consume_and_check_missing, head, exclusive_run
         )
+        overridden_ids -= await self._find_falsely_overridden(matcher, overridden_ids)
 
         # A missed call that was undone needs no mention, unless the history shows it or a reply may describe it.
         maybe_shown_ids = overridden_ids | attribution.maybe_shown_ids
@@ -183,13 +184,21 @@ class TurnReader:
         """A call that was restored under a generated id has no claim to a result under the model's id."""
         list_results, result_ids = self.results.list_results, self.results.tool_call_ids
         if list_results is None:
-            return Attribution(set(), set())
+            return Attribution(set(), set(), set())
         unrestored = [
             request
             for request in requests
             if not any(restored_id in result_ids for restored_id in list_restored_ids(request.call_id))
         ]
         return await fetch_attribution(self._call_log, unrestored, list_results)
+
+    async def _find_falsely_overridden(self, matcher: HistoryMatcher, overridden_ids: set[str]) -> set[str]:
+        """Return the calls that are simply lost, and were compared with another call's result under the same id."""
+        call_ids = overridden_ids & matcher.without_result.keys()
+        if not call_ids:
+            return set()
+        tools_by_id = await fetch_tools_by_id(self._call_log, self.conversation)
+        return {call_id for call_id in call_ids if len(tools_by_id.get(matcher.without_result[call_id], ())) > 1}
 
     async def _read_older_requests(
         self, new_records: _Records, bookmark: str | None, head: LedgerHead
