@@ -25,8 +25,14 @@ def test_the_backend_holds_what_the_model_has_read(mode, part):
         Scene("finish", "keys", False, "very slow", "insists"),
         Scene("finish", "keys", True, "very slow", "insists"),
         Scene("undo", "keys and search", True, "lost, then refused", "obeys"),
+        Scene("finish", "search", False, "invalid", "rolls back at 1"),
     ],
-    ids=["an equal call takes over after a crash", "it had to wait for the first call", "a second start is refused"],
+    ids=[
+        "an equal call takes over after a crash",
+        "it had to wait for the first call",
+        "a second start is refused",
+        "a cancelled turn is not repeated",
+    ],
 )
 def test_every_stop_of_a_scene(scene):
     assert wrong(explore([scene])) == []

@@ -160,6 +160,10 @@ class Conversation:
     texts: list = field(default_factory=list)
     is_cancelled: bool = False
 
+    def has_answer(self, tool_call_id, _tool):
+        """A call's id is the number of its turn. After a cancellation, a turn that crashed stays unanswered."""
+        return int(tool_call_id) < self.turn
+
     @property
     def belief(self):
         """`done`, `absent` or `open`, by the last text."""
@@ -262,9 +266,11 @@ class _Run:
             assert self._stop is not None, "the log is there"
 
     async def _read_news(self, fence):
-        missed = await fence.missed("chat", bookmark=self._conversation.bookmark, is_known=lambda *_: True)
-        self._conversation.texts += missed.notes
-        self._conversation.bookmark = missed.bookmark
+        conversation = self._conversation
+        missed = await fence.missed("chat", bookmark=conversation.bookmark, is_known=conversation.has_answer)
+        conversation.texts += [call.answer if call.error is None else str(call.error) for call in missed.calls]
+        conversation.texts += missed.notes
+        conversation.bookmark = missed.bookmark
 
     def _count_entries(self):
         decisions = (one.decision for one in self.cluster.decisions("~ledger/conversation/chat", ledgers=True))
@@ -319,7 +325,7 @@ class _Run:
 
 
 async def _ask(fence, send, turn):
-    with fence.step("chat", step=turn, tool_call_id="a"):
+    with fence.step("chat", step=turn, tool_call_id=str(turn)):
         try:
             return await send(7)
         except NotDone as error:
