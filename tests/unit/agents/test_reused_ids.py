@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+from itertools import product
 
 import pytest
 
@@ -11,7 +12,12 @@ from epochfence.clients.outcomes import Committed, Compensated
 from epochfence.testing.adapter_scenes import Ask, Script
 from tests.support.frameworks import on_loop, on_pydantic_ai
 from tests.support.frameworks.conversation import Seats
-from tests.support.frameworks.interrupted_chats import FIRST_TURNS, Chat, check_each_booking_is_read_once
+from tests.support.frameworks.interrupted_chats import (
+    FIRST_TURNS,
+    Chat,
+    check_each_booking_is_read_once,
+    slow_down_the_conversation,
+)
 from tests.support.logs.shop import scene
 from tests.support.providers.clients import through
 from tests.unit.agents.test_restored_reruns import DRIVERS
@@ -59,7 +65,7 @@ TRIP = {"name": "Ann Lee", "seat": 2, "to": "Oslo"}
     ("results", "a", "b", "shown", "maybe_shown"),
     [
         pytest.param([json.dumps(TRIP)], UNDONE, returned(TRIP), "b", "b", id="JSON"),
-        pytest.param(["None"], UNDONE, returned(None), "b", "b", id="no value"),
+        pytest.param(["None"], UNDONE, returned(None), "", "b", id="no value"),
         pytest.param([f"{TRIP} was refused"], UNDONE, returned(TRIP), "", "b", id="an error quotes the value"),
         pytest.param(["one"], returned("one"), returned("two"), "a", "a", id="the newer call is lost"),
         pytest.param(["ok"], returned("ok"), returned("ok"), "a", "ab", id="equal values"),
@@ -102,37 +108,74 @@ async def test_a_note_does_not_point_at_another_tools_call(shop, driver, is_fenc
     assert (model.times_read("taken back"), model.times_read("call of other")) == (1, 0)
 
 
+class OwnLoop:
+    """An application that saves each message at once."""
+
+    def __init__(self, fence, book):
+        self.fence, self.book, self.messages = fence, book, []
+
+    async def restore(self):
+        loop = ToolLoop(self.fence, "trip-7", self.messages, [self.book], api="responses")
+        await loop.restore()
+        return loop
+
+    def save_result(self, text):
+        self.messages.append({"type": "function_call_output", "call_id": "call_0", "output": text})
+
+    async def call(self, seat, wait=2):
+        self.messages.append({"role": "user", "content": f"Book {seat}"})
+        loop, arguments = await self.restore(), {"seat": seat, "wait": wait}
+        self.messages.append(
+            {"type": "function_call", "call_id": "call_0", "name": "book", "arguments": json.dumps(arguments)}
+        )
+        return loop, await loop.call("book", arguments, response_id=str(seat), tool_call_id="call_0")
+
+    async def turn(self, seat):
+        loop, result = await self.call(seat)
+        self.save_result(result)
+        await loop.restore()
+        self.messages.append({"role": "assistant", "content": "done"})
+        await loop.end_turn()
+
+
 @pytest.mark.parametrize("pause_s", [0, 30])
 @pytest.mark.parametrize("saves_stopped", [False, True])
 @scene
 async def test_an_earlier_equal_result_does_not_hide_an_interrupted_call(shop, saves_stopped, pause_s):
-    chat, messages = Chat(shop, None, "yours"), []
-    fence = await shop.open(chat.book)
-
-    def answer(text):
-        messages.append({"type": "function_call_output", "call_id": "call_0", "output": text})
-
-    async def turn(seat):
-        messages.append({"role": "user", "content": f"Book {seat}"})
-        loop, arguments = ToolLoop(fence, "trip-7", messages, [chat.book], api="responses"), {"seat": seat, "wait": 2}
-        await loop.restore()
-        messages.append(
-            {"type": "function_call", "call_id": "call_0", "name": "book", "arguments": json.dumps(arguments)}
-        )
-        answer(await loop.call("book", arguments, response_id=str(seat), tool_call_id="call_0"))
-        await loop.restore()
-        messages.append({"role": "assistant", "content": "done"})
-        await loop.end_turn()
-
-    await turn(1)
+    chat = Chat(shop, None, "yours")
+    app = OwnLoop(await shop.open(chat.book), chat.book)
+    await app.turn(1)
     with pytest.raises(TimeoutError):
-        await asyncio.wait_for(turn(2), 1)
+        await asyncio.wait_for(app.turn(2), 1)
     if saves_stopped:
-        answer("Stopped")
-        messages.append({"role": "user", "content": "And now?"})
+        app.save_result("Stopped")
+        app.messages.append({"role": "user", "content": "And now?"})
     await asyncio.sleep(pause_s)
-    await ToolLoop(fence, "trip-7", messages, [chat.book], api="responses").restore()
-    assert (chat.seats.taken, str(messages).count("yours")) == ([1, 2], 2)
+    await app.restore()
+    assert (chat.seats.taken, str(app.messages).count("yours")) == ([1, 2], 2)
+
+
+@pytest.mark.parametrize("placeholder", ["", "null", "{}"])
+@scene
+async def test_the_empty_result_of_a_failed_call_does_not_hide_a_lost_one(shop, placeholder):
+    chat = Chat(shop, None, "")
+    app = OwnLoop(await shop.open(chat.book), chat.book)
+    await app.call(1, wait=9)
+    app.save_result(placeholder)
+    await asyncio.sleep(30)
+    await app.call(2)
+    app.messages.pop()
+    await app.restore()
+    seats = [json.loads(message["arguments"])["seat"] for message in app.messages if "arguments" in message]
+    assert (chat.seats.taken, seats) == ([2], [1, 2])
+
+
+@pytest.mark.parametrize("value", ["ok", None])
+@pytest.mark.parametrize("has_expired", [False, True])
+def test_an_older_calls_result_is_no_evidence_for_a_newer_call(value, has_expired):
+    states = {"a": None if has_expired else returned(value), "b": returned(value)}
+    assert attribute_results([value, "Stopped"], states).outnumbered_ids == {"b"}
+    assert attribute_results([value, value], states).outnumbered_ids == set()
 
 
 @scene
@@ -152,3 +195,53 @@ async def test_an_earlier_equal_result_does_not_hide_a_stopped_call_of_pydantic_
     await asyncio.sleep(30)
     model = await chat.ask()
     assert (chat.seats.taken, model.times_read("Stopped"), model.times_read("yours")) == ([1, 2], 1, 2)
+
+
+def test_the_empty_result_of_a_failed_call_does_not_hide_a_stopped_one():
+    states = {"a": UNDONE, "b": returned(None)}
+    assert attribute_results(["", "Stopped"], states).outnumbered_ids == {"b"}
+    assert attribute_results(["timed out", ""], states).outnumbered_ids == set()
+
+
+@pytest.mark.parametrize("is_stopped", [False, True])
+@pytest.mark.parametrize("seat_count", [1, 2])
+@pytest.mark.parametrize(("answer", "wording"), [("yours", "{}"), ("the seat is now yours", "Good news, {}")])
+@scene
+async def test_an_earlier_result_does_not_hide_a_call_inside_a_tool(shop, answer, wording, seat_count, is_stopped):
+    chat = Chat(shop, None, answer)
+
+    async def book(seat: int, wait: float) -> str:
+        """Book adjacent seats."""
+        answers = [await chat.book(10 * seat + offset, wait) for offset in range(seat_count)]
+        return wording.format(answers[0])
+
+    app = OwnLoop(await shop.open(chat.book), book)
+    await app.turn(1)
+    _, result = await app.call(2)
+    app.save_result("Stopped" if is_stopped else result)
+    app.messages.append({"role": "user", "content": "And now?"})
+    await app.restore()
+    reported = [seat for seat in chat.seats.taken if f"seat={seat}" in str(app.messages)]
+    assert reported == ([20, 21][:seat_count] if is_stopped else [])
+
+
+def test_no_call_of_a_complete_history_is_outnumbered():
+    calls = [(returned(value), value) for value in ("ok", "two", None)]
+    calls += [(UNDONE, "timed out"), (UNDONE, ""), (None, "ok"), (None, "timed out")]
+    for history in product(calls, repeat=4):
+        states, results = zip(*history, strict=True)
+        assert not attribute_results(results, dict(zip("abcd", states, strict=True))).outnumbered_ids, history
+
+
+@scene
+async def test_a_run_that_missed_its_start_leaves_the_empty_result_to_the_next_run(shop):
+    chat = Chat(shop, None, "")
+    app = OwnLoop(await shop.open(chat.book), chat.book)
+    _, error = await app.call(1, wait=9)
+    app.save_result(error)
+    await asyncio.sleep(30)
+    runs = slow_down_the_conversation(app.fence)
+    _, result = await app.call(2)
+    app.save_result(result)
+    await app.restore()
+    assert (len(runs), len(app.messages)) == (2, 6), app.messages

@@ -7,6 +7,7 @@ A result that the application wrote instead, such as "Stopped", must not match.
 import json
 import re
 from collections.abc import Iterable, Iterator, Mapping
+from functools import cached_property
 from typing import Any
 
 from epochfence.agents.history.rules import ModelToolCall, without_notes
@@ -34,27 +35,33 @@ def _shared_fields_match(requested: Any, logged: Any) -> bool:
     return bool(requested == logged)
 
 
+class Wording:
+    """The words and numbers of a result or a return value, extracted once for many comparisons."""
+
+    def __init__(self, value: Any) -> None:
+        self._texts = list(_iter_strings(value))
+        self.words = _extract_words(self._texts)
+
+    @cached_property
+    def _words_outside_markup(self) -> set[str]:
+        return _extract_words(_MARKUP.sub(" ", text) for text in self._texts) - _BLOCK_TYPES
+
+    def contains(self, return_value: "Wording") -> bool:
+        """A short value can match by accident ("booked" in "not booked"), so it may be surrounded by markup only."""
+        if len(return_value.words) > _SHORT_VALUE_MAX_WORDS:
+            return return_value.words <= self.words
+        return self.contains_only(return_value)
+
+    def contains_only(self, return_value: "Wording") -> bool:
+        """Return whether this result has the return value's words, and otherwise only markup."""
+        if not return_value.words:
+            return not self.words
+        return return_value.words <= self.words and self._words_outside_markup <= return_value.words
+
+
 def contains_return_value(result: Any, return_value: Any) -> bool:
-    """Return whether a result contains every word and number of the tool's return value, in any format.
-
-    A short value can match by accident ("booked" in "not booked"), so it may be surrounded by markup only.
-    """
-    expected = _extract_words(_iter_strings(return_value))
-    if len(expected) > _SHORT_VALUE_MAX_WORDS:
-        return expected <= _extract_words(_iter_strings(result))
-    return is_return_value(result, return_value)
-
-
-def is_return_value(result: Any, return_value: Any) -> bool:
-    """Return whether a result has the words and numbers of the tool's return value, and otherwise only markup."""
-    expected = _extract_words(_iter_strings(return_value))
-    texts = list(_iter_strings(result))
-    if not expected:
-        return not _extract_words(texts)
-    if not expected <= _extract_words(texts):
-        return False
-    extra_words = _extract_words(_MARKUP.sub(" ", text) for text in texts) - expected
-    return extra_words <= _BLOCK_TYPES
+    """Return whether a result contains every word and number of the tool's return value, in any format."""
+    return Wording(result).contains(Wording(return_value))
 
 
 def _iter_strings(value: Any) -> Iterator[str]:

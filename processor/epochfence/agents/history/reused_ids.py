@@ -11,9 +11,10 @@ So if several calls share an id, its results are compared with what those calls 
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import zip_longest
 from typing import Any, NamedTuple
 
-from epochfence.agents.history.matching import is_return_value
+from epochfence.agents.history.matching import Wording
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState
 from epochfence.calls.typed_ledger import parse_json_object
@@ -37,27 +38,63 @@ class Attribution(NamedTuple):
     """The call_ids whose return value is in the history, but only as the result of an older call."""
 
 
-def attribute_results(results: Sequence[Any], states: Mapping[str, CallState | None]) -> Attribution:
+def attribute_results(
+    results: Sequence[Any],
+    states: Mapping[str, CallState | None],
+    matches: Callable[[Wording, Wording], bool] = Wording.contains_only,
+) -> Attribution:
     """Give each result to the oldest call that returned it. `states` is by call_id, oldest first.
 
-    A call whose state is unknown (None) may have returned anything, so then no result is attributed.
+    A call whose state is unknown (None) may have returned anything, so then no call is known to be shown. Nor does an
+    empty result prove anything: the application may have saved it for a call that failed.
     """
-    if None in states.values():
-        return Attribution(set(), set(states), set())
+    unknown_ids = {call_id for call_id, state in states.items() if state is None}
     return_values = {
-        call_id: parse_json_object(state.payload).get("returned")
+        call_id: Wording(parse_json_object(state.payload).get("returned"))
         for call_id, state in states.items()
         if isinstance(state, Committed)
     }
+    valueless_ids = states.keys() - return_values.keys()
+    free_ids = list(states)
     attribution = Attribution(set(), set(), set())
-    for result in results:
-        matching_ids = [call_id for call_id, value in return_values.items() if is_return_value(result, value)]
-        free_ids = [call_id for call_id in matching_ids if call_id not in attribution.shown_ids]
-        attribution.shown_ids.update(free_ids[:1])
+    for result in map(Wording, results):
+        matching_ids = {call_id for call_id, value in return_values.items() if matches(result, value)}
+        may_be_failure = not matching_ids or not result.words
+        candidate_ids = matching_ids | (valueless_ids if may_be_failure else unknown_ids)
+        if oldest_id := next((call_id for call_id in free_ids if call_id in candidate_ids), None):
+            free_ids.remove(oldest_id)
+            if not may_be_failure:
+                attribution.shown_ids.add(oldest_id)
         attribution.maybe_shown_ids.update(matching_ids or return_values)  # an output hook may have rewritten it
         attribution.outnumbered_ids.update(matching_ids)
-    attribution.outnumbered_ids.difference_update(attribution.shown_ids)
-    return attribution
+    attribution.outnumbered_ids.intersection_update(free_ids)
+    return Attribution(set(), set(states), attribution.outnumbered_ids) if unknown_ids else attribution
+
+
+def _attribute_outer_results(
+    results: Sequence[Any], states: Mapping[str, CallState | None], call_ids_by_site: Mapping[str, Sequence[str]]
+) -> Attribution:
+    """Attribute the results of a tool that made the calls. The log does not know them, so they prove no call shown.
+
+    One result covers all calls of one use of that tool (a site). So the first calls of all sites compete with each
+    other, then the second calls, and so on.
+    """
+    outnumbered_ids: set[str] = set()
+    for call_ids in zip_longest(*call_ids_by_site.values()):
+        competitors = {call_id: states[call_id] for call_id in call_ids if call_id}
+        outnumbered_ids |= attribute_results(results, competitors, Wording.contains).outnumbered_ids
+    for site_call_ids in call_ids_by_site.values():
+        if outnumbered_ids.intersection(site_call_ids):
+            outnumbered_ids.update(site_call_ids)
+    return Attribution(set(), set(states), outnumbered_ids)
+
+
+def _drop_retried_runs(
+    states: Mapping[str, CallState | None], call_ids_by_site: Mapping[str, Sequence[str]]
+) -> dict[str, CallState | None]:
+    """A run that missed its start has no result of its own, since the next run answers the same tool call."""
+    last_ids = {call_ids[-1] for call_ids in call_ids_by_site.values()}
+    return {call_id: state for call_id, state in states.items() if call_id in last_ids or isinstance(state, Committed)}
 
 
 async def fetch_attribution(
@@ -71,13 +108,18 @@ async def fetch_attribution(
             requests_by_key[model_call.tool_call_id, model_call.name].append(request)
     total = Attribution(set(), set(), set())
     for (tool_call_id, name), group in requests_by_key.items():
-        model_call_count = len({request.path[0].site_id or request.call_id for request in group})
+        call_ids_by_site = defaultdict(list)
+        for request in group:
+            call_ids_by_site[request.path[0].site_id or request.call_id].append(request.call_id)
         results = list_results(tool_call_id, name)
-        if model_call_count == 1 or not results:
+        if len(call_ids_by_site) == 1 or not results:
             continue
-        states = await asyncio.gather(*(_fetch_comparable_state(call_log, request) for request in group))
+        states = await asyncio.gather(*(call_log.fetch_state(request.call_id) for request in group))
         state_by_id = {request.call_id: state for request, state in zip(group, states, strict=True)}
-        attribution = attribute_results(results, state_by_id)
+        if all(request.is_direct and len(request.path) == 1 for request in group):
+            attribution = attribute_results(results, _drop_retried_runs(state_by_id, call_ids_by_site))
+        else:
+            attribution = _attribute_outer_results(results, state_by_id, call_ids_by_site)
         total.shown_ids.update(attribution.shown_ids)
         total.maybe_shown_ids.update(attribution.maybe_shown_ids)
         total.outnumbered_ids.update(attribution.outnumbered_ids)
@@ -94,9 +136,3 @@ async def fetch_tools_by_id(call_log: CallLog, conversation: str, depth: int = 0
     for model_call in dict.fromkeys(path[depth] for path in paths if len(path) > depth):
         tools_by_id.setdefault(model_call.tool_call_id, []).append(model_call.name)
     return tools_by_id
-
-
-async def _fetch_comparable_state(call_log: CallLog, request: CallRequested) -> CallState | None:
-    """If another tool made the call, the history has that tool's result, which the log does not know."""
-    is_models_own_call = request.is_direct and len(request.path) == 1
-    return await call_log.fetch_state(request.call_id) if is_models_own_call else None
