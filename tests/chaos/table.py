@@ -92,16 +92,23 @@ def write_backlog(text: str) -> None:
     _replace("make chaos-backlog", text)
 
 
-def write_conversations(text: str) -> None:
-    """The table of the conversations."""
-    _replace("make chaos-conversations", text, "one broker")
+def write_conversation_row(head: tuple[str, ...], row: str) -> None:
+    """Replace the row of the same run, which its first four cells name."""
+    command = "make chaos-conversations"
+    rows = {tuple(one.split(" | ")[:4]): one for one in [*_read_lines(command)[1:], row]}
+    _replace(command, "\n".join([*head, *rows.values()]), "one broker")
+
+
+def _read_lines(command: str) -> list[str]:
+    """The heading and the rows that the command has written."""
+    begin, end = (part.format(command) for part in _PART)
+    made = PAGE.read_text("utf-8").split(begin)[1].split(end)[0]
+    return re.findall(r"^\| .+ \|$", made, re.MULTILINE)
 
 
 def _rows(command: str) -> dict[str, str]:
-    """The rows that the command has written, by their first cell."""
-    begin, end = (part.format(command) for part in _PART)
-    made = PAGE.read_text("utf-8").split(begin)[1].split(end)[0]
-    return {row.split(" | ")[0].removeprefix("| "): row for row in re.findall(r"^\| .+ \|$", made, re.MULTILINE)}
+    """Those lines by their first cell."""
+    return {row.split(" | ")[0].removeprefix("| "): row for row in _read_lines(command)}
 
 
 def _put(command: str, head: tuple[str, ...], new: dict[str, str], order: list[str]) -> None:

@@ -31,7 +31,7 @@ HEAD = (
 )
 
 
-def run(plan: Plan, log: str) -> tuple[str, bool]:
+def run(plan: Plan, log: str, *, write: bool = False) -> tuple[str, bool]:
     """The row of a run, and whether it is as it must be."""
     folder, began_s = Path(tempfile.mkdtemp(prefix="conversations-")), time.monotonic()
     plan = replace(plan, kill_every=max(1, min(plan.kill_every, plan.conversations)))
@@ -44,6 +44,8 @@ def run(plan: Plan, log: str) -> tuple[str, bool]:
     cells = [", ".join(plan.frameworks), log, plan.in_doubt, plan.without or "nothing"]
     row = f"| {' | '.join([*cells, *(f'{result.counts[name]:,}' for name in _SHOWN), str(len(result.wrong))])} |"
     print(f"{row}\n  {time.monotonic() - began_s:.0f} s, {dict(result.counts)}", flush=True)
+    if write:
+        table.write_conversation_row(HEAD, row)
     if is_right:
         shutil.rmtree(folder, ignore_errors=True)
     else:
@@ -60,10 +62,8 @@ def main() -> int:
     parser.add_argument("--conversations", type=int, default=1000, help="of a run; a fifth without an ingredient")
     parser.add_argument("--late-starts", type=float, default=0, metavar="SHARE", help="of runs that the log delays")
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--write", action="store_true", help="write the table to tests/chaos/README.md")
+    parser.add_argument("--write", action="store_true", help="write each finished row to tests/chaos/README.md")
     given = parser.parse_args()
-    if given.write and (given.framework or given.log or given.without or given.in_doubt):
-        parser.error("--write replaces the whole table, so it needs all runs")
     frameworks, logs = tuple(given.framework or FRAMEWORKS), given.log or ("file", "kafka")
     plan = Plan(frameworks, given.conversations, given.seed, edit_share=0.5, overlap_share=0.5)
     plan = replace(plan, late_start_share=given.late_starts)
@@ -74,10 +74,8 @@ def main() -> int:
         runs += [(replace(plan, frameworks=(framework,), in_doubt=mode), log) for mode in modes]
     for without in given.without or (() if given.framework or given.log or given.in_doubt else INGREDIENTS):
         runs.append((replace(plan, conversations=given.conversations // 5, without=without), logs[0]))
-    rows, verdicts = zip(*(run(*one) for one in runs), strict=True)
+    rows, verdicts = zip(*(run(*one, write=given.write) for one in runs), strict=True)
     print("", *HEAD, *rows, sep="\n")
-    if given.write:
-        table.write_conversations("\n".join([*HEAD, *rows]))
     return 0 if all(verdicts) else 1
 
 

@@ -48,3 +48,14 @@ def test_each_portion_continues_after_the_one_before(page, monkeypatch):
     for count in (1, 2):
         assert chaos.main(["--stale", "--write", "--minutes", "0"]) == 0
         assert table.up_to_date() == set(FAULTS[:count])
+
+
+def test_a_conversation_run_replaces_only_its_own_row(tmp_path, monkeypatch) -> None:
+    page = tmp_path / "conversations.md"
+    page.write_text("<!-- made by `make chaos-conversations` --><!-- end of what `make chaos-conversations` makes -->")
+    monkeypatch.setattr(table, "PAGE", page)
+    head = ("| framework | log | mails | left out | wrong |", "|---|---|---|---|---|")
+    old, other, new = (f"| a | file | undo | {cells} |" for cells in ("nothing | 1", "holds | 5", "nothing | 0"))
+    for row in (old, other, new):
+        table.write_conversation_row(head, row)
+    assert [line for line in page.read_text().splitlines() if line.startswith("|")] == [*head, new, other]
