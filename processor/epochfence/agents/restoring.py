@@ -103,7 +103,7 @@ class History:
     list_calls: Callable[[], Sequence[tuple[str, str]]] = tuple
     """Returns (tool_call_id, tool name) of each call that the model sees, oldest first, for notes to refer to."""
     list_answers: ResultLister | None = None
-    """Returns the contents behind a pair in `answered`. Without a bookmark, they tell apart calls that share an id."""
+    """Returns (arguments or None, content) of each answer behind a pair in `answered`, for calls that share an id."""
 
 
 @dataclass(frozen=True)

@@ -2,13 +2,13 @@
 
 import asyncio
 import json
-from itertools import product
+from contextlib import suppress
+from itertools import pairwise
 
 import pytest
 
-from epochfence.agents.history.reused_ids import attribute_results
+from epochfence.agents import NotDone, fenced
 from epochfence.agents.loop import ToolLoop
-from epochfence.clients.outcomes import Committed, Compensated
 from epochfence.testing.adapter_scenes import Ask, Script
 from tests.support.frameworks import on_loop, on_pydantic_ai
 from tests.support.frameworks.conversation import Seats
@@ -51,31 +51,6 @@ async def test_the_rollback_of_a_booking_in_the_history_is_told(shop, driver, fi
     notes = [line for text in model.texts for line in text.splitlines() if "seat=2" in line and "taken back" in line]
     assert chat.seats.taken == []
     assert len(notes) == model.times_read("yours")
-
-
-def returned(value):
-    return Committed("id", 0, 1, json.dumps({"returned": value}).encode())
-
-
-UNDONE = Compensated("id", 0, 1)
-TRIP = {"name": "Ann Lee", "seat": 2, "to": "Oslo"}
-
-
-@pytest.mark.parametrize(
-    ("results", "a", "b", "shown", "maybe_shown"),
-    [
-        pytest.param([json.dumps(TRIP)], UNDONE, returned(TRIP), "b", "b", id="JSON"),
-        pytest.param(["None"], UNDONE, returned(None), "", "b", id="no value"),
-        pytest.param([f"{TRIP} was refused"], UNDONE, returned(TRIP), "", "b", id="an error quotes the value"),
-        pytest.param(["one"], returned("one"), returned("two"), "a", "a", id="the newer call is lost"),
-        pytest.param(["ok"], returned("ok"), returned("ok"), "a", "ab", id="equal values"),
-        pytest.param(["ok", "ok"], returned("ok"), returned("ok"), "ab", "ab", id="a result for each"),
-        pytest.param(["ok"], None, returned("ok"), "", "ab", id="the older call has expired"),
-    ],
-)
-def test_a_result_goes_to_the_oldest_call_that_returned_it(results, a, b, shown, maybe_shown):
-    attribution = attribute_results(results, {"a": a, "b": b})
-    assert (attribution.shown_ids, attribution.maybe_shown_ids) == (set(shown), set(maybe_shown))
 
 
 @pytest.mark.parametrize("answer", ["seat {} is yours", "yours"])
@@ -122,13 +97,24 @@ class OwnLoop:
     def save_result(self, text):
         self.messages.append({"type": "function_call_output", "call_id": "call_0", "output": text})
 
+    def end_call(self, result, fate):
+        if fate == "lost":
+            self.messages.pop()
+        else:
+            self.save_result("Stopped" if fate == "stopped" else result)
+        self.messages.append({"role": "user", "content": "And now?"})
+
+    def list_seats_with_result(self, text):
+        calls = [call for call, result in pairwise(self.messages) if result.get("output") == text]
+        return [int(json.loads(call["arguments"])["seat"]) for call in calls]
+
     async def call(self, seat, wait=2):
         self.messages.append({"role": "user", "content": f"Book {seat}"})
         loop, arguments = await self.restore(), {"seat": seat, "wait": wait}
         self.messages.append(
             {"type": "function_call", "call_id": "call_0", "name": "book", "arguments": json.dumps(arguments)}
         )
-        return loop, await loop.call("book", arguments, response_id=str(seat), tool_call_id="call_0")
+        return loop, await loop.call("book", arguments, response_id=str(len(self.messages)), tool_call_id="call_0")
 
     async def turn(self, seat):
         loop, result = await self.call(seat)
@@ -170,14 +156,6 @@ async def test_the_empty_result_of_a_failed_call_does_not_hide_a_lost_one(shop, 
     assert (chat.seats.taken, seats) == ([2], [1, 2])
 
 
-@pytest.mark.parametrize("value", ["ok", None])
-@pytest.mark.parametrize("has_expired", [False, True])
-def test_an_older_calls_result_is_no_evidence_for_a_newer_call(value, has_expired):
-    states = {"a": None if has_expired else returned(value), "b": returned(value)}
-    assert attribute_results([value, "Stopped"], states).outnumbered_ids == {"b"}
-    assert attribute_results([value, value], states).outnumbered_ids == set()
-
-
 @scene
 async def test_an_earlier_equal_result_does_not_hide_a_stopped_call_of_pydantic_ai(shop):
     driver = on_pydantic_ai.Drives("trip-7")
@@ -195,12 +173,6 @@ async def test_an_earlier_equal_result_does_not_hide_a_stopped_call_of_pydantic_
     await asyncio.sleep(30)
     model = await chat.ask()
     assert (chat.seats.taken, model.times_read("Stopped"), model.times_read("yours")) == ([1, 2], 1, 2)
-
-
-def test_the_empty_result_of_a_failed_call_does_not_hide_a_stopped_one():
-    states = {"a": UNDONE, "b": returned(None)}
-    assert attribute_results(["", "Stopped"], states).outnumbered_ids == {"b"}
-    assert attribute_results(["timed out", ""], states).outnumbered_ids == set()
 
 
 @pytest.mark.parametrize("is_stopped", [False, True])
@@ -225,14 +197,6 @@ async def test_an_earlier_result_does_not_hide_a_call_inside_a_tool(shop, answer
     assert reported == ([20, 21][:seat_count] if is_stopped else [])
 
 
-def test_no_call_of_a_complete_history_is_outnumbered():
-    calls = [(returned(value), value) for value in ("ok", "two", None)]
-    calls += [(UNDONE, "timed out"), (UNDONE, ""), (None, "ok"), (None, "timed out")]
-    for history in product(calls, repeat=4):
-        states, results = zip(*history, strict=True)
-        assert not attribute_results(results, dict(zip("abcd", states, strict=True))).outnumbered_ids, history
-
-
 @scene
 async def test_a_run_that_missed_its_start_leaves_the_empty_result_to_the_next_run(shop):
     chat = Chat(shop, None, "")
@@ -245,3 +209,63 @@ async def test_a_run_that_missed_its_start_leaves_the_empty_result_to_the_next_r
     app.save_result(result)
     await app.restore()
     assert (len(runs), len(app.messages)) == (2, 6), app.messages
+
+
+@pytest.mark.parametrize("fate", ["saved", "lost", "stopped"])
+@pytest.mark.parametrize("first_result", ["the error", "yours", "Stopped", ""])
+@pytest.mark.parametrize("seat_type", [int, str])
+@scene
+async def test_no_result_of_a_failed_call_hides_a_later_call(shop, seat_type, first_result, fate):
+    chat = Chat(shop, None, "yours")
+    app = OwnLoop(await shop.open(chat.book), chat.book)
+    _, error = await app.call(seat_type(1), wait=9)
+    app.save_result(error if first_result == "the error" else first_result)
+    await asyncio.sleep(30)
+    _, result = await app.call(seat_type(2))
+    app.end_call(result, fate)
+    for _ in range(2):
+        await app.restore()
+        assert (len(chat.seats.taken), app.list_seats_with_result("yours").count(2)) == (1, 1)
+
+
+@pytest.mark.parametrize("fate", ["saved", "lost", "stopped"])
+@pytest.mark.parametrize("first_use", ["retries", "fails", "rewords"])
+@scene
+async def test_a_tool_that_varies_its_inner_calls_does_not_hide_one(shop, first_use, fate):
+    chat = Chat(shop, None, "yours")
+
+    @fenced(undo=chat.seats.free)
+    async def join_waitlist(seat: int) -> str:
+        return "waiting"
+
+    async def book(seat: int, wait: float) -> str:
+        """Book a seat, or else another."""
+        if seat == 2:
+            return await chat.book(20)
+        with suppress(NotDone):
+            await (join_waitlist(10) if first_use == "rewords" else chat.book(10, wait=9))
+        return await chat.book(11) if first_use == "retries" else "yours"
+
+    app = OwnLoop(await shop.open(chat.book, join_waitlist), book)
+    await app.turn(1)
+    await asyncio.sleep(30)
+    _, result = await app.call(2)
+    app.end_call(result, fate)
+    await app.restore()
+    assert 20 in chat.seats.taken
+    assert str(app.messages).count("seat=20") == (fate != "saved")
+
+
+@pytest.mark.parametrize("answer", ["yours", ""])
+@pytest.mark.parametrize("first_seat", [1, 2])
+@scene
+async def test_a_saved_call_is_read_once_after_a_lost_failure(shop, first_seat, answer):
+    chat = Chat(shop, None, answer)
+    app = OwnLoop(await shop.open(chat.book), chat.book)
+    _, error = await app.call(first_seat, wait=9)
+    app.end_call(error, "lost")
+    await asyncio.sleep(30)
+    _, result = await app.call(2)
+    app.end_call(result, "saved")
+    await app.restore()
+    assert app.list_seats_with_result(result) == chat.seats.taken == [2]

@@ -16,10 +16,11 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from epochfence.agents.history import ordering, rules
+from epochfence.agents.history import ordering
 from epochfence.agents.history.loop_messages import LoopMessageWriter, list_results
-from epochfence.agents.history.provider_messages import CONTENT_READER, MessageFormat, get_content, get_text
-from epochfence.agents.history.rules import Message, MessageKind
+from epochfence.agents.history.provider_messages import CONTENT_READER, MessageFormat, get_text
+from epochfence.agents.history.rules import MessageKind
+from epochfence.agents.history.saved_results import group_results
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
 from epochfence.agents.restoring import History
 
@@ -65,7 +66,7 @@ class HistoryTracker:
         """Set `ignore_bookmark` for a rollback, before which the application may have truncated the messages."""
         messages = self._format.wrap_all(self._messages)
         returned_tool_by_id = dict(self._returned_calls.keys())  # each key is (tool_call_id, tool)
-        tool_by_id, answers = _index_calls_and_answers(messages, returned_tool_by_id)
+        answers = group_results(messages, returned_tool_by_id)
         answer_counts = Counter({id_and_tool: len(items) for id_and_tool, items in answers.items()})
         if not self._is_first_request and not ignore_bookmark:
             # A new answer counts only if the loop returned it. The application may have written "timed out" itself,
@@ -83,10 +84,10 @@ class HistoryTracker:
             answers_to=list_answers_to_verify,
             # What the model already knows, and must not be told twice.
             answered=list(answer_counts.elements()),
-            list_answers=partial(_list_contents, answers) if self._is_first_request else None,
+            list_answers=(lambda *id_and_tool: answers.get(id_and_tool, [])) if self._is_first_request else None,
             said=[get_text(message.item) for message in messages if message.kind is not MessageKind.MODEL],
             has_answer=partial(writer.has_result, messages),
-            tool_call_ids=tool_by_id.keys(),
+            tool_call_ids={call.tool_call_id for message in messages for call in message.calls},
             list_calls=lambda: [(call.tool_call_id, call.name) for message in messages for call in message.calls],
             # How to restore a lost call.
             tools=tools,  # a call to any other tool is only described in words
@@ -100,21 +101,3 @@ class HistoryTracker:
         if self._unreturned_ids:
             return None
         return find_current_turn(self._format.wrap_all(self._messages), CONTENT_READER, self._turn_ids)
-
-
-def _index_calls_and_answers(
-    messages: list[Message[Any]], fallback_tool_by_id: dict[str, str]
-) -> tuple[dict[str, str], dict[_IdAndTool, list[Any]]]:
-    """Map tool_call_ids to tools, and group the answers. The fallback covers calls stored only server-side."""
-    tool_by_id: dict[str, str] = {}
-    answers: dict[_IdAndTool, list[Any]] = {}
-    for message in messages:
-        tool_by_id.update((call.tool_call_id, call.name) for call in message.calls)
-        if message.answers is not None and not rules.is_placeholder_result(get_text(message.item)):
-            name = tool_by_id.get(message.answers) or fallback_tool_by_id.get(message.answers, "")
-            answers.setdefault((message.answers, name), []).append(message.item)
-    return tool_by_id, answers
-
-
-def _list_contents(answers: dict[_IdAndTool, list[Any]], tool_call_id: str, tool: str) -> list[Any]:
-    return [get_content(item) for item in answers.get((tool_call_id, tool), ())]

@@ -24,14 +24,14 @@ def is_same_call(requested: ModelToolCall, logged: ModelToolCall) -> bool:
     """Match a model's call to a logged one, which omits unlogged arguments and includes defaults."""
     if (requested.tool_call_id, requested.name) != (logged.tool_call_id, logged.name):
         return False
-    return _shared_fields_match(requested.arguments, logged.arguments)
+    return shared_fields_match(requested.arguments, logged.arguments)
 
 
-def _shared_fields_match(requested: Any, logged: Any) -> bool:
+def shared_fields_match(requested: Any, logged: Any) -> bool:
     if isinstance(requested, Mapping) and isinstance(logged, Mapping):
-        return all(_shared_fields_match(requested[name], logged[name]) for name in requested.keys() & logged.keys())
+        return all(shared_fields_match(requested[name], logged[name]) for name in requested.keys() & logged.keys())
     if isinstance(requested, list) and isinstance(logged, list):
-        return len(requested) == len(logged) and all(map(_shared_fields_match, requested, logged))
+        return len(requested) == len(logged) and all(map(shared_fields_match, requested, logged))
     return bool(requested == logged)
 
 

@@ -7,10 +7,11 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Any
 
-from epochfence.agents.history import ordering, rules
+from epochfence.agents.history import ordering
 from epochfence.agents.history.openai_agents_missing import FILLER_REPLY_ITEM, Item
 from epochfence.agents.history.provider_messages import CONTENT_READER, ResponsesFormat, build_text_item, get_text
 from epochfence.agents.history.rules import MessageKind
+from epochfence.agents.history.saved_results import group_results
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn, with_last_tool_call
 from epochfence.agents.restoring import History
 
@@ -36,23 +37,16 @@ def build_history(
     `inserts_earlier_calls` promises that the caller will put lost calls that predate the user's message before it.
     """
     calls = [item for item in full_input if item.get("type") == "function_call"]
-    tool_by_id = {item["call_id"]: item["name"] for item in calls}
-    outputs: dict[tuple[str, str], list[Any]] = {}
-    answered = []  # a placeholder result, "This call was interrupted…", does not count
-    for item in unchecked_items:
-        if item.get("type") == "function_call":
-            tool_by_id[item["call_id"]] = item["name"]
-        elif item.get("type") == "function_call_output" and not rules.is_placeholder_result(get_text(item)):
-            id_and_tool = (item["call_id"], tool_by_id.get(item["call_id"], ""))
-            answered.append(id_and_tool)
-            outputs.setdefault(id_and_tool, []).append(item.get("output"))
+    all_items = (*unchecked_items, *full_input)
+    tool_by_id = {item["call_id"]: item["name"] for item in all_items if item.get("type") == "function_call"}
+    outputs = group_results(map(_FORMAT.wrap, unchecked_items), tool_by_id)
     return History(
         conversation,
         bookmark,
-        answered=answered,
+        answered=[id_and_tool for id_and_tool, results in outputs.items() for _ in results],
         list_answers=lambda tool_call_id, tool: outputs.get((tool_call_id, tool), []),
         # The model is not told again what these texts already say.
-        said=[get_text(item) for item in (*unchecked_items, *full_input) if item.get("role") != "assistant"],
+        said=[get_text(item) for item in all_items if item.get("role") != "assistant"],
         tool_call_ids={item["call_id"] for item in calls},
         tools=tools,
         unanswered=ordering.find_unanswered_calls(map(_FORMAT.wrap, full_input)),

@@ -19,7 +19,8 @@ from epochfence.agents.history.missed_calls import Missed, MissedCall
 from epochfence.agents.history.missed_reader import MissedCallsReader, add_undos_to_report
 from epochfence.agents.history.overridden_results import OverriddenResultFinder
 from epochfence.agents.history.restored_ids import list_restored_ids
-from epochfence.agents.history.reused_ids import Attribution, ResultLister, fetch_attribution, fetch_tools_by_id
+from epochfence.agents.history.result_attribution import Attribution
+from epochfence.agents.history.reused_ids import ResultLister, fetch_attribution, fetch_tools_by_id
 from epochfence.agents.history.text_turns import is_from_earlier_turn
 from epochfence.agents.history.turn_log import TurnLog
 from epochfence.agents.history.turns import Turn
@@ -118,7 +119,7 @@ class TurnReader:
         older = await self._read_older_requests(records, bookmark, head) if is_bookmark_from_log else []
         requests = [*older, *(record.entry for record in find_first_requests(records, reader.agent))]
         attribution = await self._attribute_results(requests)
-        overridden_ids = stopped_ids | denied_ids | attribution.outnumbered_ids
+        overridden_ids = stopped_ids | denied_ids | attribution.masked_ids
         matcher = HistoryMatcher(self.results.consume_matching_result, [], overridden_call_ids=overridden_ids)
         for request in requests:  # calls that are known to be in the history go first, and the rest by age
             if request.call_id in attribution.shown_ids or request.call_id in self.results.restored_call_ids:
