@@ -31,7 +31,7 @@ from epochfence.agents.history.loop_history import HistoryTracker
 from epochfence.agents.history.loop_messages import LoopMessageWriter
 from epochfence.agents.history.model_messages import NotDone, build_no_effect_error
 from epochfence.agents.history.provider_messages import MessageFormat, parse_arguments
-from epochfence.agents.history.rules import MessageKind
+from epochfence.agents.history.rules import MessageKind, ModelToolCall
 from epochfence.agents.history.turns import TurnIds, create_exclusive_run
 from epochfence.agents.identity.loop_replies import ReplyCache
 from epochfence.agents.restoring import History, Restore, Restored
@@ -285,6 +285,7 @@ class ToolLoop:
             sent=bound.sent,
             tool=self._fence.tool_of(bound.function),
             turn=lambda: reply.turn,
+            position=reply.find_position(ModelToolCall(tool_call_id or "", name, bound.sent)),
             # An older release did not convert arguments, so it may have logged this call under a different key.
             was_unconverted=bound.has_converted_arguments,
             exclusive_run=self._exclusive_run,

@@ -197,7 +197,9 @@ def _prepare_missed_query(fence: Fence, history: History, restore: Restore) -> C
     finder = None
     if history.answers_to:
         cancelled_calls = fence._bridge.step_outcomes.cancelled_model_calls
-        finder = OverriddenResultFinder(reader.agent, history.answers_to, history.bypassed, cancelled_calls)
+        finder = OverriddenResultFinder(
+            reader.agent, history.answers_to, history.bypassed, cancelled_calls, history.list_answers
+        )
     turn_reader = TurnReader(reader, history.conversation, history.bookmark, history.turn, results, finder)
     return partial(turn_reader.read, is_first_request=history.begins_run)
 

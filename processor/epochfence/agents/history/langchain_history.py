@@ -28,7 +28,9 @@ from epochfence.agents.history.langchain_messages import (
 )
 from epochfence.agents.history.langchain_turns import find_turn_in_messages, get_text, has_turn_ids
 from epochfence.agents.history.langgraph_runs import get_namespace, get_parallel_agent_calls, get_thread_id
+from epochfence.agents.history.result_attribution import SavedResult
 from epochfence.agents.history.rules import MessageKind
+from epochfence.agents.history.saved_results import group_results
 from epochfence.agents.restoring import BOOKMARK, History
 from epochfence.errors import extra
 
@@ -170,9 +172,10 @@ def _build_history(
         # What to verify against the log.
         bypassed=_find_bypassed_ids(since_bookmark, wrapped) if may_have_denials else (),
         answers_to=partial(_get_results_if_bypassed, since_bookmark),
+        list_answers=partial(_list_results_if_ambiguous, wrapped[location.message_index :]),
         # How to restore a lost call.
         tools=tools,
-        unanswered=ordering.find_unanswered_calls(wrapped),
+        unanswered=ordering.find_addressable_calls(wrapped),
         inserts_earlier_calls=True,  # if it predates the user's latest message, put it before that message
         # Only rollbacks read this. If there is a bookmark, they require the first message to carry it.
         messages=() if location.is_only_in_state else wrapped[location.message_index :],
@@ -217,6 +220,13 @@ def _get_results_if_bypassed(messages: Sequence[BaseMessage], tool_call_id: str)
     """
     results = [item for item in messages if isinstance(item, ToolMessage) and item.tool_call_id == tool_call_id]
     return [result.content for result in results] if any(map(may_have_bypassed_tool, results)) else []
+
+
+def _list_results_if_ambiguous(wrapped: Sequence[WrappedMessage], tool_call_id: str, tool: str) -> list[SavedResult]:
+    """Return the tool's results, if several calls have the id and the application may have answered one of them."""
+    if len(_get_results_if_bypassed([message.item for message in wrapped], tool_call_id)) <= 1:
+        return []
+    return group_results(wrapped, {}).get((tool_call_id, tool), [])
 
 
 def _find_bypassed_ids(messages: Sequence[BaseMessage], wrapped: Sequence[WrappedMessage]) -> set[str]:

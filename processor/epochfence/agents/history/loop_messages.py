@@ -35,8 +35,10 @@ class LoopMessageWriter:
         """Append what is missing, then let `arrange_messages` move it to where providers accept it."""
         message_format = self._format
         added = []
-        # 1. Results for calls that have none. Newest first: if an id repeats, a result goes to its latest open call.
-        for unanswered, call in reversed(additions.for_each(history.unanswered)):
+        # 1. Results for calls that have none.
+        pairs = additions.for_each(history.unanswered)
+        for index in ordering.order_for_answering(history.messages) if pairs else ():
+            unanswered, call = pairs[index]
             text = rules.PLACEHOLDER_RESULT if call is None else self._render_result(call, additions)
             added.append(message_format.build_result(unanswered.tool_call_id, text))
         # 2. A filler assistant message, which some providers require between a tool result and a user message.

@@ -49,7 +49,7 @@ def build_history(
         said=[get_text(item) for item in all_items if item.get("role") != "assistant"],
         tool_call_ids={item["call_id"] for item in calls},
         tools=tools,
-        unanswered=ordering.find_unanswered_calls(map(_FORMAT.wrap, full_input)),
+        unanswered=ordering.find_addressable_calls(list(map(_FORMAT.wrap, full_input))),
         keeps_ids=False,  # calls copied from the log get new tool_call_ids
         list_calls=lambda: [(item["call_id"], item["name"]) for item in calls],
         turn=turn,

@@ -162,6 +162,25 @@ def find_unanswered_calls(messages: Iterable[Message[Item]]) -> list[ModelToolCa
     return [call for segment in _split_into_segments(messages) for call in segment.unanswered]
 
 
+def order_for_answering(messages: Iterable[Message[Item]]) -> list[int]:
+    """Return the indexes of the unanswered calls, in the order in which their results must be appended.
+
+    If an id repeats, a result goes to the latest reply that awaits one, and to the first such call in that reply.
+    """
+    segments = _split_into_segments(messages)
+    reply_numbers = [number for number, segment in enumerate(segments) for _ in segment.unanswered]
+    return sorted(range(len(reply_numbers)), key=lambda index: -reply_numbers[index])
+
+
+def find_addressable_calls(messages: Sequence[Message[Item]]) -> list[ModelToolCall]:
+    """Return, for each id, the unanswered call that its next result goes to. For adapters that add results by id."""
+    calls = find_unanswered_calls(messages)
+    if len(calls) <= 1:
+        return calls
+    index_by_id = {calls[index].tool_call_id: index for index in reversed(order_for_answering(messages))}
+    return [calls[index] for index in sorted(index_by_id.values())]
+
+
 def needs_filler(messages: Iterable[Message[Item]]) -> bool:
     """Return whether the adapter should store a filler before the next model request."""
     last_segment = _split_into_segments(messages)[-1]

@@ -17,6 +17,7 @@ from typing import Any
 
 from epochfence.agents.history.matching import contains_return_value
 from epochfence.agents.history.model_messages import is_abort_message
+from epochfence.agents.history.reused_ids import ResultLister
 from epochfence.agents.history.text_receipts import FingerprintLog
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState, has_no_effect
@@ -44,6 +45,7 @@ class OverriddenResultFinder:
     """Calls whose result may not come from the tool. Some frameworks do not say whether a denial was the cause."""
     cancelled_call_hashes: Container[str]
     """Calls that were cancelled in this process. Models reuse tool_call_ids, so these are hashes of unique ids."""
+    list_results: ResultLister | None = None
 
     async def fetch_stopped_call_ids(
         self,
@@ -63,11 +65,11 @@ class OverriddenResultFinder:
         if has_model_replied:  # in this turn; from then on, only a cancelled call can have been saved as "Stopped"
             requests = [request for request in requests if request.entry.path[0].site_id in self.cancelled_call_hashes]
         requests = _drop_requests_with_turn_end_entry(requests, entries)[-_MAX_CHECKED:]
-        requests = [request for request in requests if self.get_results(_get_tool_call_id(request))]
+        requests = [request for request in requests if self._get_results(request)]
         if not requests:
             return set()
         requests = await text_fingerprints.drop_calls_of_fingerprinted_turns(requests, head)
-        return await _fetch_overridden_ids(call_log, requests, self.get_results)
+        return await _fetch_overridden_ids(call_log, requests, self._get_results)
 
     async def fetch_denied_call_ids(
         self, call_log: CallLog, entries: Sequence[LedgerRecord[ConversationEntry]]
@@ -75,7 +77,16 @@ class OverriddenResultFinder:
         """Finished turns count too, since the attempt that ran the call may have finished."""
         requests = self._list_model_requests(entries)
         denied = [request for request in requests if _get_tool_call_id(request) in self.maybe_denied_tool_call_ids]
-        return await _fetch_overridden_ids(call_log, denied[-_MAX_CHECKED:], self.get_results) if denied else set()
+        return await _fetch_overridden_ids(call_log, denied[-_MAX_CHECKED:], self._get_results) if denied else set()
+
+    def _get_results(self, request: _Request) -> Sequence[Any]:
+        """Leave out the results of other tools under the same id, if the adapter can tell them apart."""
+        _, tool_call_id, name = request.entry.path[0]
+        results = self.get_results(_get_tool_call_id(request))
+        if len(results) <= 1 or self.list_results is None:
+            return results
+        own_results = [content for _, content in self.list_results(tool_call_id, name)]
+        return [result for result in results if result in own_results] or results
 
     def _list_model_requests(self, entries: Sequence[LedgerRecord[ConversationEntry]]) -> list[_Request]:
         """Return the earliest request for each call (a replay logs another), if a model caused it.
@@ -96,13 +107,15 @@ def _drop_requests_with_turn_end_entry(
     return [request for request in requests if request.number > end_by_turn.get(request.entry.turn_id or "", 0)]
 
 
-async def _fetch_overridden_ids(call_log: CallLog, requests: Sequence[_Request], get_results: ResultGetter) -> set[str]:
+async def _fetch_overridden_ids(
+    call_log: CallLog, requests: Sequence[_Request], get_results: Callable[[_Request], Sequence[Any]]
+) -> set[str]:
     """Return the call_ids whose logged outcome matches none of their results in the history."""
     states = await asyncio.gather(*(call_log.fetch_state(request.entry.call_id) for request in requests))
     return {
         request.entry.call_id
         for request, state in zip(requests, states, strict=True)
-        if not any(_reflects_outcome(result, state) for result in get_results(_get_tool_call_id(request)))
+        if not any(_reflects_outcome(result, state) for result in get_results(request))
     }
 
 

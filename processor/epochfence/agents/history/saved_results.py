@@ -14,22 +14,24 @@ def group_results(
 ) -> dict[tuple[str, str], list[SavedResult]]:
     """Group by (tool_call_id, tool name), without placeholders. The fallback names calls that the messages lack.
 
-    If one reply has several calls with an id, their results may come in any order, so their arguments are unknown.
+    If one reply has several calls with an id, their results are paired in order, as the model reads them.
     """
     tool_by_id = dict(fallback_tool_by_id)
-    reply_calls: list[ModelToolCall] = []
+    unanswered: list[ModelToolCall] = []  # of the latest reply
     has_reply_ended = False
     results: dict[tuple[str, str], list[SavedResult]] = {}
     for message in messages:
         if message.calls and has_reply_ended:
-            reply_calls, has_reply_ended = [], False
-        reply_calls += message.calls
+            unanswered, has_reply_ended = [], False
+        unanswered += message.calls
         tool_by_id.update((call.tool_call_id, call.name) for call in message.calls)
         has_reply_ended |= message.answers is not None or message.kind is rules.MessageKind.USER
-        if message.answers is None or rules.is_placeholder_result(get_text(message.item)):
+        if message.answers is None:
             continue
-        calls = [call for call in reply_calls if call.tool_call_id == message.answers]
-        arguments = calls[0].arguments if len(calls) == 1 else None
-        id_and_tool = (message.answers, tool_by_id.get(message.answers, ""))
-        results.setdefault(id_and_tool, []).append((arguments, get_content(message.item)))
+        name, arguments = tool_by_id.get(message.answers, ""), None
+        if call := next((call for call in unanswered if call.tool_call_id == message.answers), None):
+            unanswered.remove(call)
+            name, arguments = call.name, call.arguments
+        if not rules.is_placeholder_result(get_text(message.item)):
+            results.setdefault((message.answers, name), []).append((arguments, get_content(message.item)))
     return results

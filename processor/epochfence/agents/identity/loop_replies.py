@@ -5,10 +5,12 @@ enough to identify the reply, because some servers send a constant one. So the r
 message being answered) and its sequence number: "<response id> <turn hash> 2".
 """
 
+from itertools import dropwhile, takewhile
 from typing import Any, NamedTuple
 
+from epochfence.agents.history.matching import is_same_call
 from epochfence.agents.history.provider_messages import CONTENT_READER, MessageFormat
-from epochfence.agents.history.rules import Message, MessageKind
+from epochfence.agents.history.rules import Message, MessageKind, ModelToolCall
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
 from epochfence.calls.turn_order import hash_turn_id
 
@@ -18,6 +20,24 @@ class Reply(NamedTuple):
     turn: Turn | None
     response_id: str
     messages_snapshot: list[Any]
+    calls: list[ModelToolCall]
+
+    def find_position(self, call: ModelToolCall) -> int:
+        """Return the call's index among the reply's calls with its tool_call_id, or 0 if the messages lack it."""
+        siblings = [sibling for sibling in self.calls if sibling.tool_call_id == call.tool_call_id]
+        if len(siblings) <= 1:
+            return 0
+        if call in siblings:
+            return siblings.index(call)
+        # The application may have added arguments.
+        return next((index for index, sibling in enumerate(siblings) if is_same_call(sibling, call)), 0)
+
+
+def _list_last_calls(messages: list[Message[Any]]) -> list[ModelToolCall]:
+    """Return the calls of the model's last reply, which may span several messages."""
+    newest_first = dropwhile(lambda message: message.kind is not MessageKind.MODEL, reversed(messages))
+    reply = list(takewhile(lambda message: message.kind is MessageKind.MODEL, newest_first))
+    return [call for message in reversed(reply) for call in message.calls]
 
 
 class ReplyCache:
@@ -38,7 +58,7 @@ class ReplyCache:
             messages = self._format.wrap_all(self._messages)
             turn = find_current_turn(messages, CONTENT_READER, self._turn_ids)
             key = f"{response_id} {self._format_position(messages, turn)}"
-            reply = self._reply = Reply(key, turn, response_id, list(self._messages))
+            reply = self._reply = Reply(key, turn, response_id, list(self._messages), _list_last_calls(messages))
         return reply
 
     def clear(self) -> None:

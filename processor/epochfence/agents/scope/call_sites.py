@@ -98,6 +98,8 @@ class ModelCall:
     """Recognizes a return value that is flagged as an error in the framework's own way. It counts as raised."""
     reply: Callable[[], str] | None = None
     """Names the model's reply, if the `scope` and `step` of `identity` differ between the calls of one reply."""
+    position: int = 0
+    """Tells apart the results of calls that have the same `identity`. It does not affect their call_ids."""
 
 
 @dataclass(frozen=True)
@@ -209,7 +211,8 @@ class CallScope(NamedTuple):
         for state in self.model_tool_calls:
             hashed_call_id = ""
             with suppress(UsageError):  # the adapter cannot identify this call
-                hashed_call_id = short_hash(state.call.identity().call_id)
+                suffix = f" {state.call.position}" if state.call.position else ""
+                hashed_call_id = short_hash(state.call.identity().call_id + suffix)
             path.append(ModelCallRef(hashed_call_id, state.call.tool_call_id, state.call.name))
         return path
 
