@@ -269,3 +269,15 @@ async def test_a_saved_call_is_read_once_after_a_lost_failure(shop, first_seat, 
     app.end_call(result, "saved")
     await app.restore()
     assert app.list_seats_with_result(result) == chat.seats.taken == [2]
+
+
+@scene
+async def test_a_call_with_missing_arguments_casts_no_doubt_on_an_earlier_one(shop):
+    chat = Chat(shop, None, "yours")
+    app = OwnLoop(await shop.open(chat.book), chat.book)
+    loop, result = await app.call(1)
+    app.save_result(result)
+    app.messages.append({"type": "function_call", "call_id": "call_0", "name": "book", "arguments": "{}"})
+    app.save_result(await loop.call("book", "{}", response_id="second", tool_call_id="call_0"))
+    await app.restore()
+    assert app.list_seats_with_result("yours") == [1]

@@ -29,6 +29,7 @@ from epochfence.errors import ClusterError, PortableError
 _RETRY_IF_STILL_WANTED = ADVICE[Advice.RETRY_IF_STILL_WANTED]
 _DO_NOT_REPEAT = ADVICE[Advice.DO_NOT_REPEAT]
 _DO_ONLY_MISSING = "so do not repeat it as a whole. Do only what is missing."
+NO_EFFECT = "was not done, and had no effect"
 
 NotDoneOutcome = Committed | Compensated | Compensating | Escalated | Cancelled | Failed | None
 
@@ -142,7 +143,7 @@ def build_result_lost_error(tool: str, outcome: Committed) -> NotDone:
 
 
 def build_no_effect_error(tool: str, outcome: Failed | None, message: str) -> NotDone:
-    return NotDone(tool, outcome, f"{tool} was not done, and had no effect: {message}")
+    return NotDone(tool, outcome, f"{tool} {NO_EFFECT}: {message}")
 
 
 def build_busy_error(tool: str, reason: str) -> NotDone:

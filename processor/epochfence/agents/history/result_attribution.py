@@ -14,7 +14,7 @@ from functools import cached_property
 from typing import Any, NamedTuple
 
 from epochfence.agents.history.matching import Wording, shared_fields_match
-from epochfence.agents.history.model_messages import is_abort_message
+from epochfence.agents.history.model_messages import NO_EFFECT, is_abort_message
 from epochfence.calls.call_states import CallState, has_no_effect
 from epochfence.calls.typed_ledger import parse_json_object
 from epochfence.clients.outcomes import Committed
@@ -79,8 +79,6 @@ def attribute_results(results: Sequence[SavedResult], uses: Sequence[ToolUse]) -
         quoted_values = list(filter(wording.contains, uses_by_value))
         quoted = {use for value in quoted_values for use in uses_by_value[value]}
         matching = {use for value in filter(wording.contains_only, quoted_values) for use in uses_by_value[value]}
-        if not is_abort and not quoted:
-            other_texts[index] = arguments
         looks_answered.update(uses if is_abort else quoted)
         maybe_shown.update(matching or (use for use in uses if use.return_values))  # a hook may have rewritten it
 
@@ -89,6 +87,9 @@ def attribute_results(results: Sequence[SavedResult], uses: Sequence[ToolUse]) -
         is_confirmed = not matching.isdisjoint(candidates) and _are_equal_calls(candidates, arguments)
         if is_confirmed:  # a failed try and its retry are interchangeable, so the success gets the result
             candidates = [use for use in candidates if use in matching or use.has_expired]
+        was_refused = not candidates and NO_EFFECT in str(content)  # an invalid call never reaches the log
+        if not (quoted or is_abort or was_refused):
+            other_texts[index] = arguments
         if not candidates:
             continue
         owner = candidates[0]
