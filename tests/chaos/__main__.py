@@ -31,6 +31,7 @@ def run(
     After `minutes` no further one begins.
     """
     outcomes = []
+    source = table.fetch_source_commit()
     end = time.monotonic() + 60 * minutes
     seeded = enumerate(entries, start=101)
     for (of, properties), group in groupby(seeded, lambda one: (nodes or one[1].nodes, dict(one[1].properties))):
@@ -42,7 +43,7 @@ def run(
                 if outcomes[-1].report:
                     print(outcomes[-1].report, flush=True)
                 if write:
-                    table.write(outcomes[-1:], [entry.fault for entry in SCENARIOS.values()])
+                    table.write(outcomes[-1:], [entry.fault for entry in SCENARIOS.values()], source)
                 if time.monotonic() > end:
                     return outcomes
     return outcomes
@@ -52,7 +53,7 @@ def main(arguments: list[str] | None = None) -> int:
     """0: every row is as it must be."""
     parser = argparse.ArgumentParser(description="Faults on three brokers.")
     parser.add_argument("names", nargs="*", help="which; none: all")
-    parser.add_argument("--stale", action="store_true", help="only those that have not passed under today's rules")
+    parser.add_argument("--stale", action="store_true", help="only those that have not passed on today's source")
     parser.add_argument("--minutes", type=float, default=math.inf, help="begin no further fault after this time")
     parser.add_argument("--list", action="store_true", help="only name them")
     parser.add_argument("--alone", action="store_true", help="on one broker; its rows are not written")
@@ -62,7 +63,7 @@ def main(arguments: list[str] | None = None) -> int:
     if unknown:
         print(f"no such fault: {', '.join(unknown)}; see --list", file=sys.stderr)
         return 2
-    done = table.up_to_date() if options.stale else set()
+    done = table.up_to_date(table.fetch_source_commit()) if options.stale else set()
     chosen = {name: SCENARIOS[name] for name in options.names or SCENARIOS if SCENARIOS[name].fault not in done}
     if options.list:
         for name, entry in chosen.items():

@@ -3,14 +3,15 @@
 import os
 import platform
 import re
+import subprocess
 from datetime import UTC, datetime
 from pathlib import Path
 
 import confluent_kafka
 
 from epochfence.broker.java import read_pom
-from epochfence.protocol.vocabulary import RULES_VERSION
 from tests.chaos.stage import Outcome
+from tests.support.processes.verbs import ROOT
 
 PAGE = Path(__file__).with_name("README.md")
 HEAD = (
@@ -18,6 +19,23 @@ HEAD = (
     "|---|---|---|---|---|---|",
 )
 _PART = ("<!-- made by `{0}` -->", "<!-- end of what `{0}` makes -->")
+_SOURCE_PATHS = ("processor", "schemas", "topics", ":(exclude)*.md")
+_UNCOMMITTED = "uncommitted"
+
+
+def fetch_source_commit() -> str:
+    """The newest commit that changed the source, or "uncommitted" if no commit has the source as it is."""
+    try:
+        changes = _query_source("status", "--porcelain")
+        commit = _query_source("log", "-1", "--format=%H")
+    except (subprocess.CalledProcessError, FileNotFoundError):
+        return _UNCOMMITTED
+    return _UNCOMMITTED if changes or not commit else commit[:8]
+
+
+def _query_source(*git_arguments: str) -> str:
+    command = ["git", *git_arguments, "--", *_SOURCE_PATHS]
+    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
 
 
 def line(outcome: Outcome) -> str:
@@ -36,7 +54,7 @@ def _seconds(value: float | None) -> str:
     return "–" if value is None else f"{value:.1f}"
 
 
-def _short(outcome: Outcome) -> str:
+def _short(outcome: Outcome, source: str) -> str:
     """A row for the page. What a processor did after the fault is for the person at the terminal."""
     if outcome.ok:
         hidden = ("kept running", "exit code", "its parent")
@@ -45,21 +63,23 @@ def _short(outcome: Outcome) -> str:
     else:
         found, first = line(outcome).split(" | ")[2:4]
         result = [_FAILED, "", outcome.failed or f"findings: {found}; first decision: {first}"]
-    cells = [outcome.fault, str(RULES_VERSION), f"{datetime.now(UTC):%Y-%m-%d}", *result]
+    cells = [outcome.fault, source, f"{datetime.now(UTC):%Y-%m-%d}", *result]
     return f"| {' | '.join(cell.replace('|', '/') for cell in cells)} |".replace("|  |", "| |")
 
 
 _FAILED = "**failed**"
 _SHORT_HEAD = (
-    "| fault | rules | last run | first decision, s | every partition, s | remark |",
+    "| fault | source | last run | first decision, s | every partition, s | remark |",
     "|---|---|---|---|---|---|",
 )
 
 
-def up_to_date() -> set[str]:
-    """The faults whose row on the page has passed under today's rules."""
+def up_to_date(source: str) -> set[str]:
+    """The faults whose row on the page has passed on this commit of the source."""
+    if source == _UNCOMMITTED:
+        return set()
     cells = {fault: row.split(" | ") for fault, row in _rows("make chaos").items()}
-    return {fault for fault, row in cells.items() if row[1] == str(RULES_VERSION) and row[3] != _FAILED}
+    return {fault for fault, row in cells.items() if row[1] == source and row[3] != _FAILED}
 
 
 def as_markdown(outcomes: list[Outcome]) -> str:
@@ -73,13 +93,14 @@ _MUTANTS_HEAD = (
 )
 
 
-def write(outcomes: list[Outcome], order: list[str]) -> None:
+def write(outcomes: list[Outcome], order: list[str], source: str) -> None:
     """Put the rows into README.md. Rows of other faults stay as they are, or say that they were never run.
 
     `order`: all faults, as they stand in the table.
     """
     never = {fault: f"| {fault} | – | never | – | – | |" for fault in order}
-    _put("make chaos", _SHORT_HEAD, never | _rows("make chaos") | {one.fault: _short(one) for one in outcomes}, order)
+    renewed = {outcome.fault: _short(outcome, source) for outcome in outcomes}
+    _put("make chaos", _SHORT_HEAD, never | _rows("make chaos") | renewed, order)
 
 
 def write_mutants(rows: dict[str, str], order: list[str]) -> None:

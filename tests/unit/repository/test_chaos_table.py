@@ -1,10 +1,10 @@
-"""The table of faults says what was run under which rules, and a run can continue with the rest."""
+"""The table of faults says on which source each row ran, and a run can continue with the rest."""
 
+import subprocess
 from contextlib import nullcontext
 
 import pytest
 
-from epochfence.protocol.vocabulary import RULES_VERSION
 from tests.chaos import __main__ as chaos
 from tests.chaos import table
 from tests.chaos.catalogue import SCENARIOS
@@ -21,33 +21,102 @@ def page(tmp_path, monkeypatch):
     return page
 
 
+@pytest.fixture
+def checkout(tmp_path, monkeypatch):
+    checkout = tmp_path / "checkout"
+    subprocess.run(["git", "init", "--quiet", checkout], check=True)
+    monkeypatch.setattr(table, "ROOT", checkout)
+    commit(checkout, "processor/fold.py")
+    return checkout
+
+
+def edit(checkout, name):
+    file = checkout / name
+    file.parent.mkdir(exist_ok=True)
+    with file.open("a") as output:
+        output.write("a line\n")
+
+
+def commit(checkout, name):
+    """Change a file, and return the short hash of that commit."""
+    edit(checkout, name)
+    git = ["git", "-C", checkout, "-c", "user.name=test", "-c", "user.email=test@example.com"]
+    subprocess.run([*git, "add", name], check=True)
+    subprocess.run([*git, "commit", "--quiet", "--no-gpg-sign", "--message", name], check=True)
+    return subprocess.check_output([*git, "rev-parse", "HEAD"], text=True)[:8]
+
+
+@pytest.fixture
+def passing_faults(monkeypatch):
+    monkeypatch.setattr(chaos, "proxied_cluster", lambda *_: nullcontext((None, None)))
+    monkeypatch.setattr(chaos, "inject_fault", lambda entry, *_: Outcome(entry.fault))
+
+
+def list_stale(capsys, *names):
+    capsys.readouterr()
+    chaos.main(["--stale", "--list", *names])
+    return [line.split()[0] for line in capsys.readouterr().out.splitlines()]
+
+
 def test_the_page_has_a_row_for_every_fault():
     text = table.PAGE.read_text("utf-8")
     assert [fault for fault in FAULTS if f"\n| {fault} | " not in text] == []
 
 
-def test_a_row_is_stale_if_it_has_older_rules_or_has_failed_or_was_never_run(page, monkeypatch, capsys):
+def test_a_row_is_stale_if_it_has_an_older_source_or_has_failed_or_was_never_run(page, checkout, capsys):
     names = ["leader", "cut", "slow", "silent", "kill", "quota"]
     old, passed, lost, late, broken, never = (SCENARIOS[name].fault for name in names)
-    with monkeypatch.context() as earlier:
-        earlier.setattr(table, "RULES_VERSION", RULES_VERSION - 1)
-        table.write([Outcome(old)], FAULTS)
+    older, newer = commit(checkout, "processor/fold.py"), commit(checkout, "processor/fold.py")
+    table.write([Outcome(old)], FAULTS, older)
     failures = [Outcome(lost, lost=1), Outcome(late, first_s=9, limit_s=5), Outcome(broken, failed="a | b")]
-    table.write([Outcome(passed), *failures], FAULTS)
-    chaos.main(["--stale", "--list", *names])
-    assert [line.split()[0] for line in capsys.readouterr().out.splitlines()] == ["leader", *names[2:]]
+    table.write([Outcome(passed), *failures], FAULTS, newer)
+    assert list_stale(capsys, *names) == ["leader", *names[2:]]
     text = page.read_text("utf-8")
-    assert f"| {old} | {RULES_VERSION - 1} | " in text
+    assert f"| {old} | {older} | " in text
     assert f"| {never} | – | never | " in text
     assert "first decision: 9.0 (limit 5)" in text
 
 
-def test_each_portion_continues_after_the_one_before(page, monkeypatch):
-    monkeypatch.setattr(chaos, "proxied_cluster", lambda *_: nullcontext((None, None)))
-    monkeypatch.setattr(chaos, "inject_fault", lambda entry, *_: Outcome(entry.fault))
+@pytest.mark.usefixtures("page", "passing_faults")
+@pytest.mark.parametrize("change", [edit, commit])
+@pytest.mark.parametrize(
+    ("name", "stale"),
+    [
+        ("processor/fold.py", ["leader"]),
+        ("processor/new.py", ["leader"]),
+        ("schemas/decision.avsc", ["leader"]),
+        ("topics/topics.yaml", ["leader"]),
+        ("topics/README.md", []),
+        ("tests/test_fold.py", []),
+    ],
+)
+def test_only_a_change_of_the_source_makes_a_passed_row_stale(checkout, capsys, change, name, stale):
+    assert chaos.main(["--write", "leader"]) == 0
+    change(checkout, name)
+    assert list_stale(capsys, "leader") == stale
+
+
+@pytest.mark.usefixtures("page", "passing_faults")
+def test_a_row_that_ran_on_uncommitted_changes_stays_stale(checkout, capsys):
+    edit(checkout, "processor/fold.py")
+    assert chaos.main(["--write", "leader"]) == 0
+    assert list_stale(capsys, "leader") == ["leader"]
+    subprocess.run(["git", "-C", checkout, "checkout", "--quiet", "."], check=True)
+    assert list_stale(capsys, "leader") == ["leader"]
+
+
+@pytest.mark.usefixtures("page", "passing_faults")
+def test_a_copy_without_git_history_can_run_faults(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(table, "ROOT", tmp_path)
+    assert chaos.main(["--write", "leader"]) == 0
+    assert list_stale(capsys, "leader") == ["leader"]
+
+
+@pytest.mark.usefixtures("page", "checkout", "passing_faults")
+def test_each_portion_continues_after_the_one_before(capsys):
     for count in (1, 2):
         assert chaos.main(["--stale", "--write", "--minutes", "0"]) == 0
-        assert table.up_to_date() == set(FAULTS[:count])
+        assert list_stale(capsys) == list(SCENARIOS)[count:]
 
 
 def test_a_conversation_run_replaces_only_its_own_row(tmp_path, monkeypatch) -> None:
