@@ -285,7 +285,7 @@ class ToolLoop:
             sent=bound.sent,
             tool=self._fence.tool_of(bound.function),
             turn=lambda: reply.turn,
-            position=reply.find_position(ModelToolCall(tool_call_id or "", name, bound.sent)),
+            position=self._replies.assign_position(reply, ModelToolCall(tool_call_id or "", name, bound.sent)),
             # An older release did not convert arguments, so it may have logged this call under a different key.
             was_unconverted=bound.has_converted_arguments,
             exclusive_run=self._exclusive_run,

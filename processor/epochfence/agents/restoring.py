@@ -104,6 +104,8 @@ class History:
     """Returns (tool_call_id, tool name) of each call that the model sees, oldest first, for notes to refer to."""
     list_answers: ResultLister | None = None
     """Returns (arguments or None, content) of each answer behind a pair in `answered`, for calls that share an id."""
+    has_older_answers: bool = False
+    """Whether `answered` may also have calls from before the bookmark, because its place in the history is unknown."""
 
 
 @dataclass(frozen=True)
@@ -190,6 +192,7 @@ def _prepare_missed_query(fence: Fence, history: History, restore: Restore) -> C
         tool_call_ids={tool_call_id for tool_call_id, _ in count_results(history.answered)},
         list_results=history.list_answers,
         restored_call_ids=history.successes,
+        has_older_results=history.has_older_answers,
     )
     # Both find the missed calls. TurnReader also assigns them to user messages, which a sub-agent does not have.
     if history.turn is None or reader.is_sub_agent:

@@ -56,6 +56,14 @@ def test_the_empty_result_of_a_failed_call_does_not_hide_a_stopped_one():
     assert attribute(["timed out", ""], states).masked_ids == set()
 
 
+@pytest.mark.parametrize(("first", "second"), [("ok", "ok"), ("one", "two")])
+def test_the_second_result_of_a_keyed_call_is_no_other_calls(first, second):
+    uses = [ToolUse({"a": returned(first)}, True, {"seat": 1}), ToolUse({"b": returned(second)}, True, {"seat": 2})]
+    repeats = [({"seat": 1}, first)] * 2
+    assert attribute_results(repeats, uses).absent_ids == {"b"}
+    assert attribute_results([*repeats, ({"seat": 2}, "a hook's text")], uses).absent_ids == set()
+
+
 def test_no_call_of_a_complete_history_is_masked():
     calls = [(returned(value), value) for value in ("ok", "two", None)]
     calls += [(UNDONE, "timed out"), (UNDONE, ""), (None, "ok"), (None, "timed out")]
@@ -90,7 +98,8 @@ def is_last_call_restored(conversation, kind):
             uses.append(ToolUse({seat: state}, logged is not None, logged if state else None))
     attribution = attribute_results(results, uses)
     looks_answered = any(_reflects_outcome(content, state) for _, content in results)
-    has_result = seat in attribution.shown_ids or len(results) >= len(uses)
+    has_spare_result = len(results) >= len(uses) and seat not in attribution.absent_ids
+    has_result = seat in attribution.shown_ids or has_spare_result
     return seat in attribution.masked_ids or not looks_answered or not has_result
 
 

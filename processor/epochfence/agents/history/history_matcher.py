@@ -37,12 +37,15 @@ class HistoryMatcher:
         agent_path: CallPath,
         never_lost_hashes: Container[str] = (),
         overridden_call_ids: Container[str] = (),
+        absent_call_ids: Container[str] = (),
     ) -> None:
         self._consume_result = consume_result
         self._agent_path = agent_path
         self._never_lost_hashes = never_lost_hashes
         """The calls that sub-agents made during the running attempt of their tool. No crash can have lost them."""
         self._overridden_call_ids = overridden_call_ids
+        self._absent_call_ids = absent_call_ids
+        """The calls that are known to have no original result, even if one with their tool_call_id is left."""
         self._has_restored: dict[tuple[str, str], bool] = {}
         self._has_original: dict[str, bool] = {}
         self.without_result: dict[str, str] = {}
@@ -62,7 +65,9 @@ class HistoryMatcher:
         unique_id = call_hash or entry.call_id  # the hash is empty if unknown, so fall back to the log's id
         if self._consume_restored(unique_id, entry.call_id, name):
             return False
-        is_shown = self._consume_original(unique_id, tool_call_id, name) or call_hash in self._never_lost_hashes
+        is_absent = entry.call_id in self._absent_call_ids
+        has_original = not is_absent and self._consume_original(unique_id, tool_call_id, name)
+        is_shown = has_original or call_hash in self._never_lost_hashes
         if not is_shown:
             self.without_result[entry.call_id] = tool_call_id
         return not is_shown or entry.call_id in self._overridden_call_ids

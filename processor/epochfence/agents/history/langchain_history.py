@@ -30,7 +30,7 @@ from epochfence.agents.history.langchain_turns import find_turn_in_messages, get
 from epochfence.agents.history.langgraph_runs import get_namespace, get_parallel_agent_calls, get_thread_id
 from epochfence.agents.history.result_attribution import SavedResult
 from epochfence.agents.history.rules import MessageKind
-from epochfence.agents.history.saved_results import group_results
+from epochfence.agents.history.saved_results import group_results, pair_results
 from epochfence.agents.restoring import BOOKMARK, History
 from epochfence.errors import extra
 
@@ -157,7 +157,7 @@ def _build_history(
     deduplicated = [message.item for message in wrapped]
     location = locate_bookmark(deduplicated, bookmark)
     since_bookmark = deduplicated[location.message_index :]
-    answered = _list_answered_or_parallel_calls(since_bookmark, config)
+    answered = _list_answered_or_parallel_calls(_drop_repeated_results(wrapped[location.message_index :]), config)
     return History(
         conversation=get_thread_id(config),
         bookmark=location.bookmark,
@@ -165,6 +165,7 @@ def _build_history(
         begins_run=is_first_request,
         # What the model already knows, and must not be told twice.
         answered=answered,
+        has_older_answers=location.is_only_in_state and is_first_request,  # the last reply may have been removed
         said=LazyList(partial(_list_user_and_tool_texts, messages, recent_start, deduplicated)),
         successes=find_replayed_success_ids(messages[recent_start:], answered),  # wrapping drops some restored calls
         tool_call_ids=LazyList(partial(_list_tool_call_ids, messages, recent_start, deduplicated)),
@@ -180,6 +181,11 @@ def _build_history(
         # Only rollbacks read this. If there is a bookmark, they require the first message to carry it.
         messages=() if location.is_only_in_state else wrapped[location.message_index :],
     )
+
+
+def _drop_repeated_results(wrapped: Sequence[WrappedMessage]) -> list[BaseMessage]:
+    repeats = {id(result.item) for result in pair_results(wrapped, {}) if result.is_repeat}
+    return [message.item for message in wrapped if id(message.item) not in repeats]
 
 
 def _list_answered_or_parallel_calls(messages: Sequence[BaseMessage], config: RunnableConfig) -> list[tuple[str, str]]:

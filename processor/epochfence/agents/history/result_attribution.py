@@ -9,7 +9,7 @@ Without them the second call is restored: a doubt may make the model read a call
 """
 
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 from typing import Any, NamedTuple
 
@@ -48,13 +48,16 @@ class ToolUse:
         return arguments is None or self.arguments is None or shared_fields_match(arguments, self.arguments)
 
 
-class Attribution(NamedTuple):
-    shown_ids: set[str]
+@dataclass
+class Attribution:
+    shown_ids: set[str] = field(default_factory=set)
     """The call_ids that should be matched first, because the history has their return values."""
-    maybe_shown_ids: set[str]
+    maybe_shown_ids: set[str] = field(default_factory=set)
     """The call_ids that cannot be ruled out. The model must hear of their rollback, even if they count as lost."""
-    masked_ids: set[str]
+    masked_ids: set[str] = field(default_factory=set)
     """The call_ids that only look answered, because of a result that may be another call's."""
+    absent_ids: set[str] = field(default_factory=set)
+    """The call_ids that can own no result. They must not get a spare one, such as the second result of a keyed call."""
 
 
 class _Claim(NamedTuple):
@@ -72,6 +75,7 @@ def attribute_results(results: Sequence[SavedResult], uses: Sequence[ToolUse]) -
     claims: dict[ToolUse, _Claim] = {}
     looks_answered: set[ToolUse] = set()
     other_texts = {}
+    maybe_reworded = {use for use in uses if not use.is_direct}
     maybe_shown = {use for use in uses if not use.is_direct}
     for index, (arguments, content) in enumerate(results):
         wording = Wording(content)
@@ -90,6 +94,7 @@ def attribute_results(results: Sequence[SavedResult], uses: Sequence[ToolUse]) -
         was_refused = not candidates and NO_EFFECT in str(content)  # an invalid call never reaches the log
         if not (quoted or is_abort or was_refused):
             other_texts[index] = arguments
+            maybe_reworded.update(eligible)
         if not candidates:
             continue
         owner = candidates[0]
@@ -104,10 +109,11 @@ def attribute_results(results: Sequence[SavedResult], uses: Sequence[ToolUse]) -
         for call_id, state in use.states.items()
         if state is not None and not has_no_effect(state)
     }
+    absent_ids = _collect_ids(free - maybe_reworded)
     if any(use.has_expired for use in uses):  # it may have returned anything
-        return Attribution(set(), _collect_ids(set(uses)), masked_ids)
+        return Attribution(set(), _collect_ids(set(uses)), masked_ids, absent_ids)
     shown = {use for use in answered if use.is_direct and use.return_values}
-    return Attribution(_collect_ids(shown), _collect_ids(maybe_shown | shown), masked_ids)
+    return Attribution(_collect_ids(shown), _collect_ids(maybe_shown | shown), masked_ids, absent_ids)
 
 
 def _group_by_return_value(uses: Sequence[ToolUse]) -> dict[Wording, list[ToolUse]]:

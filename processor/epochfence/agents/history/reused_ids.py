@@ -34,20 +34,19 @@ async def fetch_attribution(
         if request.path and request.tool_depth == 0:
             site_id, tool_call_id, name = request.path[0]
             groups[tool_call_id, name].setdefault(site_id or request.call_id, []).append(request)
-    total = Attribution(set(), set(), set())
+    total = Attribution()
     for (tool_call_id, name), requests_by_use in groups.items():
         results = list_results(tool_call_id, name)
         if not results or len(results) == len(requests_by_use) == 1:
             continue
         uses = await asyncio.gather(*(_fetch_use(call_log, group) for group in requests_by_use.values()))
+        for use in uses[-_MAX_ARGUMENT_READS:]:
+            use.arguments = await _fetch_arguments(call_log, use)
         attribution = attribute_results(results, uses)
-        if attribution.masked_ids or not all(use.return_values for use in uses):
-            for use in uses[-_MAX_ARGUMENT_READS:]:
-                use.arguments = await _fetch_arguments(call_log, use)
-            attribution = attribute_results(results, uses)
         total.shown_ids.update(attribution.shown_ids)
         total.maybe_shown_ids.update(attribution.maybe_shown_ids)
         total.masked_ids.update(attribution.masked_ids)
+        total.absent_ids.update(attribution.absent_ids)
     return total
 
 

@@ -50,6 +50,8 @@ class HistoryResults:
     list_results: ResultLister | None = None
     restored_call_ids: Container[str] = ()
     """The successes that the adapter knows to be restored, possibly under the model's own tool_call_id."""
+    has_older_results: bool = False
+    """Whether results from before the history's bookmark are included too."""
 
 
 @dataclass
@@ -116,11 +118,17 @@ class TurnReader:
 
         # 2. Match each logged call with a result in the history, using that result up. Unmatched calls are missed.
         is_bookmark_from_log = bookmark != self.history_bookmark
-        older = await self._read_older_requests(records, bookmark, head) if is_bookmark_from_log else []
+        has_older_results = is_bookmark_from_log or self.results.has_older_results
+        older = await self._read_older_requests(records, bookmark, head) if has_older_results else []
         requests = [*older, *(record.entry for record in find_first_requests(records, reader.agent))]
         attribution = await self._attribute_results(requests)
         overridden_ids = stopped_ids | denied_ids | attribution.masked_ids
-        matcher = HistoryMatcher(self.results.consume_matching_result, [], overridden_call_ids=overridden_ids)
+        matcher = HistoryMatcher(
+            self.results.consume_matching_result,
+            agent_path=[],
+            overridden_call_ids=overridden_ids,
+            absent_call_ids=attribution.absent_ids,
+        )
         for request in requests:  # calls that are known to be in the history go first, and the rest by age
             if request.call_id in attribution.shown_ids or request.call_id in self.results.restored_call_ids:
                 matcher.consume_and_check_missing(request)
@@ -185,7 +193,7 @@ class TurnReader:
         """A call that was restored under a generated id has no claim to a result under the model's id."""
         list_results, result_ids = self.results.list_results, self.results.tool_call_ids
         if list_results is None:
-            return Attribution(set(), set(), set())
+            return Attribution()
         unrestored = [
             request
             for request in requests

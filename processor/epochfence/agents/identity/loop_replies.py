@@ -5,6 +5,7 @@ enough to identify the reply, because some servers send a constant one. So the r
 message being answered) and its sequence number: "<response id> <turn hash> 2".
 """
 
+from collections import Counter
 from itertools import dropwhile, takewhile
 from typing import Any, NamedTuple
 
@@ -21,16 +22,15 @@ class Reply(NamedTuple):
     response_id: str
     messages_snapshot: list[Any]
     calls: list[ModelToolCall]
+    result_counts: Counter[str | None]
+    """How many results the snapshot has after this reply, by tool_call_id."""
 
-    def find_position(self, call: ModelToolCall) -> int:
-        """Return the call's index among the reply's calls with its tool_call_id, or 0 if the messages lack it."""
-        siblings = [sibling for sibling in self.calls if sibling.tool_call_id == call.tool_call_id]
-        if len(siblings) <= 1:
-            return 0
-        if call in siblings:
-            return siblings.index(call)
-        # The application may have added arguments.
-        return next((index for index, sibling in enumerate(siblings) if is_same_call(sibling, call)), 0)
+
+def _find_sibling(siblings: list[ModelToolCall], call: ModelToolCall) -> int | None:
+    if call in siblings:
+        return siblings.index(call)
+    # The application may have added arguments.
+    return next((index for index, sibling in enumerate(siblings) if is_same_call(sibling, call)), None)
 
 
 def _list_last_calls(messages: list[Message[Any]]) -> list[ModelToolCall]:
@@ -38,6 +38,11 @@ def _list_last_calls(messages: list[Message[Any]]) -> list[ModelToolCall]:
     newest_first = dropwhile(lambda message: message.kind is not MessageKind.MODEL, reversed(messages))
     reply = list(takewhile(lambda message: message.kind is MessageKind.MODEL, newest_first))
     return [call for message in reversed(reply) for call in message.calls]
+
+
+def _count_last_results(messages: list[Message[Any]]) -> Counter[str | None]:
+    since_last_reply = takewhile(lambda message: message.kind is not MessageKind.MODEL, reversed(messages))
+    return Counter(message.answers for message in since_last_reply)
 
 
 class ReplyCache:
@@ -51,6 +56,8 @@ class ReplyCache:
         self._format = message_format
         self._turn_ids = turn_ids
         self._reply: Reply | None = None
+        self._calls_by_position: dict[tuple[str, str], dict[int, ModelToolCall]] = {}
+        """For each reply key and tool_call_id that several calls share."""
 
     def get(self, response_id: str) -> Reply:
         reply = self._reply
@@ -58,8 +65,27 @@ class ReplyCache:
             messages = self._format.wrap_all(self._messages)
             turn = find_current_turn(messages, CONTENT_READER, self._turn_ids)
             key = f"{response_id} {self._format_position(messages, turn)}"
-            reply = self._reply = Reply(key, turn, response_id, list(self._messages), _list_last_calls(messages))
+            calls, result_counts = _list_last_calls(messages), _count_last_results(messages)
+            reply = self._reply = Reply(key, turn, response_id, list(self._messages), calls, result_counts)
         return reply
+
+    def assign_position(self, reply: Reply, call: ModelToolCall) -> int:
+        """Return the call's index among the reply's calls with its tool_call_id, or 0 if the messages lack the reply.
+
+        If the application has rewritten the arguments, the call takes the first position that is still free.
+        """
+        siblings = [sibling for sibling in reply.calls if sibling.tool_call_id == call.tool_call_id]
+        if len(siblings) <= 1:
+            return 0
+        calls_by_position = self._calls_by_position.setdefault((reply.key, call.tool_call_id), {})
+        position = _find_sibling(siblings, call)
+        if position is not None:
+            calls_by_position[position] = call
+            return position
+        position = reply.result_counts[call.tool_call_id]
+        while calls_by_position.setdefault(position, call) != call:
+            position += 1
+        return position
 
     def clear(self) -> None:
         self._reply = None
