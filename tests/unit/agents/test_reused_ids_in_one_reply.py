@@ -187,23 +187,29 @@ async def test_langchain_tells_each_call_once(shop, second, answer, fault):
     assert trip.list_told_seats(answer) == sorted(trip.taken) == [1, 2], trip.messages
 
 
+EARLIER_REPLIES = {"one call": ("book", [[1]]), "two calls": ("book", [[1, 2]]), **REPEATS}
+
+
 @pytest.mark.parametrize("fault", ["none", "checkpoint lost", "reply removed"])
 @pytest.mark.parametrize("answer", ["ok", "seat {}"])
-@pytest.mark.parametrize("first_seats", [[1], [1, 1], [1, 2]], ids=str)
+@pytest.mark.parametrize("tool_call_id", ["call_0", ""])
+@pytest.mark.parametrize("earlier", EARLIER_REPLIES)
 @scene
-async def test_no_earlier_reply_of_langchain_hides_a_later_call(shop, first_seats, answer, fault):
-    trip = Trip(answer)
+async def test_no_earlier_reply_of_langchain_hides_a_later_call(shop, earlier, tool_call_id, answer, fault):
+    trip, (name, earlier_seats) = Trip(answer), EARLIER_REPLIES[earlier]
     fence = await shop.open(*trip.fenced_tools)
     replies = [
-        AIMessage("", tool_calls=[{"name": "book", "args": {"seat": seat}, "id": "call_0"} for seat in seats])
-        for seats in (first_seats, [9])
+        AIMessage("", tool_calls=[{"name": name, "args": {"seat": seat}, "id": tool_call_id} for seat in seats])
+        for seats in [*earlier_seats, [9]]
     ]
     agent = create_langchain_agent(fence, trip, replies)
-    await agent.ainvoke({"messages": [HumanMessage("Book")]}, CONFIG, interrupt_after=["tools"])
-    first_checkpoint = (await agent.aget_state(CONFIG)).config
-    state = await agent.ainvoke(None, CONFIG, interrupt_after=["tools"])
-    assert sorted(trip.taken) == sorted({*first_seats, 9})
+    state = await agent.ainvoke({"messages": [HumanMessage("Book")]}, CONFIG, interrupt_after=["tools"])
+    for _ in earlier_seats:
+        previous_checkpoint = (await agent.aget_state(CONFIG)).config
+        state = await agent.ainvoke(None, CONFIG, interrupt_after=["tools"])
+    asked = sorted([9, *(seat for seats in earlier_seats for seat in seats)])
+    assert sorted(trip.taken) == sorted(set(asked))
     removals = [RemoveMessage(message.id) for message in state["messages"][-2:] if fault == "reply removed"]
-    config = first_checkpoint if fault == "checkpoint lost" else CONFIG
+    config = previous_checkpoint if fault == "checkpoint lost" else CONFIG
     await agent.ainvoke({"messages": [*removals, HumanMessage("And now?")]}, config)
-    assert trip.list_told_seats(answer) == [*first_seats, 9], trip.messages
+    assert trip.list_told_seats(answer) == asked, trip.messages

@@ -12,6 +12,7 @@ summarization, so it is normally preferred.
 """
 
 from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakSet
@@ -29,7 +30,7 @@ from epochfence.agents.history.langchain_messages import (
 from epochfence.agents.history.langchain_turns import find_turn_in_messages, get_text, has_turn_ids
 from epochfence.agents.history.langgraph_runs import get_namespace, get_parallel_agent_calls, get_thread_id
 from epochfence.agents.history.result_attribution import SavedResult
-from epochfence.agents.history.rules import MessageKind
+from epochfence.agents.history.rules import MessageKind, ModelToolCall
 from epochfence.agents.history.saved_results import group_results, pair_results
 from epochfence.agents.restoring import BOOKMARK, History
 from epochfence.errors import extra
@@ -157,7 +158,8 @@ def _build_history(
     deduplicated = [message.item for message in wrapped]
     location = locate_bookmark(deduplicated, bookmark)
     since_bookmark = deduplicated[location.message_index :]
-    answered = _list_answered_or_parallel_calls(_drop_repeated_results(wrapped[location.message_index :]), config)
+    pairable = list(map(_with_all_calls, wrapped[location.message_index :]))
+    answered = _list_answered_or_parallel_calls(_drop_repeated_results(pairable), config)
     return History(
         conversation=get_thread_id(config),
         bookmark=location.bookmark,
@@ -173,7 +175,7 @@ def _build_history(
         # What to verify against the log.
         bypassed=_find_bypassed_ids(since_bookmark, wrapped) if may_have_denials else (),
         answers_to=partial(_get_results_if_bypassed, since_bookmark),
-        list_answers=partial(_list_results_if_ambiguous, wrapped[location.message_index :]),
+        list_answers=partial(_list_results_if_ambiguous, pairable, answered if is_first_request else ()),
         # How to restore a lost call.
         tools=tools,
         unanswered=ordering.find_addressable_calls(wrapped),
@@ -181,6 +183,14 @@ def _build_history(
         # Only rollbacks read this. If there is a bookmark, they require the first message to carry it.
         messages=() if location.is_only_in_state else wrapped[location.message_index :],
     )
+
+
+def _with_all_calls(message: WrappedMessage) -> WrappedMessage:
+    """Wrapping leaves out the calls with an empty id, whose results can still be paired in order."""
+    calls = getattr(message.item, "tool_calls", ())
+    if all(call["id"] for call in calls):
+        return message
+    return replace(message, calls=[ModelToolCall(call["id"] or "", call["name"], call["args"]) for call in calls])
 
 
 def _drop_repeated_results(wrapped: Sequence[WrappedMessage]) -> list[BaseMessage]:
@@ -228,11 +238,19 @@ def _get_results_if_bypassed(messages: Sequence[BaseMessage], tool_call_id: str)
     return [result.content for result in results] if any(map(may_have_bypassed_tool, results)) else []
 
 
-def _list_results_if_ambiguous(wrapped: Sequence[WrappedMessage], tool_call_id: str, tool: str) -> list[SavedResult]:
-    """Return the tool's results, if several calls have the id and the application may have answered one of them."""
-    if len(_get_results_if_bypassed([message.item for message in wrapped], tool_call_id)) <= 1:
+def _list_results_if_ambiguous(
+    wrapped: Sequence[WrappedMessage], unverified: Sequence[tuple[str, str]], tool_call_id: str, tool: str
+) -> list[SavedResult]:
+    """Return the tool's results, if several calls have the id and the application may have edited the messages.
+
+    `unverified` has (tool_call_id, tool) for each result that predates this invocation. A parallel agent's result or a
+    restored one is counted there too, but has no call to be paired with. The others are then not verified either.
+    """
+    if sum(message.answers == tool_call_id for message in wrapped) <= 1:
         return []
-    return group_results(wrapped, {}).get((tool_call_id, tool), [])
+    results = group_results(wrapped, {}).get((tool_call_id, tool), [])
+    is_bypassed = bool(_get_results_if_bypassed([message.item for message in wrapped], tool_call_id))
+    return results if is_bypassed or len(results) == unverified.count((tool_call_id, tool)) else []
 
 
 def _find_bypassed_ids(messages: Sequence[BaseMessage], wrapped: Sequence[WrappedMessage]) -> set[str]:
