@@ -19,7 +19,7 @@ HEAD = (
     "|---|---|---|---|---|---|",
 )
 _PART = ("<!-- made by `{0}` -->", "<!-- end of what `{0}` makes -->")
-_SOURCE_PATHS = ("processor", "schemas", "topics", ":(exclude)*.md")
+_SOURCE_PATHS = ("processor", "schemas", "topics", "hatch_build.py", ":(exclude)*.md")
 _UNCOMMITTED = "uncommitted"
 
 
@@ -62,12 +62,12 @@ def _short(outcome: Outcome, source: str) -> str:
         result = [_seconds(outcome.first_s), _seconds(outcome.all_s), remark]
     else:
         found, first = line(outcome).split(" | ")[2:4]
-        result = [_FAILED, "", outcome.failed or f"findings: {found}; first decision: {first}"]
+        result = [FAILED, "", outcome.failed or f"findings: {found}; first decision: {first}"]
     cells = [outcome.fault, source, f"{datetime.now(UTC):%Y-%m-%d}", *result]
     return f"| {' | '.join(cell.replace('|', '/') for cell in cells)} |".replace("|  |", "| |")
 
 
-_FAILED = "**failed**"
+FAILED = "**failed**"
 _SHORT_HEAD = (
     "| fault | source | last run | first decision, s | every partition, s | remark |",
     "|---|---|---|---|---|---|",
@@ -79,7 +79,7 @@ def up_to_date(source: str) -> set[str]:
     if source == _UNCOMMITTED:
         return set()
     cells = {fault: row.split(" | ") for fault, row in _rows("make chaos").items()}
-    return {fault for fault, row in cells.items() if row[1] == source and row[3] != _FAILED}
+    return {fault for fault, row in cells.items() if row[1] == source and row[3] != FAILED}
 
 
 def as_markdown(outcomes: list[Outcome]) -> str:
@@ -118,6 +118,14 @@ def write_conversation_row(head: tuple[str, ...], row: str) -> None:
     command = "make chaos-conversations"
     rows = {tuple(one.split(" | ")[:4]): one for one in [*_read_lines(command)[1:], row]}
     _replace(command, "\n".join([*head, *rows.values()]), "one broker")
+
+
+def has_conversation_run_passed(first_cells: list[str], source: str) -> bool:
+    """Whether the row that begins with these cells has passed on this commit of the source."""
+    if source == _UNCOMMITTED:
+        return False
+    begin, end = f"| {' | '.join(first_cells)} |", f"| {source} |"
+    return any(row.startswith(begin) and row.endswith(end) for row in _read_lines("make chaos-conversations"))
 
 
 def _read_lines(command: str) -> list[str]:

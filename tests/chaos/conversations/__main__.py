@@ -1,6 +1,6 @@
 """Holds conversations under faults, and prints a row for each run.
 
-    python -m tests.chaos.conversations [--framework NAME] [--log file|kafka] [--without INGREDIENT] [--write]
+    python -m tests.chaos.conversations [--framework NAME] [--log file|kafka] [--without INGREDIENT] [--stale] [--write]
 
 Without a choice it makes all runs: each framework on each log, and each ingredient left out. Exit code 1 if a
 conversation is wrong, or if none is wrong without an ingredient. The evidence of such a run stays in a temporary
@@ -23,16 +23,22 @@ from tests.support.processes.verbs import ROOT
 from tests.support.servers.cluster import provide
 from tests.support.servers.fenced import fence
 
-_SHOWN = ("conversations", "kills", "interrupted turns", "rollbacks", "edits", "superseded runs", "items with a person")
+_SHOWN = ("kills", "interrupted turns", "rollbacks", "edits", "superseded runs", "items with a person")
 _SHOWN += ("mails", "made twice", "left undone")
 HEAD = (
-    "| framework | log | mails in doubt | left out | " + " | ".join(_SHOWN) + " | wrong |",
-    "|---" * (len(_SHOWN) + 5) + "|",
+    "| framework | log | mails in doubt | left out | conversations | " + " | ".join(_SHOWN) + " | wrong | passed on |",
+    "|---" * (len(_SHOWN) + 7) + "|",
 )
+
+
+def _describe(plan: Plan, log: str) -> list[str]:
+    """The first cells of a run's row."""
+    return [", ".join(plan.frameworks), log, plan.in_doubt, plan.without or "nothing", f"{plan.conversations:,}"]
 
 
 def run(plan: Plan, log: str, *, write: bool = False) -> tuple[str, bool]:
     """The row of a run, and whether it is as it must be."""
+    source = table.fetch_source_commit()
     folder, began_s = Path(tempfile.mkdtemp(prefix="conversations-")), time.monotonic()
     plan = replace(plan, kill_every=max(1, min(plan.kill_every, plan.conversations)))
     with ExitStack() as stack:
@@ -41,8 +47,9 @@ def run(plan: Plan, log: str, *, write: bool = False) -> tuple[str, bool]:
             plan = replace(plan, log=stack.enter_context(fence(cluster, folder)).variables)
         result = act(plan, folder)
     is_right = bool(result.wrong) if plan.without else not result.wrong and not result.errors
-    cells = [", ".join(plan.frameworks), log, plan.in_doubt, plan.without or "nothing"]
-    row = f"| {' | '.join([*cells, *(f'{result.counts[name]:,}' for name in _SHOWN), str(len(result.wrong))])} |"
+    counts = [f"{result.counts[name]:,}" for name in _SHOWN]
+    cells = [*_describe(plan, log), *counts, str(len(result.wrong)), source if is_right else table.FAILED]
+    row = f"| {' | '.join(cells)} |"
     print(f"{row}\n  {time.monotonic() - began_s:.0f} s, {dict(result.counts)}", flush=True)
     if write:
         table.write_conversation_row(HEAD, row)
@@ -53,7 +60,7 @@ def run(plan: Plan, log: str, *, write: bool = False) -> tuple[str, bool]:
     return row, is_right
 
 
-def main() -> int:
+def main(arguments: list[str] | None = None) -> int:
     parser = argparse.ArgumentParser(description="Conversations under faults.")
     parser.add_argument("--framework", choices=FRAMEWORKS, action="append")
     parser.add_argument("--log", choices=("file", "kafka"), action="append")
@@ -63,7 +70,8 @@ def main() -> int:
     parser.add_argument("--late-starts", type=float, default=0, metavar="SHARE", help="of runs that the log delays")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--write", action="store_true", help="write each finished row to tests/chaos/README.md")
-    given = parser.parse_args()
+    parser.add_argument("--stale", action="store_true", help="only those that have not passed on today's source")
+    given = parser.parse_args(arguments)
     frameworks, logs = tuple(given.framework or FRAMEWORKS), given.log or ("file", "kafka")
     plan = Plan(frameworks, given.conversations, given.seed, edit_share=0.5, overlap_share=0.5)
     plan = replace(plan, late_start_share=given.late_starts)
@@ -74,9 +82,12 @@ def main() -> int:
         runs += [(replace(plan, frameworks=(framework,), in_doubt=mode), log) for mode in modes]
     for without in given.without or (() if given.framework or given.log or given.in_doubt else INGREDIENTS):
         runs.append((replace(plan, conversations=given.conversations // 5, without=without), logs[0]))
-    rows, verdicts = zip(*(run(*one, write=given.write) for one in runs), strict=True)
-    print("", *HEAD, *rows, sep="\n")
-    return 0 if all(verdicts) else 1
+    if given.stale:
+        source = table.fetch_source_commit()
+        runs = [one for one in runs if not table.has_conversation_run_passed(_describe(*one), source)]
+    results = [run(*one, write=given.write) for one in runs]
+    print("", *HEAD, *(row for row, _ in results), sep="\n")
+    return 0 if all(is_right for _, is_right in results) else 1
 
 
 if __name__ == "__main__":

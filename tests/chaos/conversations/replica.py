@@ -7,6 +7,7 @@ director's socket, a line of JSON each, and ends when that socket closes.
 """
 
 import asyncio
+import faulthandler
 import gc
 import json
 import os
@@ -133,6 +134,7 @@ async def _live(setup: dict, slot: int) -> None:
 
 
 def main() -> None:
+    faulthandler.enable()
     setup = json.loads(sys.argv[1])
     patch_the_core(setup["without"])
     for framework in setup["frameworks"]:

@@ -1,6 +1,7 @@
 """The table of faults says on which source each row ran, and a run can continue with the rest."""
 
 import subprocess
+import tempfile
 from contextlib import nullcontext
 
 import pytest
@@ -8,6 +9,8 @@ import pytest
 from tests.chaos import __main__ as chaos
 from tests.chaos import table
 from tests.chaos.catalogue import SCENARIOS
+from tests.chaos.conversations import __main__ as conversations
+from tests.chaos.conversations.director import Result
 from tests.chaos.stage import Outcome
 
 FAULTS = [entry.fault for entry in SCENARIOS.values()]
@@ -86,6 +89,7 @@ def test_a_row_is_stale_if_it_has_an_older_source_or_has_failed_or_was_never_run
         ("processor/new.py", ["leader"]),
         ("schemas/decision.avsc", ["leader"]),
         ("topics/topics.yaml", ["leader"]),
+        ("hatch_build.py", ["leader"]),
         ("topics/README.md", []),
         ("tests/test_fold.py", []),
     ],
@@ -128,3 +132,60 @@ def test_a_conversation_run_replaces_only_its_own_row(tmp_path, monkeypatch) -> 
     for row in (old, other, new):
         table.write_conversation_row(head, row)
     assert [line for line in page.read_text().splitlines() if line.startswith("|")] == [*head, new, other]
+
+
+@pytest.fixture
+def converse(page, tmp_path, monkeypatch):
+    """Run the stale rows of one framework on a file, each with the given result. Returns the modes that ran."""
+    page.write_text("<!-- made by `make chaos-conversations` --><!-- end of what `make chaos-conversations` makes -->")
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+
+    def converse(result, *options):
+        modes = []
+
+        def act(plan, _):
+            modes.append(plan.in_doubt)
+            result.counts["conversations"] = plan.conversations
+            return result
+
+        monkeypatch.setattr(conversations, "act", act)
+        conversations.main(["--write", "--stale", "--framework", "langgraph", "--log", "file", *options])
+        return modes
+
+    return converse
+
+
+@pytest.mark.parametrize("change", [edit, commit])
+def test_conversations_run_again_only_after_a_change_of_the_source(checkout, converse, change):
+    assert converse(Result(), "--in-doubt", "finish") == ["finish"]
+    assert converse(Result()) == ["undo"]
+    assert converse(Result()) == []
+    change(checkout, "processor/fold.py")
+    assert converse(Result()) == ["finish", "undo"]
+
+
+@pytest.mark.usefixtures("checkout")
+@pytest.mark.parametrize(
+    ("result", "options"),
+    [
+        (Result(wrong={"c1": ["c1-1 was added twice"]}), ()),
+        (Result(errors=["calls that never end"]), ()),
+        (Result(), ("--without", "holds")),
+    ],
+)
+def test_a_failed_conversation_run_is_marked_and_stays_stale(page, converse, result, options):
+    modes = converse(result, *options)
+    assert page.read_text().count("**failed**") == len(modes) > 0
+    assert converse(result, *options) == modes
+
+
+@pytest.mark.usefixtures("checkout")
+def test_a_short_conversation_run_does_not_count_as_a_full_one(converse):
+    converse(Result(), "--conversations", "10")
+    assert converse(Result()) == ["finish", "undo"]
+
+
+def test_conversations_on_uncommitted_changes_stay_stale(checkout, converse):
+    edit(checkout, "processor/fold.py")
+    converse(Result())
+    assert converse(Result()) == ["finish", "undo"]
