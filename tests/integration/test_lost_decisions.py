@@ -13,6 +13,7 @@ from epochfence.clients.confluent import SealedConsumer, consumer_config
 from epochfence.clients.reading.listing import list_decisions
 from epochfence.errors import LogError
 from epochfence.log import gap_watch
+from epochfence.log.kafka.reader import CommittedReader
 from epochfence.settings import load_settings
 from epochfence.testing.brokers import unique_prefix
 from tests.support.logs.crafted_runs import CraftedLog
@@ -77,6 +78,19 @@ def test_a_reader_on_a_connection_raises(damaged, tmp_path, reader):
     async def main():
         async with asyncio.timeout(60), connect(settings_of(damaged)) as connection:
             await read(Decisions(connection))
+
+    with pytest.raises(LogError, match="seq 2 is missing"):
+        asyncio.run(main())
+
+
+def test_a_reader_raises_if_it_joins_the_follower_before_its_own_consumer_reports_the_end(damaged, monkeypatch):
+    poll_batch = CommittedReader.poll_batch
+    monkeypatch.setattr(CommittedReader, "poll_batch", lambda reader, _, timeout_s: poll_batch(reader, 1, timeout_s))
+
+    async def main():
+        async with asyncio.timeout(60), connect(settings_of(damaged)) as connection:
+            await asyncio.to_thread(until, lambda: connection._is_following, "the follower is at the end")
+            return [one async for one in Decisions(connection).read()]
 
     with pytest.raises(LogError, match="seq 2 is missing"):
         asyncio.run(main())

@@ -124,6 +124,7 @@ class KafkaConnection(LogConnection):
         self._initial_positions = dict(self._follower_positions)
         self._feeds: set[FollowerFeed] = set()  # each passes the follower's fetches to one `read` iterator
         self._is_following = False
+        self._follower_at_end: set[int] = set()
         self._backfill_tasks: dict[int, asyncio.Task[None]] = {}
 
         # Appending.
@@ -353,6 +354,7 @@ class KafkaConnection(LogConnection):
             yield
         finally:
             self._is_following = False
+            self._follower_at_end.clear()
             for feed in self._feeds:
                 feed.detach()
 
@@ -371,6 +373,8 @@ class KafkaConnection(LogConnection):
                     self._undecided_since_s.pop(record.partition, None)
                 self._seal_filter.raise_if_stuck(fetched)
                 positions |= fetched.next_offsets
+                self._follower_at_end.difference_update(fetched.next_offsets)
+                self._follower_at_end.update(fetched.at_end)
                 if fetched.next_offsets:
                     self._is_following = True
                     self.outage.record_success("reading")
@@ -421,7 +425,7 @@ class KafkaConnection(LogConnection):
                 async with _closing(AsyncCommittedReader(config, self._topic, start | positions)) as consumer:
                     while not feed.can_resume_from(positions):
                         if feed.is_detached and self._is_following:
-                            feed.attach(self._follower_positions)
+                            feed.attach(self._follower_positions, self._follower_at_end)
                         fetched = await consumer.fetch()
                         positions |= fetched.next_offsets
                         yield fetched

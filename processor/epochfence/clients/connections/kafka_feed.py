@@ -10,7 +10,7 @@ If the reader falls behind or the follower fails, the feed detaches and the read
 
 import asyncio
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 
 from epochfence.log.kafka.reader import FetchedBatch
 
@@ -28,9 +28,13 @@ class FollowerFeed:
         self._size_bytes = 0
         self._changed = asyncio.Event()
 
-    def attach(self, positions: Mapping[int, int]) -> None:
+    def attach(self, positions: Mapping[int, int], at_end: Set[int]) -> None:
+        """Start buffering at the follower's `positions`. It has reached the end of the partitions in `at_end`."""
         self.is_detached = False
         self._start_offsets = dict(positions)
+        # Kafka's client reports each end once, and the reader may close its own consumer just before that report.
+        end_offsets = {partition: positions[partition] for partition in at_end}
+        self.offer(FetchedBatch([], end_offsets, set(at_end)))
 
     def can_resume_from(self, positions: Mapping[int, int]) -> bool:
         has_gap = any(positions.get(partition, -1) < offset for partition, offset in self._start_offsets.items())
