@@ -13,8 +13,6 @@ from collections.abc import MutableMapping
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from mypy_extensions import mypyc_attr
-
 from epochfence.audit.verification.on_disk import create_mapping
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.records import CallRecord, has_dropped_arguments
@@ -30,7 +28,6 @@ class _Arguments(Enum):
     UNKNOWN = auto()  # the call closed under version 1, and no decision shows a drop
 
 
-@mypyc_attr(acyclic=True)
 @dataclass(slots=True, init=False)
 class _UnreplayableCall:
     undone_epoch: int | None = None

@@ -13,8 +13,6 @@ from dataclasses import dataclass
 from operator import attrgetter
 from typing import Final
 
-from mypy_extensions import mypyc_attr
-
 from epochfence.wire.schemas import INPUT_TOPICS
 
 _TIE_ORDER: Final = ("tool-calls", "results", "compensations", "timeouts")
@@ -23,7 +21,6 @@ _RANK: Final = tuple(_TIE_ORDER.index(topic) for topic in INPUT_TOPICS)
 _INPUT_COUNT: Final = len(INPUT_TOPICS)
 
 
-@mypyc_attr(acyclic=True)
 @dataclass(slots=True, init=False)
 class InputRecord:
     """A fetched record. `input_index` is the index of its topic in INPUT_TOPICS."""

@@ -9,8 +9,6 @@ time. When no events arrive, a table-only transaction flushes the rest.
 from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
-from mypy_extensions import mypyc_attr
-
 from epochfence.log.interface import TABLE_MAX_LAG
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.partition import TableChanges
@@ -33,7 +31,6 @@ KeyValueRow = tuple[bytes, bytes | None]
 """(key, value). None deletes the key."""
 
 
-@mypyc_attr(acyclic=True)
 class ChangedCall:
     """The new state of a call or ledger. `record` is None if it has expired.
 

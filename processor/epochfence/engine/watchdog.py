@@ -15,8 +15,6 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from mypy_extensions import mypyc_attr
-
 from epochfence.protocol.events import Timeout
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Cause, Status
@@ -24,7 +22,6 @@ from epochfence.protocol.vocabulary import Cause, Status
 _NO_LIMIT: Final = 1 << 62
 
 
-@mypyc_attr(acyclic=True)
 @dataclass(slots=True, init=False)
 class _WatchedEpoch:
     record: CallRecord

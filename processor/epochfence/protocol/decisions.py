@@ -13,8 +13,6 @@ checkpoint.avsc, which document every field. Constructors are written by hand so
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from mypy_extensions import mypyc_attr
-
 from epochfence.protocol.events import Compensation, Event, Input, Result, Timeout, ToolCall
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.values import reduce_dataclass
@@ -31,7 +29,6 @@ from epochfence.protocol.vocabulary import (
 )
 
 
-@mypyc_attr(acyclic=True)
 @dataclass(slots=True, init=False)
 class Dispatch:
     """An instruction to run a tool or its compensation. Act on it only after its transaction has committed.
@@ -128,7 +125,6 @@ class Checkpoint:
         return {**ids, decisions_topic: self.decisions_topic_id.partition(_RULES_VERSION_SEPARATOR)[0]}
 
 
-@mypyc_attr(acyclic=True)
 @dataclass(slots=True, init=False)
 class Decision:
     """The processor's verdict on one input record, and the state of the call afterwards.

@@ -11,8 +11,6 @@ constructors are written by hand so that mypyc compiles them.
 from dataclasses import dataclass, field
 from typing import Final, final
 
-from mypy_extensions import mypyc_attr
-
 from epochfence.protocol.values import reduce_dataclass
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
 
@@ -27,7 +25,6 @@ NO_INCARNATION: Final = -1  # incarnations are log offsets, so no call has this 
 
 
 @final
-@mypyc_attr(acyclic=True)
 @dataclass(slots=True, init=False)
 class Input:
     """The origin of an event: its position in the log, its broker timestamp and its id."""
@@ -50,7 +47,6 @@ class Input:
 
 
 @final
-@mypyc_attr(acyclic=True)
 @dataclass(slots=True, init=False)
 class ToolCall:
     """A request to run a tool. Opens epoch 1."""
@@ -104,7 +100,6 @@ class ToolCall:
 
 
 @final
-@mypyc_attr(acyclic=True)
 @dataclass(slots=True, init=False)
 class Timeout:
     """A request to end `epoch`. The event is malformed if `epoch` is None."""
@@ -140,7 +135,6 @@ class Timeout:
 
 
 @final
-@mypyc_attr(acyclic=True)
 @dataclass(slots=True, init=False)
 class Result:
     """The outcome of running a tool, in response to a CALL dispatch."""
@@ -182,7 +176,6 @@ class Result:
 
 
 @final
-@mypyc_attr(acyclic=True)
 @dataclass(slots=True, init=False)
 class Compensation:
     """The outcome of running an undo, in response to a COMPENSATE dispatch."""

@@ -19,8 +19,6 @@ from dataclasses import dataclass
 from hashlib import sha256
 from typing import Final, NamedTuple
 
-from mypy_extensions import mypyc_attr
-
 from epochfence.protocol.events import Event, Input, ToolCall
 from epochfence.protocol.values import reduce_dataclass
 from epochfence.protocol.vocabulary import CommittedBy, Kind, Orphans, Outcome, Policy, Status
@@ -35,7 +33,6 @@ class RememberedOrphan(NamedTuple):
     outcome: Outcome
 
 
-@mypyc_attr(acyclic=True)
 @dataclass(slots=True, init=False)
 class CallRecord:
     """The current state of one call. The constructor is written by hand so that mypyc compiles it."""

@@ -4,8 +4,10 @@ Classes that are instantiated for every log record follow one pattern:
 
 - `@dataclass(slots=True, init=False)` with a hand-written `__init__`, because a generated one would stay interpreted. A
   test checks that it matches the fields.
-- `@mypyc_attr(acyclic=True)`, so that the garbage collector does not track instances.
 - `__reduce__` returns `reduce_dataclass(self)`, because `copy` and `pickle` cannot see a compiled class's state.
+
+No class may use mypyc's `acyclic` option, which omits the garbage collector's header. CPython writes to that header
+when it defers a deeply nested deallocation, and mypyc 2.5 lets it do so for every class. That corrupts the heap.
 """
 
 from dataclasses import fields

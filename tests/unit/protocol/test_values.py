@@ -2,6 +2,8 @@
 
 import copy
 import pickle
+import subprocess
+import sys
 from dataclasses import MISSING, fields
 
 import pytest
@@ -10,6 +12,7 @@ from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.events import Compensation, Input, Result, Timeout, ToolCall
 from epochfence.protocol.records import CallRecord
 from tests.support.logs.builders import Log, call, compensation, result, timeout
+from tests.support.processes.verbs import ROOT, environment
 
 LOG = Log(call(labels={"order": "1"}), timeout(1), result(1))
 FENCE = LOG.decisions[1]
@@ -46,3 +49,26 @@ def test_a_constructor_has_the_defaults_of_the_fields(kind: type) -> None:
 def test_a_value_can_be_copied_and_pickled(kind: type) -> None:
     value = VALUES[kind]
     assert copy.copy(value) == copy.deepcopy(value) == pickle.loads(pickle.dumps(value)) == value
+
+
+FREE_AT_EVERY_DEPTH = """
+import pickle, sys
+
+pickled = sys.stdin.buffer.read()
+nested = []
+for _ in range(20_000):  # beyond some depth, 50 in Python 3.11, deallocations are deferred
+    nested = [pickle.loads(pickled), nested]
+del nested
+"""
+
+
+@every_class
+def test_freeing_a_deeply_nested_value_leaves_the_heap_intact(kind: type) -> None:
+    command = [sys.executable, "-c", FREE_AT_EVERY_DEPTH]
+    with_guard_bytes = environment() | {"PYTHONMALLOC": "debug"}
+    done = subprocess.run(command, input=pickle.dumps(VALUES[kind]), env=with_guard_bytes, capture_output=True)
+    assert done.returncode == 0, done.stderr.decode()
+
+
+def test_no_class_is_compiled_without_the_header_of_the_garbage_collector() -> None:
+    assert [path.name for path in (ROOT / "processor").rglob("*.py") if b"acyclic=" in path.read_bytes()] == []

@@ -69,14 +69,13 @@ THIRD_PARTY = {
     "settings": {"pydantic", "pydantic_core", "pydantic_settings"},
     "settings_advice": {"pydantic", "pydantic_core"},
     # confluent_kafka: murmur2, and the client of a registry. librt, mypy_extensions: of machine code.
-    "protocol": {"mypy_extensions"},
     "wire": {"fastavro", "confluent_kafka", "librt", "mypy_extensions"},
     "log": {"confluent_kafka", "kafka", "pydantic", "yaml"},
     # kafka: the requests about transactions that librdkafka has not.
     "broker": {"confluent_kafka", "kafka"},
     # rocksdict: only where a table is larger than memory (`epochfence[store]`).
     "engine": {"confluent_kafka", "prometheus_client", "rocksdict", "librt", "mypy_extensions"},
-    "audit": {"jinja2", "markupsafe", "mypy_extensions", "pydantic"},
+    "audit": {"jinja2", "markupsafe", "pydantic"},
     # sqlalchemy: only where a user's database is (`epochfence[sql]`).
     # faust: in its own module (`epochfence[faust]`), which nothing here imports.
     # pydantic: users' models as arguments and answers.
@@ -119,7 +118,6 @@ PROTOCOL_STANDARD_LIBRARY = {
     "hashlib",
     "heapq",
     "itertools",
-    "mypy_extensions",  # only its marks for the compiler
     "operator",
     "struct",
     "typing",

@@ -13,8 +13,6 @@ from collections.abc import Callable, Iterable, MutableMapping
 from dataclasses import dataclass
 from typing import Final
 
-from mypy_extensions import mypyc_attr
-
 from epochfence.audit.verification.findings import FindingKind
 from epochfence.audit.verification.on_disk import create_mapping
 from epochfence.protocol.decisions import Decision
@@ -29,7 +27,6 @@ _ACCEPTING_VERDICTS: Final = frozenset({Verdict.COMMIT, Verdict.SETTLE})  # SETT
 _OPENING_VERDICTS: Final = frozenset({Verdict.OPEN, Verdict.FENCE})  # FENCE: cancelled before it opened
 
 
-@mypyc_attr(acyclic=True)
 @dataclass(slots=True, init=False)
 class _LoggedDispatch:
     """A dispatch, with the offset and broker timestamp of its decision."""
@@ -49,7 +46,6 @@ class _LoggedDispatch:
         return reduce_dataclass(self)
 
 
-@mypyc_attr(acyclic=True)
 @dataclass(slots=True, init=False)
 class _TrackedCall:
     incarnation: int | None
