@@ -45,6 +45,19 @@ def format_example(option: str) -> str:
     return f"Write {option}={OPTION_EXAMPLES[option]}"
 
 
+def warn_of_ambiguous_conversation(tool: FencedTool, conversation: str | None) -> None:
+    """A member of a `(str, Enum)` equals "trip-7", but its calls are listed under "Chat.TRIP".
+
+    Converting it would hide the calls that are already stored under that name.
+    """
+    if isinstance(conversation, str) and f"{conversation}" != conversation:
+        tool.warn_once(
+            "the conversation's id is not formatted as its value, so a rollback by its value misses this call",
+            type=type(conversation).__name__,
+            what_to_do="Give new conversations a plain str as their id, such as an enum member's .value.",
+        )
+
+
 def warn_of_failed_callback(tool: FencedTool, option: str, error: BaseException) -> None:
     """Log where a callback raised, because otherwise only the model may learn of it."""
     tool.warn_once(f"its {option}= failed", error=type(error).__name__, **locate_error(error))

@@ -22,7 +22,7 @@ from epochfence.agents.attempt_runner import AttemptRunner, BeforeFailedError
 from epochfence.agents.call_errors import Caller, CallErrors
 from epochfence.agents.call_waiter import NOT_STARTED_ERRORS, CallWaiter
 from epochfence.agents.event_loop_bridge import RuntimeBridge
-from epochfence.agents.fence_hints import format_example
+from epochfence.agents.fence_hints import format_example, warn_of_ambiguous_conversation
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone, build_no_effect_error
 from epochfence.agents.identity.call_identity import resolve_identity
 from epochfence.agents.identity.key_text import format_key
@@ -195,6 +195,7 @@ class FencedCall:
             error = UsageError(f"{tool.name}: labels= must return a dict of strings, not a {type(labels).__name__}")
             error.add_note(format_example("labels"))
             raise error
+        warn_of_ambiguous_conversation(tool, self._conversation)
         run_attempt = partial(self._attempt_runner.run_attempt, attempt)
         request = Request(self._runtime_tool, arguments.body, run_attempt, self._identity, self._conversation)
         request.before = None if tool.before is None else self._attempt_runner.read_before
