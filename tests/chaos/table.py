@@ -100,12 +100,13 @@ def write(outcomes: list[Outcome], order: list[str], source: str) -> None:
     """
     never = {fault: f"| {fault} | – | never | – | – | |" for fault in order}
     renewed = {outcome.fault: _short(outcome, source) for outcome in outcomes}
-    _put("make chaos", _SHORT_HEAD, never | _rows("make chaos") | renewed, order)
+    brokers = "three brokers, or one if the row says so"
+    _put("make chaos", _SHORT_HEAD, never | _rows("make chaos") | renewed, order, brokers)
 
 
 def write_mutants(rows: dict[str, str], order: list[str]) -> None:
     """The same for the mutated engines."""
-    _put("make chaos-mutants", _MUTANTS_HEAD, rows, order)
+    _put("make chaos-mutants", _MUTANTS_HEAD, rows, order, "three brokers")
 
 
 def write_backlog(text: str) -> None:
@@ -140,9 +141,9 @@ def _rows(command: str) -> dict[str, str]:
     return {row.split(" | ")[0].removeprefix("| "): row for row in _read_lines(command)}
 
 
-def _put(command: str, head: tuple[str, ...], new: dict[str, str], order: list[str]) -> None:
+def _put(command: str, head: tuple[str, ...], new: dict[str, str], order: list[str], brokers: str) -> None:
     rows = _rows(command) | new
-    _replace(command, "\n".join([*head, *(rows[name] for name in order if name in rows)]))
+    _replace(command, "\n".join([*head, *(rows[name] for name in order if name in rows)]), brokers)
 
 
 def _replace(command: str, text: str, brokers: str = "three brokers") -> None:
