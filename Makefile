@@ -189,7 +189,7 @@ chaos: compiled ## Run the chaos tests on real brokers, and write the table in t
 	@EPOCHFENCE_TEST_PACKAGE=$(abspath $(COMPILED)) $(BIN)/python -m tests.chaos --write $(FAULTS)
 	@$(if $(FAULTS),,$(MAKE) --no-print-directory chaos-conversations)
 
-chaos-conversations: compiled ## Run 9,000 agent conversations under faults, and compare the backend with what the models read: 100 minutes (RUNS=--stale: only these)
+chaos-conversations: compiled ## Run 9,000 agent conversations under faults, and compare the backend with what the models read: two hours (RUNS=--stale: only these)
 	@EPOCHFENCE_TEST_PACKAGE=$(abspath $(COMPILED)) $(BIN)/python -m tests.chaos.conversations --write $(RUNS)
 	@$(BIN)/python -m tests.chaos.conversations.stall
 
