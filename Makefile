@@ -129,7 +129,7 @@ $(DOCS)/.installed: pyproject.toml $(LOCK)
 	@touch $@
 
 # The quick suites need no machine code. A suite that SUITES names may need it.
-test: lint $(if $(SUITES),compiled) ## Run lint, types, the quick tests, and one run on a file and on a broker: four to seven minutes
+test: lint $(if $(SUITES),compiled) ## Run lint, types, the quick tests, and one run on a file and on a broker: about ten minutes on two cores
 	@$(BIN)/python -m tests.support.runner.suites --types $(or $(SUITES),quick)
 
 test-all: compiled google-adk toolkits ## Run the slow test suites, which `make test` leaves out: 25 to 40 minutes
