@@ -84,6 +84,7 @@ def fenced(
     max_attempts: int | None = None,
     failed: Callable[[Any], object] | None = None,
     allow_resend: bool = False,
+    deferred: bool | None = None,
 ) -> Callable[[Function], Function]: ...
 
 
@@ -110,12 +111,15 @@ def fenced(
     max_attempts: int | None = None,
     failed: Callable[[Any], object] | None = None,
     allow_resend: bool = False,
+    deferred: bool | None = None,
 ) -> Any:
     """Run a tool's calls through the fence. The function keeps its name, signature and docstring.
 
     - `undo`: reverses a call's effect, and may run more than once. With None, the call is escalated to an operator.
     - `timeout`: seconds until the call is aborted. Heartbeats can extend it up to `max_timeout`.
     - `settle`: seconds after the deadline during which a request may still take effect. The undo runs again afterwards.
+    - `deferred`: whether the tool may return before its effect exists, as after a 202. If so, the undo of a result runs
+      again `settle` after that result. If omitted, it is assumed for a tool that sets `settle` and has no `before`.
     - `key`: a parameter name, a tuple of names, or a function of the arguments dict. Calls with the same key are
       deduplicated for as long as the log retains the call.
     - `no_effect`: exception classes and predicates, such as `is_refusal`, for errors that prove the tool did nothing.
@@ -171,6 +175,10 @@ def fenced(
     former_names = _parse_former_names(was)
     validate_in_doubt(in_doubt)
     _validate_resend(allow_resend, in_doubt)
+    if not isinstance(deferred, bool | None):
+        raise UsageError(
+            f"deferred is {deferred!r:.40}: write deferred=True or deferred=False. The delay goes in settle="
+        )
     if max_attempts is not None and (type(max_attempts) is not int or max_attempts < 1):
         raise UsageError(
             f"max_attempts is {max_attempts!r:.40}: it must be an integer of at least 1, or None for no limit. "
@@ -204,6 +212,7 @@ def fenced(
             refused=refused,
             failed=failed,
             allow_resend=allow_resend,
+            deferred=deferred,
             labels=labels,
             unlogged=unlogged_names,
             given_name=name,

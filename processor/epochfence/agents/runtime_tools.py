@@ -10,6 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from epochfence.agents.fence_hints import warn_if_deferred_is_assumed
 from epochfence.agents.scope.call_sites import IS_IN_UNDO
 from epochfence.agents.tool_options import FencedTool, Undo
 from epochfence.agents.undo_signature import warn_if_undo_returned_function
@@ -60,8 +61,7 @@ def to_runtime_tool(tool: FencedTool, agent_prefix: str) -> Tool:
         answer_if_too_large=TOO_LARGE_PAYLOAD,
         max_attempts=tool.max_attempts,
         allows_resend=tool.allow_resend,
-        # A user who sets `settle=` says that the backend may apply a write even after it has answered.
-        settles_after_answer=tool.has_settle and tool.settle_ms > 0,
+        settles_after_answer=tool.is_deferred and tool.settle_ms > 0,
         # `no_effect=is_refusal` opts in to judging errors by their status, even the tool's own `ShopError(status=400)`.
         trusts_own_status=tool.declared_errors.has_is_refusal,
     )
@@ -69,6 +69,7 @@ def to_runtime_tool(tool: FencedTool, agent_prefix: str) -> Tool:
 
 def build_runtime_tools(tool: FencedTool, agent_prefix: str) -> list[Tool]:
     """Return the runtime's `Tool`, followed by a copy per former name to undo the calls logged under that name."""
+    warn_if_deferred_is_assumed(tool)
     current = to_runtime_tool(tool, agent_prefix)
     former_names = [agent_prefix + name for name in tool.was]
     # One scope for all, so that bookings of the same seat are recognized across a rename.

@@ -33,6 +33,7 @@ from epochfence.agents.values.stored_arguments import StoredArguments
 from epochfence.agents.values.undo_arguments import build_undo_arguments
 from epochfence.calls.tools import SETTLE_MS, Effect, InDoubt, PersonNeeded
 from epochfence.calls.typed_ledger import parse_json_object
+from epochfence.clients import deferred_effects
 from epochfence.clients.compensator import CompensationRun
 from epochfence.clients.tool_errors.declaration import ErrorMatcher, NoEffectDeclaration
 from epochfence.clients.tool_errors.returned_errors import ResultDeclaration
@@ -145,11 +146,18 @@ class FencedTool:
     """
     failed: Callable[[Any], object] | None = None
     allow_resend: bool = False
+    deferred: bool | None = None  # as declared
 
     @property
     def name(self) -> str:
         """The tool's name in the log, without the agent prefix."""
         return self.given_name or self.function.__name__
+
+    @property
+    def is_deferred(self) -> bool:
+        """Whether the tool may return before its effect exists, as declared or assumed."""
+        has_settle = self.has_settle and self.settle_ms > 0
+        return deferred_effects.is_deferred(self.deferred, has_settle=has_settle, has_before=self.before is not None)
 
     def require_undo(self) -> None:
         """Raise UsageError if `undo` was not given."""

@@ -115,7 +115,7 @@ class Tool:
     max_attempts: int | None = None
     """Per call. If None, only time limits the attempts."""
     settles_after_answer: bool = False
-    """Whether the backend may act even after answering, so that the last undo must still wait for `settle_ms`."""
+    """Whether the tool is deferred, so that a result's last undo waits for `settle_ms`."""
     trusts_own_status: bool = False
     """Whether to trust an HTTP status on the tool's own exceptions, so that `ShopError(status=400)` stops retries."""
     allows_resend: bool = False

@@ -34,6 +34,7 @@ from pydantic import (
     model_validator,
 )
 
+from epochfence.clients import deferred_effects
 from epochfence.errors import UsageError
 from epochfence.mcp_proxy.client_environment import MASK, SERVER_VARIABLE
 from epochfence.mcp_proxy.config_errors import format_syntax_error, format_validation_error
@@ -124,6 +125,8 @@ class ToolConfig(_TomlTable):
     In "finish" mode, the client is told after this long that the call is still running."""
     settle_s: float | None = Field(default=None, ge=0, le=86_400)
     """How long a call without a result may still take effect. Defaults to the server's `settle_s`."""
+    deferred: bool | None = None
+    """Whether the server may answer before the effect exists. See `clients.deferred_effects`."""
     resource: Annotated[
         list[str] | dict[str, list[str]], BeforeValidator(_normalize_resources), AfterValidator(_validate_template)
     ] = []
@@ -237,6 +240,11 @@ class ToolConfig(_TomlTable):
     @property
     def has_undo(self) -> bool:
         return self.undo is not None or self.undo_new is not None
+
+    @property
+    def is_deferred(self) -> bool:
+        has_before = self.before is not None
+        return deferred_effects.is_deferred(self.deferred, has_settle=bool(self.settle_s), has_before=has_before)
 
     @property
     def resends_key(self) -> bool:

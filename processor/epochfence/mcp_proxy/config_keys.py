@@ -41,6 +41,7 @@ KEYS_BY_TABLE = {
         "timeout_s": KeyHelp(_SECONDS, "30"),
         "max_timeout_s": KeyHelp(_SECONDS, "600"),
         "settle_s": KeyHelp(_SECONDS, "10"),
+        "deferred": KeyHelp("true or false. With true, the undo of a result runs again after `settle_s`", "false"),
         "resource": KeyHelp("a path or a name, or a list or table of them", '{ file = "$.arguments.path" }'),
         "undo": KeyHelp("the name of one tool, or be left out. Its arguments go in `undo_arguments`", '"cancel_order"'),
         "undo_arguments": _ARGUMENTS._replace(example='{ id = "$.result.json.id", path = "$.arguments.path" }'),

@@ -1,9 +1,12 @@
 """An undo's request that lands after its error, and a job that the server has only accepted."""
 
 import asyncio
+import re
 
 import pytest
 
+from epochfence.mcp_proxy.authoring.suspect_values import find_suspect_values
+from epochfence.mcp_proxy.config import read_config
 from tests.support.mcp_peers.fenced_store import DELETE, LOST, WRITE_BACK
 from tests.support.mcp_peers.in_virtual_time import text
 from tests.support.mcp_peers.proxy_harness import WRITE, with_proxy
@@ -31,14 +34,55 @@ async def test_the_next_call_waits_for_an_undo_that_has_timed_out(proxy, config,
     assert (proxy.store, proxy.open_calls) == ({"k": "v"}, [])
 
 
+@pytest.mark.parametrize(
+    ("options", "delay_s"), [("settle_s = 9", 8.9), ("settle_s = 9\ndeferred = true", 8.9), ("deferred = true", 1.9)]
+)
 @with_proxy
-async def test_a_job_that_runs_after_its_rollback_is_undone(proxy):
+async def test_a_job_that_runs_after_its_rollback_is_undone(proxy, options, delay_s):
     async def accept(server, params):
-        asyncio.get_running_loop().call_later(8.9, proxy.store.update, {"k": "v"})
+        asyncio.get_running_loop().call_later(delay_s, proxy.store.update, {"k": "v"})
         return text("accepted")
 
     proxy.tools["put"] = accept
-    await (await proxy.start(DELETE + "settle_s = 9")).call("put", **WRITE)
+    await (await proxy.start(DELETE + options)).call("put", **WRITE)
     await proxy.roll_back()
     await asyncio.sleep(30)
     assert (proxy.store, proxy.open_calls) == ({}, [])
+
+
+@pytest.mark.parametrize(
+    "config",
+    [
+        DELETE,
+        DELETE + "settle_s = 9\ndeferred = false",
+        WRITE_BACK + "settle_s = 9",
+        WRITE_BACK + "settle_s = 9\ndeferred = false",
+    ],
+)
+@with_proxy
+async def test_a_write_after_the_rollback_of_a_tool_that_is_not_deferred_stays(proxy, config):
+    await (await proxy.start(config)).call("put", **WRITE)
+    await proxy.roll_back()
+    await asyncio.sleep(1)
+    assert proxy.store == {}
+    proxy.store["k"] = "v"
+    await asyncio.sleep(30)
+    assert (proxy.store, proxy.open_calls) == ({"k": "v"}, [])
+
+
+@pytest.mark.parametrize(
+    ("config", "assumed"),
+    [
+        (DELETE + "settle_s = 9", ["true"]),
+        (WRITE_BACK + "settle_s = 9", ["false"]),
+        (DELETE, []),
+        (DELETE + "settle_s = 0", []),
+        (DELETE + "settle_s = 9\ndeferred = false", []),
+        ("[tools.put]\nsettle_s = 9", []),
+    ],
+)
+def test_a_warning_names_the_value_that_is_assumed(tmp_path, config, assumed):
+    path = tmp_path / "fence.toml"
+    path.write_text(f'[server]\nname = "store"\ncommand = ["store"]\n{config}')
+    warnings = "\n".join(find_suspect_values(read_config(path)))
+    assert re.findall(r"\[tools.put\].* deferred = (\w+) is assumed.* add deferred = false", warnings) == assumed

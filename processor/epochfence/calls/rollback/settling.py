@@ -1,6 +1,6 @@
 """Roll back a success whose effect may not have landed yet, as after an HTTP 202.
 
-If a tool sets `settle`, its success is *settling* for that long after the result. Its undo then runs at once, and a
+The success of a deferred tool is *settling* for `settle` after the result. Its undo then runs at once, and a
 last time when it has settled. The undo call stays open until then, so equal calls wait for it, and so do calls and
 undos on its resources. The rollback goes on after the first undo, which announces the last one in its lease.
 """

@@ -53,7 +53,7 @@ class UndoInputs:
     """Requests from the call's other attempts may land until this time."""
     has_result: bool = False
     settles_after_result: bool = False
-    """Whether the effect may land even after the result, as with HTTP 202. Assumed if `settle` is explicit."""
+    """Whether the effect may land even after the result, as with HTTP 202: the tool is deferred."""
     had_no_effect: bool = False
     is_effect_found: bool = False
     """Whether `lookup` has found the effect since the first undo."""
@@ -137,6 +137,16 @@ def _schedule_without_result(inputs: UndoInputs, lands_until_ms: int) -> dict[Un
         if settled_ms + _MIN_STAGE_GAP_MS < final_ms:
             schedule[UndoStage.INTERMEDIATE] = settled_ms
     return schedule
+
+
+def find_sufficient_stage(stage: UndoStage, inputs: UndoInputs) -> UndoStage:
+    """Return the earliest stage that makes `stage` unnecessary if some process has completed it.
+
+    If nothing can land after the result, one undo is enough. A process for which the tool was still deferred has
+    stored that undo as IMMEDIATE.
+    """
+    needs_one_undo = inputs.has_result and not inputs.settles_after_result and not inputs.other_attempts_settled_at_ms
+    return UndoStage.IMMEDIATE if needs_one_undo else stage
 
 
 class LeaseState(Enum):

@@ -52,10 +52,18 @@ class StageCoordinator:
         self._has_completed_final_stage = False
         self._failed_undo_in_flight_until_ms = 0
 
-    async def complete_stage(self, stage: UndoStage, undo: _StageFunction | None, *, is_settling: bool = False) -> None:
+    async def complete_stage(
+        self,
+        stage: UndoStage,
+        undo: _StageFunction | None,
+        *,
+        is_settling: bool = False,
+        sufficient_stage: UndoStage | None = None,
+    ) -> None:
         """Run `undo` unless some process has already completed this stage. If `undo` is None, just mark it complete.
 
-        `is_settling` lets a rollback go on once the stage is complete.
+        `is_settling` lets a rollback go on once the stage is complete. `sufficient_stage` is an earlier stage whose
+        completion also makes `undo` unnecessary.
         Raises UndoFailedError, PersonNeeded or NoAnswer.
         """
         delays_s = retry_delays_s()
@@ -68,7 +76,8 @@ class StageCoordinator:
             call = self._guard.get_call_or_raise_if_not_due()  # the call may have changed during the read
             self._failed_undo_in_flight_until_ms = lease_entry.doubt_until_ms
             undo_key = self._guard.dispatch.idempotency_key
-            state, base_entry = evaluate_lease(lease_entry, undo_key, stage, self._call_log.now_ms())
+            needed_stage = sufficient_stage or stage
+            state, base_entry = evaluate_lease(lease_entry, undo_key, needed_stage, self._call_log.now_ms())
             if state is LeaseState.DONE:
                 return
             # If another replica has just failed, wait for its report, which starts a backoff for all of them.

@@ -54,7 +54,7 @@ class StageRunner:
                 await self.guard.wait_for_change(step.until_ms, earliest_finish_ms=step.final_stage_ms)
             elif step.action is UndoAction.LOOKUP:
                 await self._lookup.poll(self.effect)  # a find leads to INTERMEDIATE or ESCALATE on the next pass
-            elif await self._try_stage(step.stage, is_settling=self._is_settling(step.stage, inputs)):  # UndoAction.RUN
+            elif await self._try_stage(step.stage, inputs):  # UndoAction.RUN
                 completed_stage = step.stage
 
     def _is_settling(self, stage: UndoStage, inputs: rules.UndoInputs) -> bool:
@@ -74,14 +74,18 @@ class StageRunner:
                 self.tool, guard.dispatch.arguments, target.requested_at_ms, guard.get_call_or_raise_if_obsolete
             )
 
-    async def _try_stage(self, stage: UndoStage, *, is_settling: bool) -> bool:
+    async def _try_stage(self, stage: UndoStage, inputs: rules.UndoInputs) -> bool:
         """Run a stage. If this process cannot do so now, e.g. without credentials, wait briefly and return False."""
         await self._escalate_if_key_was_used_before()
+        is_settling = self._is_settling(stage, inputs)
+        sufficient_stage = rules.find_sufficient_stage(stage, inputs)
         can_undo = self.tool.can_undo
         with suppress(CannotUndoNow):
             if can_undo is None or await can_undo(self.effect, self.guard.dispatch.call_id):
                 run_undo = partial(self._run_undo, is_final_stage=stage is UndoStage.FINAL, is_settling=is_settling)
-                await self.coordinator.complete_stage(stage, run_undo, is_settling=is_settling)
+                await self.coordinator.complete_stage(
+                    stage, run_undo, is_settling=is_settling, sufficient_stage=sufficient_stage
+                )
                 return True
         # This may never change, so infinity tells a shutdown not to wait for it.
         await self.guard.wait_for_change(self.guard.call_log.now_ms() + _CAN_UNDO_POLL_MS, earliest_finish_ms=math.inf)

@@ -8,6 +8,7 @@ from collections.abc import Iterator, Mapping
 from itertools import pairwise
 from pathlib import Path
 
+from epochfence.clients.deferred_effects import describe_assumption
 from epochfence.mcp_proxy import json_paths
 from epochfence.mcp_proxy.authoring.config_mistakes import PATTERN_KEYS
 from epochfence.mcp_proxy.authoring.suspect_commands import check_alert_command, find_shell_syntax
@@ -54,6 +55,7 @@ def find_suspect_values(config: Config, config_directory: Path = Path()) -> Iter
     for name, tool in config.tools.items():
         yield from (f"[tools.{name}]: {warning}" for warning in _find_overbroad_settings(tool))
         yield from (f"[tools.{name}]: {warning}" for warning in _find_ignored_keys(tool))
+        yield from (f"[tools.{name}]: {warning}" for warning in _find_assumed_deferred(tool))
     yield from (f"[server]: {warning}" for warning in _find_suspect_times_and_patterns(config.server, inherited={}))
     inherited = config.server.tool_defaults
     for name, tool in config.tools.items():
@@ -72,6 +74,12 @@ def _find_suspect_times_and_patterns(
             yield from (f"`{key}` {fix}" for fix in fixes)
         if key in _CLASSIFYING_PATTERN_KEYS and value == "":
             yield f"`{key}` is empty, so it matches any text. Remove the key, or write a pattern"
+
+
+def _find_assumed_deferred(tool: ToolConfig) -> Iterator[str]:
+    if tool.deferred is None and tool.settle_s and tool.has_undo:
+        risk, advice = describe_assumption(tool.is_deferred, if_true="deferred = true", if_false="deferred = false")
+        yield f"`settle_s` is set without `deferred`. {risk}: {advice}"
 
 
 def _find_overbroad_settings(tool: ToolConfig) -> Iterator[str]:

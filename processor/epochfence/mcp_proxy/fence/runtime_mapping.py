@@ -33,12 +33,13 @@ _EXTENSION_FOR_INPUT_MS = USER_INPUT_TIMEOUT_S * 1000
 def build_tool_options(server: ServerConfig, tool: ToolConfig) -> dict[str, Any]:
     max_extension_ms = _EXTENSION_TO_FINISH_MS if tool.in_doubt == "finish" else _EXTENSION_FOR_INPUT_MS
     max_running_ms = int((tool.max_timeout_s or tool.timeout_s) * 1000)  # progress reports renew `timeout_s` up to this
+    settle_ms = int(get_max_effect_delay_s(server, tool) * 1000)
     return {
         "timeout_ms": max(int(tool.timeout_s * 1000), 1),
         "max_timeout_ms": max_running_ms + max_extension_ms,
         "max_extension_ms": max_extension_ms,
-        "settle_ms": int(get_max_effect_delay_s(server, tool) * 1000),
-        "settles_after_answer": bool(tool.settle_s),
+        "settle_ms": settle_ms,
+        "settles_after_answer": tool.is_deferred and settle_ms > 0,
         "linger_ms": int(server.linger_s * 1000),
         "in_doubt": tool.in_doubt,
         "allows_resend": tool.resends_key,
