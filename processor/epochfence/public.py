@@ -5,10 +5,14 @@ from collections.abc import Callable, Mapping
 from importlib import import_module
 
 PUBLIC_API = {
-    "epochfence": "Fence NotDone connect fenced is_error_result is_refusal this_call",
+    "epochfence": """
+        Fence NotDone connect fenced is_error_result is_refusal this_call
+        fenced_create fenced_idempotent fenced_irreversible fenced_overwrite is_doubtful_result
+    """,
     "epochfence.agents": """
         CallIdentity Fence FenceAwayError FencedTool NotDone RepeatedCallWarning ToolChangedError Undo
         AnswerNotStoredError Health KeyConflictWarning SupersededError carry fenced is_error_result is_refusal this_call
+        fenced_create fenced_idempotent fenced_irreversible fenced_overwrite is_doubtful_result
     """,
     "epochfence.agents.adapter": """
         CallIdentity ErrorAnswer ListedCall Missed MissedCall ModelCall current_conversation current_model_call
@@ -48,6 +52,7 @@ PUBLIC_API = {
         Compensator Connection DecisionFilter Decisions Escalated Failed FenceGuard FenceToken FencedOffError
         FileJournal Kept KeptAnswer MemoryJournal NoBodyError NoEffect NoSuchCallError NotCompensated Permit Planner
         SqlJournal Terms ToolGateway ToolRun UnderWay Unknown call_ids connect is_error_result is_refusal
+        is_doubtful_result
     """,
     "epochfence.clients.attention": "with_all_clear",
     "epochfence.clients.blocking": "BlockingConnection Compensator Decisions Planner ToolGateway connect",

@@ -1,8 +1,9 @@
 """Deduplication, timeouts and undo for the tool calls of an AI agent.
 
-`@fenced` declares a tool and how to undo it. A `Fence` connects the process to the log that records every call. For
-example, with `@fenced(undo=cancel)` on `book`, a retried `book(12)` returns the stored result instead of booking twice,
-and a booking that times out is cancelled. See docs/reference/agents.md.
+`fenced_create`, `fenced_overwrite`, `fenced_idempotent` and `fenced_irreversible` each declare one kind of tool, and
+`fenced` is their general form. A `Fence` connects the process to the log that records every call. For example, with
+`@fenced_create(undo=cancel)` on `book`, a retried `book(12)` returns the stored result instead of booking twice, and a
+booking that times out is cancelled. See docs/reference/agents.md.
 
 The framework adapters are the submodules `langchain`, `pydantic_ai`, `openai_agents`, `google_adk`, `mcp` and
 `fastmcp`; each requires the matching extra. `loop` supports hand-written tool loops.
@@ -30,6 +31,13 @@ if TYPE_CHECKING:
         RepeatedCallWarning,
     )
     from epochfence.agents.identity.changed_tools import ToolChangedError
+    from epochfence.agents.kinds import (
+        fenced_create,
+        fenced_idempotent,
+        fenced_irreversible,
+        fenced_overwrite,
+        is_doubtful_result,
+    )
     from epochfence.agents.scope.accessors import carry
     from epochfence.agents.values.answers import AnswerNotStoredError
     from epochfence.calls.exclusive_runs import SupersededError
@@ -41,6 +49,7 @@ else:
         "history.model_messages": "FenceAwayError KeyConflictWarning NotDone RepeatedCallWarning",
         "scope.accessors": "SupersededError carry",
         "decorator": "CallIdentity FencedTool Undo fenced is_error_result is_refusal this_call",
+        "kinds": "fenced_create fenced_idempotent fenced_irreversible fenced_overwrite is_doubtful_result",
         "values.answers": "AnswerNotStoredError",
     }
     __getattr__, __dir__ = make_lazy_exports(__name__, _EXPORTS_BY_MODULE)
@@ -61,6 +70,11 @@ __all__ = [
     "Undo",
     "carry",
     "fenced",
+    "fenced_create",
+    "fenced_idempotent",
+    "fenced_irreversible",
+    "fenced_overwrite",
+    "is_doubtful_result",
     "is_error_result",
     "is_refusal",
     "this_call",

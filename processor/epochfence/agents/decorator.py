@@ -55,7 +55,7 @@ _ALTERNATIVES = {
     "refused": ", or use no_effect= for exceptions",
     "key": ', or key=lambda args: args["PARAMETER"]',
 }
-_DEFAULT_SETTLE = _Default(SETTLE_MS // 1000)
+DEFAULT_SETTLE = _Default(SETTLE_MS // 1000)
 
 
 @overload
@@ -97,7 +97,7 @@ def fenced(
     key: KeyOption | None = None,
     no_effect: NoEffectOption = (),
     idempotent: bool = False,
-    settle: float | timedelta = _DEFAULT_SETTLE,
+    settle: float | timedelta = DEFAULT_SETTLE,
     resource: ArgumentsCallback | None = None,
     before: ArgumentsCallback | None = None,
     lookup: Callable[[Undo], object] | None = None,
@@ -203,7 +203,7 @@ def fenced(
             no_effect=error_matchers,
             idempotent=idempotent,
             settle_ms=settle_ms,
-            has_settle=settle is not _DEFAULT_SETTLE,
+            has_settle=settle is not DEFAULT_SETTLE,
             max_timeout_ms=max_timeout_ms,
             max_attempts=max_attempts,
             resource=resource,

@@ -37,7 +37,9 @@ def to_runtime_tool(tool: FencedTool, agent_prefix: str) -> Tool:
             raise UsageError("the undo has returned a generator, so nothing has run")
         reject_lazy_result(tool.undo, result)
         warn_if_undo_returned_function(tool, result)
-        _check_result(tool.declared_results.check_undo_result, result, tool, effect)
+        load_old_state = partial(tool.old_state, effect.before)
+        check = partial(tool.declared_results.check_undo_result, call_id=effect.call_id, load_old_state=load_old_state)
+        _check_result(check, result, tool, effect)
 
     async def run_lookup(effect: Effect) -> bytes | None:
         assert tool.lookup is not None

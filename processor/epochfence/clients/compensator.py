@@ -381,7 +381,7 @@ class Compensator(DispatchLoop):
         )
         if run.tool not in self._results:
             self._results[run.tool] = ResultDeclaration(run.tool)
-        check = partial(self._results[run.tool].check_undo_result, arguments=run.arguments)
+        check = partial(self._results[run.tool].check_undo_result, arguments=run.arguments, call_id=run.call_id)
         function = with_result_check(function, check)
         try:
             outcome, payload, reason = await _run_undo(function, run, should_record_messages(self._connection))

@@ -2,6 +2,8 @@
 
 import asyncio
 import subprocess
+from dataclasses import dataclass
+from datetime import date
 
 import httpx
 import pytest
@@ -120,14 +122,117 @@ async def test_an_undo_that_returns_a_transient_error_is_retried_and_then_escala
     assert (len((await rollback).undone), seats.rows) == (1, {})
 
 
+async def roll_back_once(shop, seats, **options):
+    """Return whether the seat is free, and whether an operator is needed."""
+    book = seats.tool(**options)
+    fence = await shop.open(book)
+    await shop.ask(fence, book, 12)
+    rollback = asyncio.create_task(fence.rollback("trip"))
+    await asyncio.sleep(LONG_S)
+    outcome = (not seats.rows, bool(shop.for_a_person()))
+    seats.undo_errors.clear()
+    await rollback
+    return outcome
+
+
 @pytest.mark.parametrize(
-    ("value", "warnings"),
-    [("Error: booking 503 not found", 1), (httpx.Response(404), 1), (False, 0), ({"title": "502 Bad Gateway"}, 0)],
+    "error",
+    [
+        "Error: 409 Client Error: Conflict",
+        "Error: already deleted",
+        {"success": False},
+        httpx.Response(409),
+        ValueError("the seat is locked"),
+        "Error: 503 Server Error: backend not found",
+        "Error: upstream not found (HTTP 500)",
+        "Error: 502 Bad Gateway: no such service",
+        "Error: 401 Client Error: token not found",
+        "Error: could not connect: host not found",
+        {"error": "not found", "status": 500},
+    ],
 )
+@pytest.mark.parametrize(("count", "outcome"), [(2, (True, False)), (1_000, (False, True))])
 @scene
-async def test_any_other_value_of_an_undo_counts_as_done(shop, value, warnings, caplog):
-    await play(shop, Seats(TAKEN, undo_errors=[value] * 100).tool())
-    assert (shop.for_a_person(), caplog.text.count("counts as undone")) == ([], warnings)
+async def test_with_failed_an_undo_that_returns_an_error_is_retried_and_then_escalated(shop, error, count, outcome):
+    assert await roll_back_once(shop, Seats(undo_errors=[error] * count)) == outcome
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        "Error: booking 503 not found",
+        "Error: Not found: 503",
+        "Error: 404 Client Error for url: http://127.0.0.1/seats/500",
+        "Client error '410 Gone' for url 'http://127.0.0.1/seats/12'",
+        "Error: 404",
+        {"error": "the seat does not exist", "status": 400},
+        httpx.Response(404),
+        FileNotFoundError(2, "No such file or directory"),
+        False,
+        {"title": "502 Bad Gateway"},
+        "deleted",
+    ],
+)
+@pytest.mark.parametrize("failed", [is_error_result, lambda result: result != "booked"])
+@scene
+async def test_with_failed_an_undo_may_say_that_nothing_is_there(shop, value, failed, caplog):
+    await play(shop, Seats(TAKEN, undo_errors=[value] * 100).tool(failed=failed))
+    assert (shop.for_a_person(), caplog.text.count("counts as undone")) == ([], 0)
+
+
+@scene
+async def test_without_failed_each_error_of_an_undo_gets_a_warning(shop, caplog):
+    book = Seats(undo_errors=["Error: not found", "Error: 409 Conflict"]).tool(failed=None)
+    fence = await shop.open(book)
+    for seat in (1, 2):
+        await shop.ask(fence, book, seat)
+    report = await fence.rollback("trip")
+    warnings = [record.getMessage() for record in caplog.records if "counts as undone" in record.getMessage()]
+    assert len(warnings) == 2
+    assert all(call.call_id in warning for call, warning in zip(report.undone, warnings, strict=True))
+    assert "Conflict" not in caplog.text
+
+
+@dataclass
+class Route:
+    status: int
+    since: date
+
+
+@pytest.mark.parametrize("failed", [None, lambda result: result is None])
+@pytest.mark.parametrize("old", [{"status": 503}, {"error": "timeout", "since": date(2027, 1, 2)}, "Error: 502"])
+@scene
+async def test_an_undo_may_return_the_state_that_it_has_restored(shop, old, failed):
+    restored = []
+
+    async def restore(undo):
+        restored.append(undo.before)
+        return undo.before
+
+    options = {"undo": restore, "resource": lambda args: "route", "before": lambda args: old, "failed": failed}
+    assert await roll_back_once(shop, Seats(), **options) == (False, False)
+    assert restored == [old]
+
+
+@scene
+async def test_an_undo_may_return_a_restored_object(shop):
+    async def read(args) -> Route:
+        return Route(503, date(2027, 1, 2))
+
+    options = {"undo": lambda undo: undo.before, "resource": lambda args: "route", "before": read, "failed": None}
+    assert await roll_back_once(shop, Seats(), **options) == (False, False)
+
+
+@scene
+async def test_an_undo_that_writes_its_error_into_the_old_state_has_failed(shop):
+    seats = Seats(undo_errors=[BAD_GATEWAY] * 1_000)
+
+    async def restore(undo):
+        undo.before["error"] = await seats.remove(undo) if seats.undo_errors else None
+        return undo.before
+
+    options = {"undo": restore, "resource": lambda args: "route", "before": lambda args: {"error": None}}
+    assert await roll_back_once(shop, seats, **options) == (False, True)
 
 
 @both_modes

@@ -14,7 +14,13 @@ from contextlib import suppress
 from subprocess import CompletedProcess
 from typing import Any, NamedTuple
 
-from epochfence.clients.tool_errors.error_texts import iter_texts, reports_not_found, reports_transient_cause
+from epochfence.clients.tool_errors.error_texts import (
+    is_transient_status,
+    iter_texts,
+    reports_absence,
+    reports_not_found,
+    reports_transient_cause,
+)
 from epochfence.clients.tool_errors.responses import find_status, find_text
 
 _MAX_DEPTH = 6
@@ -58,7 +64,7 @@ class ErrorResult(NamedTuple):
 
     def is_transient(self, arguments: Any = None) -> bool:
         """Whether the request failed on its way, or its credentials did. `arguments` may be echoed in the reason."""
-        if self.status is not None and (self.status in (401, 403, 408, 429) or self.status >= 500):
+        if self.status is not None and is_transient_status(self.status):
             return True
         if self.reason is None or self.status in (404, 410):
             return False
@@ -68,6 +74,12 @@ class ErrorResult(NamedTuple):
 
     def is_not_found(self, arguments: Any = None) -> bool:
         return self.status in (404, 410) or reports_not_found(self.reason or "", arguments)
+
+    def proves_absence(self, arguments: Any = None) -> bool:
+        """Whether it says "not found", and names no transient cause beside that."""
+        if self.is_transient(arguments):
+            return False
+        return self.status in (404, 410) or reports_absence(self.reason or "", arguments)
 
 
 def is_error_result(result: object) -> bool:
@@ -86,6 +98,20 @@ def is_error_result(result: object) -> bool:
     return read_error_result(result) is not None
 
 
+def is_doubtful_result(result: object) -> bool:
+    """Return whether a returned value may report a failure. Use as `failed=is_doubtful_result`.
+
+    It matches what `is_error_result` does, and also:
+
+    - `False`, alone or as the flag in a pair such as `(False, "no such recipient")`;
+    - a mapping with only `detail`, or its JSON text. FastAPI and Django REST framework send their errors like that.
+
+    Use `is_error_result` for a tool that returns `False` for "nothing to do".
+    """
+    flag = result[0] if type(result) is tuple and len(result) == 2 else result
+    return flag is False or read_error_or_detail(result) is not None
+
+
 def is_transient_error_result(result: object, arguments: Any = None) -> bool:
     error = read_error_result(result)
     return error is not None and error.is_transient(arguments)
@@ -96,6 +122,35 @@ def read_error_result(value: object) -> ErrorResult | None:
         return _read_value(value, depth=0)
     except Exception:  # noqa: BLE001 - a user's mapping may raise anything, which must not fail its call
         return None
+
+
+def read_error_or_detail(value: object) -> ErrorResult | None:
+    """Like `read_error_result`, but a mapping with only `detail` is an error too."""
+    if (error := read_error_result(value)) is not None:
+        return error
+    with suppress(Exception):  # as above
+        fields = _parse_structure(value)
+        if isinstance(fields, Mapping) and list(fields) == ["detail"]:
+            return ErrorResult("\n".join(iter_texts(fields)) or None)
+    return None
+
+
+def _parse_structure(value: object) -> object:
+    """Return what a text, or the first text among content blocks, stands for if it is JSON or a Python literal."""
+    if isinstance(value, list) and value and _get_fields(value[0]).get("type") == "text":
+        value = _find_first_text(value)
+    if isinstance(value, bytes):
+        value = value.decode(errors="replace")
+    if not isinstance(value, str):
+        return value
+    head = value[:_MAX_PHRASE_CHARS].lstrip()
+    if head.startswith(("{", "[", '"')):
+        with suppress(ValueError, RecursionError):
+            return json.loads(value)
+    if head.startswith(("{'", "[{'", "['")):  # `str` of a dict or a list
+        with suppress(ValueError, TypeError, SyntaxError, RecursionError, MemoryError):
+            return ast.literal_eval(value[:_MAX_LITERAL_CHARS])
+    return value
 
 
 def _read_value(value: object, depth: int) -> ErrorResult | None:
@@ -135,13 +190,9 @@ def _find_response_status(value: object) -> int | None:
 
 
 def _read_text(text: str, depth: int) -> ErrorResult | None:
+    if (structure := _parse_structure(text)) is not text:
+        return _read_value(structure, depth + 1)
     head = text[:_MAX_PHRASE_CHARS].lstrip()
-    if head.startswith(("{", "[", '"')):
-        with suppress(ValueError, RecursionError):
-            return _read_value(json.loads(text), depth + 1)
-    if head.startswith(("{'", "[{'", "['")):  # `str` of a dict or a list
-        with suppress(ValueError, TypeError, SyntaxError, RecursionError, MemoryError):
-            return _read_value(ast.literal_eval(text[:_MAX_LITERAL_CHARS]), depth + 1)
     if response := _RESPONSE_AS_TEXT.match(head):
         return ErrorResult(text, int(response[1] or response[2]))
     return ErrorResult(text) if _ERROR_PHRASE.match(head) else None

@@ -82,17 +82,8 @@ NOT_FOUND_SENTENCE = (
 """These two must match all the words of an answer, without its punctuation."""
 _FAILURE_PREFIX = re.compile(r"\s*(error|failed|cannot|could not)\b", re.IGNORECASE)
 _CONFLICT = re.compile(r"already[ _]?(exist|(been )?taken)|unique constraint|duplicate (key|entry)", re.IGNORECASE)
-_CAUSES = (
-    _TIMEOUT_PHRASE,
-    _TIMEOUT_WORD,
-    _BROKEN_CONNECTION,
-    _NETWORK_FAILURE,
-    _NO_CONNECTION,
-    _SERVER_ERROR,
-    _RATE_LIMIT,
-    _NOT_FOUND,
-    _CONFLICT,
-)
+_TRANSIENT_CAUSES = (_TIMEOUT_PHRASE, _BROKEN_CONNECTION, _NETWORK_FAILURE, _NO_CONNECTION, _SERVER_ERROR, _RATE_LIMIT)
+_CAUSES = (*_TRANSIENT_CAUSES, _TIMEOUT_WORD, _NOT_FOUND, _CONFLICT)
 _LABELLED_STATUS = re.compile(
     r"\b(?:http(?:/[\d.]+|[ _]?(?:error|status|code))?|status(?:[ _]?code)?|(?:error|response)[ _]?code)"
     r"\W{1,5}([45]\d\d)(?![\w-]|[.,]\d)",
@@ -101,7 +92,7 @@ _LABELLED_STATUS = re.compile(
 _BARE_STATUS = re.compile(
     # "Failed to delete: 502" and "API error (502)", but not "Error: 500 rows are locked" or "no seat 503".
     r"(?:^|: |(?i:\b(?:error|failed|failed with|returned|responded with)) ?['(\[]?)"
-    r"(40[138]|429|50[0-4]|52\d)(?![\w-]|[.,]\d| (?:[a-z]*s|not|already)\b)",
+    r"(40[1348]|410|429|50[0-4]|52\d)(?![\w-]|[.,]\d| (?:[a-z]*s|not|already)\b)",
     re.MULTILINE,
 )
 _URL = re.compile(r"\b[a-z]{2,12}://[^\s'\"]+|\burl: /\S*", re.IGNORECASE)
@@ -155,6 +146,21 @@ def reports_gateway_error(error: str, arguments: Any = None) -> bool:
 
 def reports_not_found(error: str, arguments: Any = None) -> bool:
     return _NOT_FOUND.search(_extract_own_words(error, arguments)) is not None
+
+
+def reports_absence(error: str, arguments: Any = None) -> bool:
+    """Whether the object is gone. Beside a transient cause, a "not found" may be about a host or a token instead."""
+    own_words = _extract_own_words(error, arguments)
+    not_found = _NOT_FOUND.search(own_words)
+    statuses = _find_statuses(own_words[: not_found.end()] if not_found else own_words, arguments)
+    statuses.update(map(int, _LABELLED_STATUS.findall(own_words)))
+    if any(map(is_transient_status, statuses)) or any(cause.search(own_words) for cause in _TRANSIENT_CAUSES):
+        return False
+    return not_found is not None or bool({404, 410} & statuses)
+
+
+def is_transient_status(status: int) -> bool:
+    return status in (401, 403, 408, 429) or status >= 500
 
 
 def reports_conflict(error: str, arguments: Any = None) -> bool:

@@ -3,12 +3,17 @@
     returned by   the value                                         means
     a tool        is covered by `refused`                           no effect
                   is covered by `failed`                            in doubt, as if the tool had raised
-    an undo       is an error with a transient cause                a failed attempt
+    an undo       is the old state that it was given                done, whatever it looks like
+                  is an error with a transient cause                a failed attempt
+                  is any other error but "not found", and the       a failed attempt
+                  tool has `failed`
     a lookup      is covered by `failed`, or is an error with a     unknown
                   transient cause, or one that says "not found"
 
-Any other value is taken at its word, with one warning if it looks like an error. A caller may branch on a tool's
+Any other value is taken at its word, with a warning if it looks like an error. A caller may branch on a tool's
 `{"success": False}`, and an undo's second run may well answer "Error: not found".
+
+`failed` itself is not applied to an undo's value: `lambda result: result != "booked"` would fail every undo.
 """
 
 import inspect
@@ -19,7 +24,12 @@ from typing import Any
 
 from epochfence.clients.bodies import NoBodyError, as_bytes
 from epochfence.clients.lazy_results import to_sync_bool
-from epochfence.clients.tool_errors.error_results import is_error_result, is_transient_error_result, read_error_result
+from epochfence.clients.tool_errors.error_results import (
+    is_doubtful_result,
+    is_error_result,
+    read_error_or_detail,
+    read_error_result,
+)
 from epochfence.errors import UsageError
 from epochfence.logger import Logger
 
@@ -66,6 +76,7 @@ class ResultDeclaration:
         self._tool = tool
         self._refused = refused
         self._failed = failed
+        self._read_error = read_error_or_detail if failed is is_doubtful_result else read_error_result
         self._warned: set[str] = set()
 
     def is_refused(self, result: Any) -> bool:
@@ -84,16 +95,25 @@ class ResultDeclaration:
                 "add failed=is_error_result, or failed=lambda _: False if every returned value is a success",
             )
 
-    def check_undo_result(self, result: Any, arguments: bytes | None) -> None:
-        error = read_error_result(result)
-        if error is None:
+    def check_undo_result(
+        self, result: Any, arguments: bytes | None, *, call_id: str, load_old_state: Callable[[], Any] | None = None
+    ) -> None:
+        """`load_old_state` decodes the value of `before` anew, since the undo may have changed its copy."""
+        error = self._read_error(result)
+        if error is None or (load_old_state is not None and _is_equal(result, load_old_state())):
             return
-        if error.is_transient(_parse_arguments(arguments)):
+        echoed = _parse_arguments(arguments)
+        if error.is_transient(echoed):
             raise build_reported_error(result)
-        self._warn_once(
-            "this tool's undo returned what looks like an error, and its call counts as undone",
-            "let the undo raise if the effect may remain, and return None if it is gone",
-        )
+        if self._failed is None:
+            log.warning(
+                "this tool's undo returned what looks like an error, and its call counts as undone",
+                tool=self._tool,
+                call_id=call_id,
+                what_to_do="let the undo raise if the effect may remain, and return None if it is gone",
+            )
+        elif not error.proves_absence(echoed):
+            raise build_reported_error(result)
 
     def check_lookup_result(self, result: Any, arguments: bytes | None) -> None:
         """Ask `refused` only after the cause: a rate limit that it covers may be the lookup's own."""
@@ -115,7 +135,8 @@ class ResultDeclaration:
 
     def check_old_state(self, state: Any) -> None:
         """Check the value of `before`. Real data can look like an error, so refuse it only if `failed` agrees."""
-        if not is_transient_error_result(state):
+        error = self._read_error(state)
+        if error is None or not error.is_transient():
             return
         if self.is_failed(state):
             raise build_reported_error(state)
@@ -128,6 +149,12 @@ class ResultDeclaration:
         if message not in self._warned:
             self._warned.add(message)
             log.warning(message, tool=self._tool, what_to_do=advice)
+
+
+def _is_equal(first: Any, second: Any) -> bool:
+    with suppress(Exception):  # a user's `__eq__` may raise, or return an array
+        return bool(first == second)
+    return False
 
 
 def _parse_arguments(arguments: bytes | None) -> Any:
