@@ -9,7 +9,7 @@ from tests.support.logs.file_log import address, end_processors
 from tests.support.processes.docstring_examples import example_of, run_example
 
 ENTRY_POINTS = {
-    "epochfence": "Fence audit fenced",
+    "epochfence": "Fence audit fenced fenced_create fenced_idempotent fenced_irreversible fenced_overwrite",
     "epochfence.agents": "fastmcp langchain mcp openai_agents pydantic_ai",
     "epochfence.agents.take_back": "take_back_tool",
     "epochfence.calls": "Calls",

@@ -12,6 +12,8 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
+from epochfence.agents.conflict_watch import may_undo_by_name, run_and_watch
+from epochfence.agents.event_loop_bridge import RuntimeBridge
 from epochfence.agents.tool_invocation import ToolInvocation
 from epochfence.agents.tool_options import FencedTool
 from epochfence.agents.values.shapes import has_omitted_fields
@@ -38,18 +40,26 @@ def serialize_before(tool: FencedTool, value: Any) -> bytes:
 
 
 class AttemptRunner:
-    """Serves one call. Async functions run on `caller_loop`, or on `fence_loop` if that is None."""
+    """Serves one call. Async functions run on `caller_loop`, or on the fence's loop if that is None."""
 
     def __init__(
-        self, invocation: ToolInvocation, fence_loop: AbstractEventLoop, caller_loop: AbstractEventLoop | None
+        self, invocation: ToolInvocation, bridge: RuntimeBridge, caller_loop: AbstractEventLoop | None
     ) -> None:
         self.tool = invocation.tool
         self._invocation = invocation
-        self._fence_loop = fence_loop
+        self._bridge = bridge
+        self._fence_loop = bridge.owner.loop
         self.caller_loop = caller_loop
 
     async def run_attempt(self, tool_body: Callable[[ExecutionContext], Any], call: ExecutionContext) -> bytes:
-        """Run the tool once. `slot` is a permit to use a thread, so hold it only while using one."""
+        """Run the tool once."""
+        attempt = partial(self._run_with_slot, tool_body)
+        if may_undo_by_name(self.tool):
+            return await run_and_watch(self._bridge.runtime.log, self._invocation, attempt, call)
+        return await attempt(call)
+
+    async def _run_with_slot(self, tool_body: Callable[[ExecutionContext], Any], call: ExecutionContext) -> bytes:
+        """`slot` is a permit to use a thread, so hold it only while using one."""
         slot = call.run.slot
         if slot is None or not needs_thread(tool_body):
             call.run.release_slot()  # if there is one, only `before` needed it

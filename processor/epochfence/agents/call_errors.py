@@ -41,6 +41,7 @@ from epochfence.clients.ledgers import EntryTooLargeError
 from epochfence.clients.outcomes import Committed, Failed
 from epochfence.clients.round_trip import CallRefusedError
 from epochfence.clients.tool_errors.classification import classify
+from epochfence.clients.tool_errors.conflicts import mark_as_judged
 from epochfence.clients.tool_errors.messages import is_withheld, safe_str
 from epochfence.clients.tool_errors.returned_errors import ToolReportedError
 from epochfence.errors import MisplacedError
@@ -155,7 +156,9 @@ class CallErrors:
         """
         cause = error.__cause__
         if error.is_without_effect and cause is not None and cause is self._declared_error:
+            mark_as_judged(cause)
             return cause
+        mark_as_judged(error)
         if in_database_transaction and cause is not None and cause is self._invocation.error:
             error.__cause__ = MisplacedError(f"{self._tool.name} {_WORKER_THREAD_WARNING}")
             error.__cause__.__cause__ = cause

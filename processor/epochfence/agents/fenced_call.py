@@ -109,7 +109,7 @@ class FencedCall:
             bridge, scope, transaction, self._identity, is_requested_by_model=self.is_requested_by_model
         )
         self.invocation = ToolInvocation(fence, bridge, tool, self._arguments, scope, self._waiter.on_attempt_start)
-        self._attempt_runner = AttemptRunner(self.invocation, bridge.owner.loop, caller_loop=find_running_loop())
+        self._attempt_runner = AttemptRunner(self.invocation, bridge, caller_loop=find_running_loop())
         self.error_builder = CallErrors(bridge, self.invocation, self._waiter, caller)
         to_framework_type = None if tool_call is None else tool_call.rebuild
         self.result_converter = ResultConverter(

@@ -10,6 +10,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
+from epochfence.agents.conflict_watch import may_follow_conflict
 from epochfence.agents.fence_hints import warn_if_deferred_is_assumed
 from epochfence.agents.scope.call_sites import IS_IN_UNDO
 from epochfence.agents.tool_options import FencedTool, Undo
@@ -64,6 +65,7 @@ def to_runtime_tool(tool: FencedTool, agent_prefix: str) -> Tool:
         max_attempts=tool.max_attempts,
         allows_resend=tool.allow_resend,
         settles_after_answer=tool.is_deferred and tool.settle_ms > 0,
+        may_follow_conflict=None if tool.undo is None else partial(may_follow_conflict, tool),
         # `no_effect=is_refusal` opts in to judging errors by their status, even the tool's own `ShopError(status=400)`.
         trusts_own_status=tool.declared_errors.has_is_refusal,
     )

@@ -149,6 +149,10 @@ class ToolExecution:
         self.unlogged_arguments: dict[int, object] = {}
         """Argument values of this call and its nested calls that must stay out of the log, keyed by `id()`."""
 
+        # Set while the tool runs, if its undo may go by name. See `older_records.py`.
+        self.has_read_key = False
+        self.has_met_older_record = False
+
         # Set by the calls that the tool itself makes.
         self.nested_call_ids: list[str] = []
         self.has_nested_requests = False

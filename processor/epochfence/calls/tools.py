@@ -120,6 +120,8 @@ class Tool:
     """Whether to trust an HTTP status on the tool's own exceptions, so that `ShopError(status=400)` stops retries."""
     allows_resend: bool = False
     """Whether an escalated call may be made again, once its caller was told to check. See `resend_offers.py`."""
+    may_follow_conflict: Callable[[Effect], bool] | None = None
+    """Whether to ask the log, before an undo, if the tool has met an older record. See `older_records.py`."""
 
     def __post_init__(self) -> None:
         if not self.name:

@@ -17,7 +17,7 @@ from sqlalchemy import Engine
 
 import epochfence
 from epochfence import Fence, NotDone, connect, fenced, is_refusal, this_call
-from epochfence.agents import Health, Undo
+from epochfence.agents import Health, Undo, fenced_create, fenced_idempotent, fenced_irreversible, fenced_overwrite
 from epochfence.agents.metrics import FenceCollector
 from epochfence.calls import TakenBack
 from epochfence.clients import (
@@ -85,6 +85,41 @@ async def methods_and_rollbacks(fence: Fence) -> None:
 def send_ticket(order: int) -> str:
     """Send a ticket."""
     return str(order)
+
+
+@fenced_create(undo=free)
+async def rent(city: str) -> int:
+    return len(city)
+
+
+@fenced_overwrite(resource=lambda args: args["path"], before=lambda args: None, undo=lambda undo: undo.before)
+def save(path: str, *, text: str) -> bool:
+    return path == text
+
+
+class Bank:
+    @fenced_idempotent(key="invoice", failed=epochfence.is_doubtful_result)
+    async def pay(self, invoice: int) -> str:
+        return str(invoice)
+
+
+@fenced_irreversible(key=None, failed=None)
+def notify(text: str) -> None:
+    print(text)
+
+
+async def four_kinds() -> None:
+    assert_type(await rent("Graz"), int)
+    assert_type(save("a", text="b"), bool)
+    assert_type(await Bank().pay(7), str)
+    assert_type(notify("done"), None)
+    save("a", "b")  # type: ignore[call-arg]
+    fenced_create()  # type: ignore[call-arg]
+    fenced_create(undo=None)  # type: ignore[arg-type]
+    fenced_overwrite(resource=str, undo=free)  # type: ignore[call-arg]
+    fenced_idempotent()  # type: ignore[call-arg]
+    fenced_irreversible()  # type: ignore[call-arg]
+    fenced_irreversible(key="to", undo=free)  # type: ignore[call-arg]
 
 
 async def tool_objects_and_monitoring() -> None:

@@ -11,6 +11,7 @@ from epochfence.calls.advice.texts import describe_advice, describe_failure, des
 from epochfence.calls.repetition_rules import TAKEN_BACK
 from epochfence.clients.outcomes import Compensated, Compensating, Escalated, Kept, UnderWay
 from tests.support.logs.scripted_calls import FAILS, HANGS, REFUSES, Reply, scenario
+from tests.support.logs.shop import scene
 
 ERROR = "error: OSError"
 
@@ -125,3 +126,15 @@ async def test_no_undo_is_promised_while_a_deeply_nested_effect_has_none(fleet, 
     fleet.undo.replies = [Reply(1)]
     facts = await read_facts(replica, execute=outer)
     assert (facts.can_undo, facts.is_standalone) == (can_undo, False)
+
+
+@pytest.mark.parametrize("has_resource", [True, False])
+@scene
+async def test_the_model_reads_that_a_corrected_call_waits_only_if_it_does(shop, has_resource):
+    fence, add = await shop.replica(**{} if has_resource else {"resource": None, "before": None})
+    first = await shop.ask(fence, add, "a", lands=1, step=1)
+    replayed = await shop.ask(fence, add, "a", lands=1, step=1)
+    failed_at_s = asyncio.get_running_loop().time()
+    await shop.ask(fence, add, "a", amount=2, step=2)
+    has_waited = asyncio.get_running_loop().time() - failed_at_s > 5
+    assert ["a corrected call" in str(first), "a corrected call" in str(replayed), has_waited] == [has_resource] * 3

@@ -9,7 +9,7 @@ import httpx
 import pytest
 import requests
 
-from epochfence import is_error_result
+from epochfence import is_doubtful_result, is_error_result
 from epochfence.clients.tool_errors.error_results import is_transient_error_result
 from epochfence.clients.tool_errors.error_texts import reports_doubt, reports_gateway_error
 
@@ -140,6 +140,28 @@ def list_forms(value):
 def test_a_value_and_its_text_are_judged_alike(value, expected):
     for form in list_forms(value):
         assert (is_error_result(form), is_transient_error_result(form)) == expected
+
+
+DOUBTFUL = [
+    False,
+    {"detail": "Not authenticated"},
+    {"detail": [{"loc": ["body", "to"], "msg": "field required"}]},
+    b'{"detail": "locked"}',
+    [{"type": "text", "text": '{"detail": "locked"}'}],
+]
+BEYOND_DOUBT = [True, 0, 0.0, None, "", "False", [], {}, [False], (0, "sent"), {"id": 7, "detail": "sent"}, os.environb]
+
+
+@pytest.mark.parametrize("value", DOUBTFUL)
+def test_false_and_a_lone_detail_are_doubtful_but_no_errors(value):
+    for form in list_forms(value):
+        assert (is_doubtful_result(form), is_error_result(form)) == (True, False)
+
+
+def test_any_other_value_is_doubtful_only_if_it_is_an_error():
+    assert all(map(is_doubtful_result, [*TRANSIENT, *DEFINITE]))
+    assert not any(map(is_doubtful_result, [*BEYOND_DOUBT, LazyRecord()]))
+    assert [value for value in SUCCESSES if is_doubtful_result(value)] == [False]
 
 
 @pytest.mark.parametrize("echoed", [503, "503", "502 Bad Gateway", "Fix the rate limit", "connection reset at noon"])

@@ -13,6 +13,7 @@ others, the facts come from the log.
 from collections.abc import Mapping
 from dataclasses import replace
 
+from epochfence.calls import older_records
 from epochfence.calls.advice.rules import AbortedState, AdviceInputs, ErrorSummary
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import OpenedState, has_no_effect, parse_call_kind, to_call_ref
@@ -23,12 +24,12 @@ from epochfence.calls.request import Request, Services
 from epochfence.calls.run_state import ExecutionPhase, ToolExecution
 from epochfence.calls.tools import Tool
 from epochfence.calls.used_keys import has_earlier_effect
-from epochfence.clients.outcomes import Cancelled, Escalated, UnderWay
+from epochfence.clients.outcomes import Cancelled, Compensating, Escalated, UnderWay
 from epochfence.clients.tool_errors.declaration import strip_advice
 from epochfence.errors import LogError
 from epochfence.protocol.conventions import ledgers, reason_codes
 from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts, attempts_ledger
-from epochfence.protocol.conventions.relations import KEY_LABEL, RESUMED_FROM_LABEL, TRANSACTION
+from epochfence.protocol.conventions.relations import KEY_LABEL, LOCK_COUNT_LABEL, RESUMED_FROM_LABEL, TRANSACTION
 
 
 async def load_request_inputs(
@@ -68,8 +69,10 @@ async def load_call_inputs(
     try:
         can_undo = await _can_undo_automatically(services, tool, state, execution)
         lookup_found_nothing = await _has_lookup_ruled_out_effect(call_log, state, attempts)
+        is_being_undone = can_undo and isinstance(state, Compensating) and not has_no_effect(state)
+        locks_resources = is_being_undone and await _locks_resources(call_log, state, execution)
     except LogError:
-        can_undo = lookup_found_nothing = False  # the undo needs the same records, so it will be escalated
+        can_undo = lookup_found_nothing = locks_resources = False  # the undo needs these records too, and is escalated
     has_attempts_left = tool.has_attempt_after(attempts.started_count)
     is_resend_needed = needs_resend(to_recovery_options(tool), attempts.outcome, has_attempts_left=has_attempts_left)
     return AdviceInputs(
@@ -79,6 +82,7 @@ async def load_call_inputs(
         has_used_all_attempts=uses_forward_recovery and not has_attempts_left,
         is_rolled_back=attempts.outcome is AttemptOutcome.ROLLED_BACK,  # a rollback stopped the retries
         lands_within_ms=_compute_max_effect_delay_ms(tool, state),
+        locks_resources=locks_resources,
         wait_timeout_ms=services.wait_timeout_ms,
     )
 
@@ -116,12 +120,12 @@ async def _can_undo_automatically(
 
     The tool needs an undo, as does every nested call with a possible effect. Also, the key must have no earlier effect:
     if the payment "order-42" expires from the log and is requested again, the backend sees one id, so undoing the
-    second payment could refund the first.
+    second payment could refund the first. And no tool may have met an older record: see `older_records.py`.
     """
     if execution is not None and is_standalone(execution):
         if execution.phase is ExecutionPhase.NOT_STARTED:
             return True
-        return tool.undo is not None and not execution.key_has_earlier_effect
+        return tool.undo is not None and not execution.key_has_earlier_effect and not execution.has_met_older_record
     if tool.undo is None:
         return False
     if has_no_effect(state) or isinstance(state, Escalated | UnderWay):
@@ -130,7 +134,19 @@ async def _can_undo_automatically(
     labels = (await call_log.fetch_tool_call(*to_call_ref(state))).labels
     if KEY_LABEL in labels and await has_earlier_effect(call_log, to_call_ref(state)):
         return False
+    if await _has_met_older_record(call_log, tool, state):
+        return False
     return await _can_undo_nested_calls(call_log, services.open_calls.tools, state, visited={state.call_id})
+
+
+async def _has_met_older_record(call_log: CallLog, tool: Tool, state: OpenedState) -> bool:
+    return tool.may_follow_conflict is not None and await older_records.has_conflict(call_log, to_call_ref(state))
+
+
+async def _locks_resources(call_log: CallLog, state: AbortedState, execution: ToolExecution | None) -> bool:
+    if execution is not None:
+        return bool(execution.resources)
+    return LOCK_COUNT_LABEL in (await call_log.fetch_tool_call(*to_call_ref(state))).labels
 
 
 async def _read_nested_calls(call_log: CallLog, parent: OpenedState) -> list[ledgers.NestedCallEntry]:
@@ -155,6 +171,8 @@ async def _can_undo_nested_calls(
         only_groups_calls = parse_call_kind(nested.call_id) == TRANSACTION
         has_undo = only_groups_calls or (tool is not None and tool.undo is not None)
         if not has_undo or isinstance(state, Escalated):
+            return False
+        if tool is not None and state is not None and await _has_met_older_record(call_log, tool, state):
             return False
         if state is not None and not await _can_undo_nested_calls(call_log, tools, state, visited):
             return False

@@ -68,6 +68,8 @@ class AdviceInputs:
     """A transaction has ended, but the last undo of one of its calls may be still to come."""
     has_remaining_call: bool = False
     """A transaction has ended, but a call that it shares by a key was not undone."""
+    locks_resources: bool = False
+    """Any call on one of its resources waits for its undo, and not only an equal call."""
 
 
 class ReportedEffect(Enum):

@@ -79,6 +79,9 @@ _CAUSE_MESSAGES = {
     "no body": "its answer cannot be recorded",
 }
 _RETRY_IS_SAFE = "The undo cannot harm a retry with the same arguments, which waits for it."
+_CORRECTION_IS_SAFE = (
+    "The undo cannot harm a retry or a corrected call that changes the same thing, which waits for it."
+)
 _LONG_WAIT_MS = 15_000
 
 
@@ -166,11 +169,12 @@ def _describe_wait(state: AbortedState, inputs: AdviceInputs) -> str:
     duration = _format_duration(inputs.lands_within_ms)
     if not state.reason.startswith(ERROR_PREFIX):
         duration += ", or longer if the first request still runs"
-    wait = f"{_RETRY_IS_SAFE} The wait can take {duration}."
+    promise = _CORRECTION_IS_SAFE if inputs.locks_resources else _RETRY_IS_SAFE
+    wait = f"{promise} The wait can take {duration}."
     retry_may_time_out = inputs.lands_within_ms > inputs.wait_timeout_ms
     if retry_may_time_out:
         return f"{wait} If it is turned away before then, it has no effect and can be sent again."
-    return wait if inputs.lands_within_ms >= _LONG_WAIT_MS else _RETRY_IS_SAFE
+    return wait if inputs.lands_within_ms >= _LONG_WAIT_MS else promise
 
 
 def _format_duration(duration_ms: int) -> str:

@@ -10,7 +10,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
-from epochfence.calls import used_keys
+from epochfence.calls import older_records, used_keys
 from epochfence.calls.tools import CannotUndoNow, Effect, PersonNeeded, Tool
 from epochfence.calls.undoing import rules
 from epochfence.calls.undoing.effect_lookup import EffectLookup
@@ -77,6 +77,7 @@ class StageRunner:
     async def _try_stage(self, stage: UndoStage, inputs: rules.UndoInputs) -> bool:
         """Run a stage. If this process cannot do so now, e.g. without credentials, wait briefly and return False."""
         await self._escalate_if_key_was_used_before()
+        await self._escalate_if_record_is_older()
         is_settling = self._is_settling(stage, inputs)
         sufficient_stage = rules.find_sufficient_stage(stage, inputs)
         can_undo = self.tool.can_undo
@@ -96,6 +97,13 @@ class StageRunner:
         has_keyed_undo = KEY_LABEL in self.target.labels and self.tool.undo is not None
         if has_keyed_undo and await used_keys.has_earlier_effect(self.guard.call_log, self.target.ref):
             raise PersonNeeded(used_keys.UNDO_REFUSAL_REASON)
+
+    async def _escalate_if_record_is_older(self) -> None:
+        may_follow_conflict = self.tool.may_follow_conflict
+        if may_follow_conflict is None or not may_follow_conflict(self.effect):
+            return
+        if await older_records.has_conflict(self.guard.call_log, self.target.ref):
+            raise PersonNeeded(older_records.UNDO_REFUSAL_REASON)
 
     async def _run_undo(self, confirm_lease: AsyncCallback, *, is_final_stage: bool, is_settling: bool) -> None:
         tool = self.tool

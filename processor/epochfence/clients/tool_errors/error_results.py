@@ -101,15 +101,12 @@ def is_error_result(result: object) -> bool:
 def is_doubtful_result(result: object) -> bool:
     """Return whether a returned value may report a failure. Use as `failed=is_doubtful_result`.
 
-    It matches what `is_error_result` does, and also:
-
-    - `False`, alone or as the flag in a pair such as `(False, "no such recipient")`;
-    - a mapping with only `detail`, or its JSON text. FastAPI and Django REST framework send their errors like that.
+    It matches what `is_error_result` does, and also `False`, and a mapping with only `detail` or its JSON text. FastAPI
+    and Django REST framework send their errors in that form.
 
     Use `is_error_result` for a tool that returns `False` for "nothing to do".
     """
-    flag = result[0] if type(result) is tuple and len(result) == 2 else result
-    return flag is False or read_error_or_detail(result) is not None
+    return result is False or read_error_or_detail(result) is not None
 
 
 def is_transient_error_result(result: object, arguments: Any = None) -> bool:
@@ -130,15 +127,15 @@ def read_error_or_detail(value: object) -> ErrorResult | None:
         return error
     with suppress(Exception):  # as above
         fields = _parse_structure(value)
+        if isinstance(fields, list) and fields and _get_fields(fields[0]).get("type") == "text":  # content blocks
+            fields = _parse_structure(_find_first_text(fields))
         if isinstance(fields, Mapping) and list(fields) == ["detail"]:
             return ErrorResult("\n".join(iter_texts(fields)) or None)
     return None
 
 
 def _parse_structure(value: object) -> object:
-    """Return what a text, or the first text among content blocks, stands for if it is JSON or a Python literal."""
-    if isinstance(value, list) and value and _get_fields(value[0]).get("type") == "text":
-        value = _find_first_text(value)
+    """Parse a text that is JSON or a Python literal. Return any other text or value as it is."""
     if isinstance(value, bytes):
         value = value.decode(errors="replace")
     if not isinstance(value, str):

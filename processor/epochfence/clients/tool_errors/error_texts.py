@@ -81,7 +81,10 @@ NOT_FOUND_SENTENCE = (
 )
 """These two must match all the words of an answer, without its punctuation."""
 _FAILURE_PREFIX = re.compile(r"\s*(error|failed|cannot|could not)\b", re.IGNORECASE)
-_CONFLICT = re.compile(r"already[ _]?(exist|(been )?taken)|unique constraint|duplicate (key|entry)", re.IGNORECASE)
+_CONFLICT = re.compile(
+    r"already[ _]?(exist|(been )?taken)|unique constraint|duplicate (key|entry)|\bEEXIST\b|Errno 17\]|FileExistsError",
+    re.IGNORECASE,
+)
 _TRANSIENT_CAUSES = (_TIMEOUT_PHRASE, _BROKEN_CONNECTION, _NETWORK_FAILURE, _NO_CONNECTION, _SERVER_ERROR, _RATE_LIMIT)
 _CAUSES = (*_TRANSIENT_CAUSES, _TIMEOUT_WORD, _NOT_FOUND, _CONFLICT)
 _LABELLED_STATUS = re.compile(

@@ -102,7 +102,7 @@ class ResultDeclaration:
         error = self._read_error(result)
         if error is None or (load_old_state is not None and _is_equal(result, load_old_state())):
             return
-        echoed = _parse_arguments(arguments)
+        echoed = parse_arguments(arguments)
         if error.is_transient(echoed):
             raise build_reported_error(result)
         if self._failed is None:
@@ -122,7 +122,7 @@ class ResultDeclaration:
         error = read_error_result(result)
         if error is None:
             return
-        echoed = _parse_arguments(arguments)
+        echoed = parse_arguments(arguments)
         if error.is_transient(echoed):
             raise build_reported_error(result)
         if self.is_refused(result):
@@ -157,7 +157,7 @@ def _is_equal(first: Any, second: Any) -> bool:
     return False
 
 
-def _parse_arguments(arguments: bytes | None) -> Any:
+def parse_arguments(arguments: bytes | None) -> Any:
     with suppress(ValueError, RecursionError):
         return json.loads(arguments or b"")
     return arguments

@@ -56,6 +56,7 @@ NAMES = {
     "tries/c@7": TRIES,
     "reach/rollback/1": REACH,
     "undo-opened/c@7": UNDO_OPENED,
+    "older-record/c@7": ledgers.older_record(CALL),
     "key/key/k": KEY,
     "equal/01ff/book": EQUAL,
     "heartbeats/c@7": HEARTBEATS,

@@ -53,6 +53,11 @@ def undo_opened(call_ref: CallRef) -> Ledger[EmptyEntry]:
     return Ledger(f"undo-opened/{call_ref}", EmptyEntry.from_fields)
 
 
+def older_record(call_ref: CallRef) -> Ledger[EmptyEntry]:
+    """Return a flag that is set (closed) if the call's tool was told "already exists", and its undo goes by name."""
+    return Ledger(f"older-record/{call_ref}", EmptyEntry.from_fields)
+
+
 @dataclass(frozen=True, slots=True)
 class UndoLeaseEntry(MappedEntry):
     """An undo's progress, written on taking or releasing the lease that lets only one process run it at a time.

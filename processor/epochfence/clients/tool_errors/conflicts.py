@@ -1,0 +1,56 @@
+"""Recognizes an error that says "already exists", whether it was raised or returned.
+
+Only words are read, so a match never proves anything. It only keeps an undo from deleting an older record.
+"""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+from epochfence.clients.tool_errors.error_results import read_error_or_detail
+from epochfence.clients.tool_errors.error_texts import reports_conflict
+from epochfence.clients.tool_errors.messages import safe_str
+from epochfence.clients.tool_errors.responses import extract_http_response
+from epochfence.clients.tool_errors.returned_errors import ToolReportedError, parse_arguments
+
+_JUDGED_ATTR = "__raised_by_a_fenced_call__"
+
+
+def mark_as_judged(error: BaseException) -> None:
+    """Mark the error of a fenced call, so that it says nothing of the effect of a tool that made this call."""
+    vars(error)[_JUDGED_ATTR] = True
+
+
+def is_conflict_error(error: BaseException, arguments: bytes | None) -> bool:
+    """Read the class name, the message and the response body of each error in the chain."""
+    echoed = parse_arguments(arguments)
+    return any(reports_conflict(text, echoed) for linked in _walk_links(error) for text in _list_texts(linked))
+
+
+def is_conflict_result(result: Any, arguments: bytes | None) -> bool:
+    """Judge a value that counts as a success, because no `failed` covers it."""
+    error = read_error_or_detail(result)
+    return error is not None and reports_conflict(error.reason or "", parse_arguments(arguments))
+
+
+def _walk_links(error: BaseException) -> Iterator[BaseException]:
+    seen = set[int]()
+    pending: list[BaseException | None] = [error]
+    while pending:
+        current = pending.pop()
+        if current is None or id(current) in seen or _JUDGED_ATTR in vars(current):
+            continue
+        seen.add(id(current))
+        yield current
+        members = current.exceptions if isinstance(current, BaseExceptionGroup) else ()
+        pending += [current.__cause__, current.__context__, *members]
+
+
+def _list_texts(error: BaseException) -> list[str]:
+    texts = [type(error).__name__, safe_str(error)]
+    if isinstance(error, ToolReportedError) and (returned := read_error_or_detail(error.result)) is not None:
+        texts.append(returned.reason or "")
+    if (response := extract_http_response(error)) is not None:
+        with suppress(Exception):  # a streamed body that was not read
+            texts.append(response.read_body())
+    return texts
