@@ -5,11 +5,13 @@ harmless. It collects `ProbeResults` and returns them as a `ProbeReport`.
 """
 
 import textwrap
-import warnings
 from dataclasses import dataclass, field
 from enum import StrEnum
 
+from epochfence.logger import Logger
 from epochfence.text.printable import printable
+
+log = Logger()
 
 _LINE_WIDTH = 110
 
@@ -25,6 +27,7 @@ class ProbeCheck(StrEnum):
     UNDO_WITHOUT_ANSWER = "undo-without-answer"
     UNDO_LATE_EFFECT = "undo-late-effect"
     UNDO_SPARES_EQUAL_CALL = "undo-spares-equal-call"
+    UNDO_SPARES_NEWER_RECORD = "undo-spares-newer-record"
     ONE_EFFECT_PER_KEY = "one-effect-per-key"
     LOOKUP_BEFORE_CALL = "lookup-before-call"
     LOOKUP_AFTER_CALL = "lookup-after-call"
@@ -125,10 +128,9 @@ class _PassedDespiteFailure(list[ProbeCheck]):
     def __bool__(self) -> bool:
         if len(self) == 0:
             return False
-        warnings.warn(
-            "the probe did not succeed, but report.passed is true because it lists the checks that did. "
-            "Write `assert report.ok, report`, or len(report.passed) to count them",
-            stacklevel=2,
+        log.warning(  # `warnings.warn` would stop a program that runs with `-W error`
+            "the probe did not succeed, but report.passed is true because it lists the checks that did",
+            what_to_do="write `assert report.ok, report`, or len(report.passed) to count them",
         )
         return True
 

@@ -10,6 +10,7 @@ from datetime import date
 from itertools import count
 
 import pytest
+from structlog.testing import capture_logs
 
 from epochfence.agents import fenced, is_refusal, this_call
 from epochfence.errors import UsageError
@@ -502,12 +503,14 @@ def test_an_undo_that_returns_before_its_work_is_done_gets_a_note():
     assert "background task" in InTheBackground().probed(PATIENT).notes[0]
 
 
+@pytest.mark.filterwarnings("error")
 def test_a_backend_that_never_takes_the_arguments_again_is_no_silent_pass():
     class Both(UniqueSeats, KeepsCancelledRows):
         pass
 
-    with pytest.warns(UserWarning, match="incomplete"):
+    with capture_logs() as logs:
         report = Both().probed(PATIENT, reset=False)
+    assert any("incomplete" in entry["event"] for entry in logs)
     assert "reset=" in report.skipped[ProbeCheck.UNDO_WITHOUT_ANSWER]
     assert not report.ok
     assert "reset=" in report.incomplete

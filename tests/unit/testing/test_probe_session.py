@@ -22,7 +22,7 @@ def test_hang_reports_the_time_waited(fault: NetworkFault | None, waited_s: int)
     async def scenario() -> None:
         invoker = ToolInvoker(book, None)
         session = ProbeSession(
-            invoker, {}, observe=dict, reset=None, refused_overrides=None, sibling_overrides=None, hang_timeout_s=5
+            invoker, {}, observe=dict, reset=None, refused_overrides=None, other_overrides=None, hang_timeout_s=5
         )
         call = await session.open_call()
         with pytest.raises(ProbeStoppedError, match=f"within {waited_s} s"):

@@ -3,6 +3,7 @@
 from unittest.mock import patch
 
 import pytest
+from structlog.testing import capture_logs
 
 from epochfence.agents import fenced, this_call
 from epochfence.errors import UsageError
@@ -52,13 +53,15 @@ def test_a_finding_has_the_fix_for_its_cause(options, fix):
     assert fix in run_probe(**options).findings[0].fix
 
 
-def test_asserting_passed_warns_only_if_that_hides_a_failure(recwarn):
-    assert run_probe().passed
-    failed = run_probe(tool=never_released, reset=seats.clear)
-    assert "effect-is-visible" in failed.passed
-    assert not recwarn
-    with pytest.warns(UserWarning, match="assert report.ok, report"):
+@pytest.mark.filterwarnings("error")
+def test_asserting_passed_logs_a_hint_only_if_that_hides_a_failure():
+    right, failed = run_probe(), run_probe(tool=never_released, reset=seats.clear)
+    with capture_logs() as logs:
+        assert right.passed
+        assert "effect-is-visible" in failed.passed
+        assert not logs
         assert failed.passed
+    assert "assert report.ok, report" in logs[0]["what_to_do"]
 
 
 def test_observe_may_return_none_for_an_absent_effect():

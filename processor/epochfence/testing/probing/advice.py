@@ -1,7 +1,7 @@
 """The advice printed in the report of `probe`.
 
 `FIX_BY_CHECK` has the default advice for each failed check. A `*_FIX` replaces it when the cause is more specific, and
-a `*_HINT` is appended to it. A `*_NOTE` is an observation that does not fail a check.
+a `*_HINT` is appended to it. A `*_NOTE` is an observation that fails no check. A `*_SKIP` says why one was not run.
 In the texts, `observe`, `reset=`, `limit=` and `network=` are arguments of `probe`; most other options belong to
 `@fenced`. "Answer" is the tool's result, and `settle` is how long after its timeout a request can still land.
 """
@@ -36,8 +36,12 @@ FIX_BY_CHECK = {
         "cache that there was nothing to do."
     ),
     ProbeCheck.UNDO_SPARES_EQUAL_CALL: (
-        "Find a created record by undo.uuid, never by undo.args alone. If the tool overwrites data, restore it with "
-        "resource= and before=. If equal calls are meant to be one call, say so with key=."
+        "Find a created record by undo.uuid, never by undo.args alone. For a record that has a name, use "
+        "fenced_overwrite with resource= and before=, and let the undo restore what was there, or delete if nothing was."
+    ),
+    ProbeCheck.UNDO_SPARES_NEWER_RECORD: (
+        "Before deleting by undo.result, check that the record holds undo.uuid. Any undo can run again, also with "
+        "deferred=False: after a late result, or when its own answer was lost."
     ),
     ProbeCheck.ONE_EFFECT_PER_KEY: (
         "Send this_call().uuid as the idempotency key, with an identical request in each attempt. If the backend "
@@ -78,6 +82,10 @@ PREPARATION_FIX = (
     "Give the probe arguments that match the parameters of {tool} ({parameters}). For a method, pass instance.method. "
     "The functions in key=, resource=, labels= and before= get these arguments as one dict."
 )
+BEFORE_FIX = (
+    "before gets the arguments as one dict. If the tool may create the record, let before return None for a missing "
+    "one. Otherwise, give the probe the arguments of a record that exists."
+)
 HANG_FIX = "Give each request a timeout. If the function is only slow, raise limit=."
 REUSED_KEY_FIX = (
     "After an undo the model may call again, and would be told of a success that has no effect. Send this_call().uuid "
@@ -104,6 +112,10 @@ REJECTED_RETRY_FIX = (
 )
 DECLINED_REQUEST_FIX = (
     "Let lookup return None for the record of a declined request, or declare the refusal with no_effect=."
+)
+
+SAME_RESOURCE_SKIP = (
+    "a call on the tool's resource waits for the undo: give other=, with arguments for another resource"
 )
 
 COVERAGE_NOTE = (

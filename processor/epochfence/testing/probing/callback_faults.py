@@ -14,8 +14,8 @@ from epochfence.calls.tools import PersonNeeded
 from epochfence.testing.probing import advice
 from epochfence.testing.probing.calls import ProbedCall
 from epochfence.testing.probing.exchanges import NetworkFault, Traffic
-from epochfence.testing.probing.scenarios import CannotRepeatError, undo_until_settled
-from epochfence.testing.probing.session import CheckFailedError, ProbeSession
+from epochfence.testing.probing.scenarios import undo_until_settled
+from epochfence.testing.probing.session import CannotRepeatError, CheckFailedError, ProbeSession
 
 _FAULTS = (NetworkFault.REQUEST_LOST_THEN_OUTAGE, NetworkFault.OUTAGE)
 

@@ -14,9 +14,11 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from epochfence.agents.attempt_runner import serialize_before
+from epochfence.agents.attempt_runner import BeforeFailedError, serialize_before
 from epochfence.agents.framework_tools import list_class_names
+from epochfence.agents.history.model_messages import build_no_effect_error
 from epochfence.agents.identity.call_identity import list_key_call_ids
+from epochfence.agents.identity.key_text import format_key
 from epochfence.agents.runtime_tools import to_runtime_tool
 from epochfence.agents.tool_options import UNSET, FencedTool
 from epochfence.agents.values.answers import serialize_result
@@ -55,6 +57,7 @@ class ProbedCall:
         self.traffic: Traffic | None = None  # set before an attempt, to record its exchanges; None for nested calls
 
         # Set by `prepare`.
+        self.resources: set[str] = set()
         self._before_state: bytes | None = None
         self._labels: dict[str, str] = {}
 
@@ -93,16 +96,22 @@ class ProbedCall:
         return verdict is AttemptVerdict.IN_DOUBT and tool.finishes and tool.has_attempt_after(attempts)
 
     async def prepare(self) -> None:
-        """Run the user's callbacks that name the affected resource, label the call, and save the state `before` it."""
+        """Run the user's callbacks that name the affected resource, label the call, and save the state `before` it.
+
+        Raises BeforeFailedError if `before` fails. The fence then neither starts the tool nor undoes the call.
+        """
         tool = self.tool
         values = self._arguments.values
         if tool.resource is not None:
-            await call_without_blocking(tool.resource, values)  # only to see whether it raises
+            self.resources = _format_resources(await call_without_blocking(tool.resource, values))
         if tool.labels is not None:
             labels = await call_without_blocking(tool.labels, values) or {}
             self._labels = {str(name): str(value) for name, value in labels.items()}
         if tool.before is not None:
-            self._before_state = serialize_before(tool, await call_without_blocking(tool.before, values))
+            try:
+                self._before_state = serialize_before(tool, await call_without_blocking(tool.before, values))
+            except Exception as error:
+                raise BeforeFailedError from error
 
     async def attempt(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
         with self._record_attempt():
@@ -213,8 +222,11 @@ class ProbedCall:
         same_key_call = self._keyed_calls.get(nested._keyed_call_id)
         if same_key_call is not None and same_key_call.has_succeeded:
             return same_key_call
-        with attribute_sends_to(None):  # the callbacks' requests are not part of the parent's `traffic`
-            await nested.prepare()
+        try:
+            with attribute_sends_to(None):  # the callbacks' requests are not part of the parent's `traffic`
+                await nested.prepare()
+        except BeforeFailedError as failure:
+            raise _build_not_started_error(nested.tool, failure) from None
         self._nested_calls.append(nested)
         if nested._keyed_call_id:
             self._keyed_calls[nested._keyed_call_id] = nested
@@ -255,6 +267,21 @@ class _NestedCallInterceptor(PassThroughFence):
         if tool.wraps_coroutine_function and nested.returned_awaitable:
             return await_fully(nested.get_result())  # already awaited, so wrap the value in a coroutine again
         return nested.get_result()
+
+
+def _format_resources(returned: Any) -> set[str]:
+    """Return the locks that the fence takes for this value of `resource`."""
+    names = returned if isinstance(returned, list | set | frozenset | tuple) else [returned]
+    return {format_key(name, "resource") for name in names if name is not None}
+
+
+def _build_not_started_error(tool: FencedTool, failure: BeforeFailedError) -> BaseException:
+    """Return what the fence raises to the caller of a tool whose `before` has failed."""
+    error = failure.__cause__
+    assert error is not None
+    if tool.declared_errors.covers(error):
+        return error
+    return build_no_effect_error(tool.name, outcome=None, message=f"its before= failed ({type(error).__name__})")
 
 
 def _is_flagged_error(value: Any) -> bool:

@@ -5,7 +5,6 @@ They run each scenario that applies (a lost request, a late result and so on), a
 
 import asyncio
 import math
-import warnings
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from datetime import timedelta
@@ -18,15 +17,18 @@ from epochfence.agents.tool_collection import collect_tools
 from epochfence.agents.tool_options import FencedTool
 from epochfence.clients.bodies import NoBodyError
 from epochfence.errors import MisplacedError, UsageError
+from epochfence.logger import Logger
 from epochfence.stories.probe_report import ProbeCheck, ProbeReport
 from epochfence.system.event_loops import find_running_loop
 from epochfence.testing.probing.invoking import ToolInvoker
 from epochfence.testing.probing.network import check_network_faults
-from epochfence.testing.probing.scenarios import SCENARIOS, CannotRepeatError
-from epochfence.testing.probing.session import CheckFailedError, ProbeSession, ProbeStoppedError
+from epochfence.testing.probing.scenarios import SCENARIOS
+from epochfence.testing.probing.session import CannotRepeatError, CheckFailedError, ProbeSession, ProbeStoppedError
 from epochfence.testing.probing.states import format_difference
 from epochfence.testing.probing.workers import run_in_new_loop
 from epochfence.testing.virtual_time import VirtualTimeLoop
+
+log = Logger()
 
 _MIN_HANG_TIMEOUT_S = 5.0
 _PURPOSE_BY_OPTION = {
@@ -34,7 +36,7 @@ _PURPOSE_BY_OPTION = {
     "reset": "restores the backend",
     "arguments": "the backend accepts",
     "refused": "the backend rejects",
-    "other": "make another key",
+    "other": "make another key or resource",
 }
 
 
@@ -56,7 +58,7 @@ async def probe(
     - `observe`: returns the backend's active effects as a value comparable with `==`. May be sync or async.
     - `reset`: restores the backend, before each scenario and at the end. Without it, the tool's undo cleans up.
     - `refused`: overrides for `arguments` that make the backend reject the call.
-    - `other`: for a tool with `key`, overrides for `arguments` that produce a different key.
+    - `other`: for a tool with `key` or `resource`, overrides for `arguments` that produce different ones.
     - `context`: for a tool object: LangChain's config, OpenAI's context, Pydantic AI's deps, or ADK's session state.
     - `limit`: seconds until a function counts as hanging. Default: `(max_timeout or timeout) + settle`, at least 5.
     - `network`: whether to fail each network exchange of the tool, its undo and its lookup in turn. That takes up to
@@ -89,7 +91,7 @@ async def probe(
         observe=observe,
         reset=reset,
         refused_overrides=None if refused is None else _require_mapping("refused", refused),
-        sibling_overrides=None if other is None else _require_mapping("other", other),
+        other_overrides=None if other is None else _require_mapping("other", other),
         hang_timeout_s=_resolve_hang_timeout_s(invoker, limit),
     )
     if not network:
@@ -167,9 +169,7 @@ def _find_skip_reason(session: ProbeSession, check: ProbeCheck) -> str | None:
         return "the tool does not say idempotent=True"
     if check is ProbeCheck.REFUSAL and session.refused_overrides is None:
         return "give refused=, with arguments that the backend refuses"
-    is_lookup_only_check = check is ProbeCheck.LOOKUP_IGNORES_EQUAL_CALL and tool.undo is None
-    needs_equal_call = check is ProbeCheck.UNDO_SPARES_EQUAL_CALL or is_lookup_only_check
-    if needs_equal_call and not session.can_make_sibling:
+    if check is ProbeCheck.LOOKUP_IGNORES_EQUAL_CALL and tool.undo is None and not session.can_make_sibling:
         return "equal calls of a tool with a key are one call: give other=, with arguments for another key"
     return None
 
@@ -209,15 +209,12 @@ async def _run_scenarios(session: ProbeSession) -> str:
         if is_blocked or check in session.results.skipped:
             continue
         stop_reason = ""
-        # This check undoes a second, equal call, once unsent and once sent, and expects the first call to survive.
-        # With a broken undo it is never sent, so the check can fail but not pass.
-        is_partial = check is ProbeCheck.UNDO_SPARES_EQUAL_CALL and session.has_failed(ProbeCheck.UNDO_WITH_ANSWER)
         try:
-            with session.run_check(check, record_pass=not is_partial):
+            with session.run_check(check):
                 await run_scenario(session)
         except CannotRepeatError as error:
             stop_reason = f"{error}. Give a reset= that lets the backend accept it"
-            warnings.warn(f"the probe of {session.tool.name} is incomplete: {stop_reason}", stacklevel=4)
+            log.warning("the probe is incomplete, and report.incomplete says why", tool=session.tool.name)
         with session.run_check(check, record_pass=False):
             if not await session.clean_up():
                 stop_reason = stop_reason or "the undo could not restore the backend: give reset="

@@ -22,8 +22,8 @@ from epochfence.testing.probing import advice
 from epochfence.testing.probing.callback_faults import CallbackFaultRunner
 from epochfence.testing.probing.calls import ProbedCall
 from epochfence.testing.probing.exchanges import NetworkFault, Traffic
-from epochfence.testing.probing.scenarios import CannotRepeatError, undo_until_settled
-from epochfence.testing.probing.session import CheckFailedError, ProbeSession
+from epochfence.testing.probing.scenarios import undo_until_settled
+from epochfence.testing.probing.session import CannotRepeatError, CheckFailedError, ProbeSession
 from epochfence.testing.probing.state_changes import StateChange, has_stable_sum_delta
 from epochfence.testing.probing.states import format_difference
 
@@ -105,7 +105,7 @@ class _NetworkFaultRunner:
         if not await session.clean_up():
             raise CannotRepeatError("the undo could not restore the backend")
         await session.reset_and_observe()
-        call = await session.open_call()
+        call = await session.open_repeated_call()
         if self._tool.key is None or self._tool.lookup is None:
             return call
         await session.wait_out_lag()  # until earlier writes are visible
@@ -128,20 +128,12 @@ class _NetworkFaultRunner:
             raise CannotRepeatError(f"an equal call {outcome}")
         self._success_looks_like_error |= is_error_result(call.return_value)
         await asyncio.sleep(observe_after_s)
-        state = await self._wait_for_change() if self._can_restore else await session.observe()
+        state = await session.wait_for_change() if self._can_restore else await session.observe()
         if state == session.start_state:
             raise CannotRepeatError("an equal call changes nothing")
         self._baselines.append(StateChange.between(session.start_state, state))
         self._last_baseline_states = (session.start_state, state)
         return traffic
-
-    async def _wait_for_change(self) -> Any:
-        """Poll until the backend shows a change, and return its state. Return the start state on timeout."""
-        async for _ in self._session.poll(self._session.wait_timeout_s):
-            state = await self._session.observe()
-            if state != self._session.start_state:
-                return state
-        return self._session.start_state
 
     async def _run_with_fault(self, traffic: Traffic) -> None:
         call = await self.reset_and_open_call()
@@ -173,7 +165,7 @@ class _NetworkFaultRunner:
     async def _verify_success(self, call: ProbedCall, traffic: Traffic) -> None:
         """Check a result that the fence would commit: it must have one effect, and must not deny it."""
         is_error = is_error_result(call.return_value) and not self._success_looks_like_error
-        if await self._wait_for_change() == self._session.start_state:
+        if await self._session.wait_for_change() == self._session.start_state:
             problem = "the tool's result would be committed as a success, and its effect is missing"
             raise CheckFailedError(problem, fix=advice.RETURNED_ERROR_FIX if is_error else advice.SWALLOWED_ERROR_FIX)
         # The author's `failed=` may accept an error in an optional step after the write, such as a notification.
@@ -225,7 +217,7 @@ class _NetworkFaultRunner:
     async def _expect_one_effect(self, outcome: str, fix: str) -> None:
         session = self._session
         before = session.start_state
-        state = await self._wait_for_change()
+        state = await session.wait_for_change()
         change = StateChange.between(before, state)
         steps = session.steps  # for the report, saved before the baseline calls below clear them
         # The last baseline waits as long as the faulted call took, in case the state changes with time alone.

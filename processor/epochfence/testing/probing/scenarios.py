@@ -18,16 +18,13 @@ from epochfence.calls.typed_ledger import parse_json_object
 from epochfence.clients.tool_errors.error_results import is_error_result
 from epochfence.stories.probe_report import ProbeCheck
 from epochfence.testing.probing import advice
+from epochfence.testing.probing.bystanders import check_undo_spares_equal_call, check_undo_spares_newer_record
 from epochfence.testing.probing.calls import ProbedCall
 from epochfence.testing.probing.exchanges import Traffic
-from epochfence.testing.probing.session import CheckFailedError, ProbeSession
+from epochfence.testing.probing.session import CheckFailedError, CheckSkippedError, NotStartedError, ProbeSession
 from epochfence.testing.probing.states import truncate
 
 _NOT_RESTORED = "the undo returned, and the state is not as before the call"
-
-
-class CannotRepeatError(Exception):
-    """The backend accepted the call once, but the probe cannot repeat it."""
 
 
 # ---- A successful call -----------------------------------------------------------------------------------------------
@@ -42,7 +39,10 @@ async def _check_first_call(session: ProbeSession) -> None:
     """Run as many checks as possible on a single call, because the backend may accept it only once."""
     problem = "two readings differ, with no write between them"
     await session.expect_unchanged(session.start_state, problem, advice.UNSTABLE_STATE_FIX)
-    call = await session.open_call()
+    try:
+        call = await session.open_call()
+    except NotStartedError as error:
+        raise CheckFailedError(str(error), fix=advice.BEFORE_FIX) from error
     if session.tool.lookup is not None:
         with session.run_check(ProbeCheck.LOOKUP_BEFORE_CALL):
             _expect_not_found(await session.look_up(call, "before its request is sent", _watch_traffic(session)))
@@ -194,14 +194,6 @@ async def _check_lookup_after_undo(session: ProbeSession) -> None:
 # ---- Undos -----------------------------------------------------------------------------------------------------------
 
 
-async def _send_successful_call(session: ProbeSession) -> ProbedCall:
-    call = await session.open_call()
-    await session.send(call)
-    if not call.has_succeeded:
-        raise CannotRepeatError(f"after the first call was undone, an equal one {session.describe_outcome(call)}")
-    return call
-
-
 async def undo_until_settled(session: ProbeSession, call: ProbedCall) -> None:
     """Repeat the undo without a result until the state is restored, or fail the check.
 
@@ -217,7 +209,7 @@ async def undo_until_settled(session: ProbeSession, call: ProbedCall) -> None:
 
 
 async def _check_lost_request(session: ProbeSession) -> None:
-    call = await session.open_call()
+    call = await session.open_repeated_call()
     session.record_step("the request of call A is lost")
     for when in ("", "once more"):
         await session.undo(call, with_result=False, when=when)
@@ -226,7 +218,7 @@ async def _check_lost_request(session: ProbeSession) -> None:
 
 
 async def _check_lost_result(session: ProbeSession) -> None:
-    call = await _send_successful_call(session)
+    call = await session.send_repeated_call()
     await session.wait_for_effect(advice.REUSED_KEY_FIX)
     session.record_step("that answer is lost")
     await undo_until_settled(session, call)
@@ -237,7 +229,7 @@ async def _check_lost_result(session: ProbeSession) -> None:
 
 
 async def _check_late_result(session: ProbeSession) -> None:
-    call = await _send_successful_call(session)
+    call = await session.send_repeated_call()
     await session.undo(call, with_result=True, when="at once")
     effect_may_lag = session.tool.has_settle and 0 < session.results.lags_s.get("observe", 0) <= session.settle_s
     if effect_may_lag and await session.observe() != session.start_state:
@@ -247,7 +239,7 @@ async def _check_late_result(session: ProbeSession) -> None:
 
 
 async def _check_late_request(session: ProbeSession) -> None:
-    call = await session.open_call()
+    call = await session.open_repeated_call()
     session.record_step("the request of call A is delayed beyond its deadline")
     await session.undo(call, with_result=False)
     # Success is not required: a backend that checks fencing tokens rejects the late request.
@@ -256,37 +248,15 @@ async def _check_late_request(session: ProbeSession) -> None:
     await undo_until_settled(session, call)
 
 
-async def _check_undo_spares_sibling(session: ProbeSession) -> None:
-    call_a = await _send_successful_call(session)
-    await session.wait_for_effect(advice.REUSED_KEY_FIX)
-    await session.wait_out_lag()
-    state_after_a = await session.observe()
-
-    call_b = await session.open_call(session.sibling_overrides)
-    session.record_step(f"call B has {session.sibling_description}, and its request is lost")
-    await session.undo(call_b, with_result=False)
-    await session.expect_unchanged(state_after_a, "the undo of call B changed the effect of call A")
-    if session.has_failed(ProbeCheck.UNDO_WITH_ANSWER):
-        return
-
-    call_c = await session.open_call(session.sibling_overrides)
-    await session.send(call_c, description=f"is sent with {session.sibling_description}")
-    if call_c.declares_no_effect:
-        await session.expect_restored(state_after_a, "call C is declared to have no effect, and it changed the state")
-    else:
-        await session.wait_out_lag()
-        await session.undo(call_c, with_result=call_c.has_succeeded)
-        await session.expect_restored(state_after_a, "the undo of call C did not leave exactly the effect of call A")
-    await session.undo(call_a, with_result=True)
-    await session.expect_restored(session.start_state, "call A cannot be undone after the undo of an equal call")
-
-
 # ---- A refused call --------------------------------------------------------------------------------------------------
 
 
 async def _check_refused_call(session: ProbeSession) -> None:
     tool = session.tool
-    call = await session.open_call(session.refused_overrides)
+    try:
+        call = await session.open_call(session.refused_overrides)
+    except NotStartedError as error:
+        raise CheckSkippedError(f"{error}. Give refused= arguments that only the write rejects") from error
     await session.send(call, description="is sent with the arguments that the backend refuses")
     if call.has_succeeded:
         problem = "the backend accepted the call"
@@ -341,5 +311,10 @@ SCENARIOS = (
         _check_late_request,
         (ProbeCheck.UNDO_WITHOUT_EFFECT, ProbeCheck.UNDO_WITHOUT_ANSWER),
     ),
-    ProbeScenario(ProbeCheck.UNDO_SPARES_EQUAL_CALL, _check_undo_spares_sibling, (ProbeCheck.UNDO_WITHOUT_EFFECT,)),
+    ProbeScenario(ProbeCheck.UNDO_SPARES_EQUAL_CALL, check_undo_spares_equal_call, (ProbeCheck.UNDO_WITHOUT_EFFECT,)),
+    ProbeScenario(
+        ProbeCheck.UNDO_SPARES_NEWER_RECORD,
+        check_undo_spares_newer_record,
+        (ProbeCheck.UNDO_WITH_ANSWER, ProbeCheck.UNDO_TWICE, ProbeCheck.UNDO_SPARES_EQUAL_CALL),
+    ),
 )

@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
+from epochfence.agents.attempt_runner import BeforeFailedError
 from epochfence.agents.scope.call_sites import CURRENT_SCOPE
 from epochfence.clients.tool_errors.returned_errors import ToolReportedError
 from epochfence.errors import PortableError
@@ -52,6 +53,18 @@ class CheckFailedError(PortableError):
     steps: tuple[str, ...] = ()  # the steps to report, if not those of the current scenario
 
 
+class CheckSkippedError(Exception):
+    """The current check cannot tell whether the tool is right. The message says why."""
+
+
+class CannotRepeatError(Exception):
+    """The backend accepted the call once, but the probe cannot repeat it."""
+
+
+class NotStartedError(Exception):
+    """The tool's `before` failed, so the fence would not start the tool, and the call has no effect."""
+
+
 class ProbeStoppedError(PortableError):
     """User code hung, or `observe` or `reset` raised. The probe stops because later checks would be unreliable."""
 
@@ -69,7 +82,7 @@ class ProbeSession:
         observe: Callable[[], Any],
         reset: Callable[[], Any] | None,
         refused_overrides: Arguments | None,
-        sibling_overrides: Arguments | None,
+        other_overrides: Arguments | None,
         hang_timeout_s: float,
     ) -> None:
         self.tool = invoker.tool
@@ -77,8 +90,9 @@ class ProbeSession:
         self.max_lag_s = self.settle_s + min(self.tool.timeout_ms / 1000, _MAX_LAG_PAST_SETTLE_S)
         self.results = ProbeResults(self.tool.name, self.settle_s)
         self.refused_overrides = refused_overrides  # arguments that make the backend refuse the call
-        self.sibling_overrides = None if self.tool.key is None else sibling_overrides
-        self.can_make_sibling = self.tool.key is None or sibling_overrides is not None
+        self.other_overrides = other_overrides  # arguments for another key or resource
+        self.sibling_overrides = None if self.tool.key is None else other_overrides
+        self.can_make_sibling = self.tool.key is None or other_overrides is not None
         """Whether a sibling (an independent second call) is possible. With `key=`, equal calls are deduplicated."""
         self.sibling_description = "equal arguments" if self.sibling_overrides is None else "another key"
         self.has_reset = reset is not None
@@ -105,6 +119,7 @@ class ProbeSession:
     def run_check(self, check: ProbeCheck, *, record_pass: bool = True) -> Iterator[None]:
         """Record the block's outcome under `check`. CheckFailedError becomes a finding and is suppressed.
 
+        So are CheckSkippedError and NotStartedError, which leave the check without a verdict.
         Use `record_pass=False` if the block covers only part of the check.
         """
         try:
@@ -114,6 +129,8 @@ class ProbeSession:
             steps = failure.steps or self.steps
             finding = ProbeFinding(check, failure.problem, steps, failure.expected, failure.observed, fix)
             self.results.add_finding(finding)
+        except (CheckSkippedError, NotStartedError) as reason:
+            self.results.add_skip(check, str(reason))
         except ProbeStoppedError as stop:
             if str(stop) not in (finding.problem for finding in self.results.findings):
                 self.results.add_finding(ProbeFinding(check, str(stop), self.steps, fix=stop.fix))
@@ -273,6 +290,14 @@ class ProbeSession:
         hint = advice.NO_STATE_HINT if self.start_state is None else ""
         raise CheckFailedError(problem, "any other state", truncate(repr(self.start_state)), fix, hint)
 
+    async def wait_for_change(self) -> Any:
+        """Poll for as long as the measured lag suggests, and return the new state, or the start state on timeout."""
+        async for _ in self.poll(self.wait_timeout_s):
+            state = await self.observe()
+            if state != self.start_state:
+                return state
+        return self.start_state
+
     async def expect_unchanged(self, expected: Any, problem: str, fix: str = "") -> None:
         observed = await self.observe()
         if observed != expected:
@@ -296,7 +321,10 @@ class ProbeSession:
     # ---- Calls -------------------------------------------------------------------------------------------------------
 
     async def open_call(self, overrides: Arguments | None = None) -> ProbedCall:
-        """Create a call and capture its arguments and `before` state, without running the tool."""
+        """Create a call and capture its arguments and `before` state, without running the tool.
+
+        Raises NotStartedError if `before` fails.
+        """
         arguments = self._arguments | (overrides or {})
 
         async def prepare() -> ProbedCall:
@@ -310,11 +338,28 @@ class ProbeSession:
         try:
             call = await self._run_user_code(label, prepare)
         except CheckFailedError as failure:
+            if isinstance(failure.__cause__, BeforeFailedError) and (error := failure.__cause__.__cause__):
+                problem = f"before raised {self._describe_error(error)}, so the tool has not started"
+                raise NotStartedError(problem) from error
             if isinstance(failure.__cause__, TypeError):
                 parameters = ", ".join(self.tool.signature.parameters) or "none"
                 failure.fix = advice.PREPARATION_FIX.format(tool=self.tool.name, parameters=parameters)
             raise
         self._arguments_by_call[call] = arguments
+        return call
+
+    async def open_repeated_call(self) -> ProbedCall:
+        """Create a call like the first one, for a backend that should be in its start state again."""
+        try:
+            return await self.open_call()
+        except NotStartedError as error:
+            raise CannotRepeatError(f"for an equal call, {error}") from error
+
+    async def send_repeated_call(self) -> ProbedCall:
+        call = await self.open_repeated_call()
+        await self.send(call)
+        if not call.has_succeeded:
+            raise CannotRepeatError(f"after the first call was undone, an equal one {self.describe_outcome(call)}")
         return call
 
     async def send(self, call: ProbedCall, description: str = "is sent", *, traffic: Traffic | None = None) -> None:

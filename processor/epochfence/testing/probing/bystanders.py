@@ -1,0 +1,112 @@
+"""The probe's checks that an undo spares a *bystander*: a record that its call did not write.
+
+The probe can write only through the tool, so another call of the tool makes the bystander. In production it may as well
+come from a person or another program. So `key=`, which only deduplicates the fence's own calls, does not protect it.
+
+- An older record has the same name. Call B to create README.md fails, and its undo deletes the file of call A.
+- A newer record has the same id. Row 7 of call A is undone, call B gets row 7, and the undo of call A runs again.
+"""
+
+from typing import Any
+
+from epochfence.calls.tools import PersonNeeded
+from epochfence.stories.probe_report import ProbeCheck
+from epochfence.testing.probing import advice
+from epochfence.testing.probing.calls import ProbedCall
+from epochfence.testing.probing.invoking import Arguments
+from epochfence.testing.probing.session import CheckFailedError, CheckSkippedError, NotStartedError, ProbeSession
+
+
+async def check_undo_spares_equal_call(session: ProbeSession) -> None:
+    older = await session.send_repeated_call()
+    await session.wait_for_effect(advice.REUSED_KEY_FIX)
+    await session.wait_out_lag()
+    state = await session.observe()
+
+    skip_reason = ""
+    try:
+        await _undo_second_calls(session, state, overrides=None, description="equal arguments")
+    except NotStartedError as error:  # as for a tool that deletes: an equal call never starts, so it is never undone
+        session.record_step(f"for an equal call, {error}")
+    if session.sibling_overrides is not None:
+        try:
+            await _undo_second_calls(session, state, session.sibling_overrides, description="another key")
+        except NotStartedError as error:
+            skip_reason = f"with other=, {error}"
+    elif session.tool.key is not None:
+        skip_reason = "only the tool's own key was tried: give other=, with arguments for another key"
+    if session.has_failed(ProbeCheck.UNDO_WITH_ANSWER):
+        raise CheckSkippedError("correct the failed checks first")
+
+    await session.undo(older, with_result=True)
+    await session.expect_restored(session.start_state, "call A cannot be undone after the undo of an equal call")
+    if skip_reason:
+        raise CheckSkippedError(skip_reason)
+
+
+async def _undo_second_calls(session: ProbeSession, state: Any, overrides: Arguments | None, description: str) -> None:
+    """Undo a call whose request is lost, and then one that the backend refuses or accepts. `state` must remain."""
+    lost = await session.open_call(overrides)
+    label = session.get_call_label(lost)
+    session.record_step(f"{label} has {description}, and its request is lost")
+    await _undo_unless_escalated(session, lost)
+    await session.expect_unchanged(state, f"the undo of {label} changed the effect of call A")
+    if session.has_failed(ProbeCheck.UNDO_WITH_ANSWER):
+        return  # the effect of a call that is sent could not be removed
+
+    sent = await session.open_call(overrides)
+    label = session.get_call_label(sent)
+    await session.send(sent, description=f"is sent with {description}")
+    if sent.declares_no_effect:
+        await session.expect_restored(state, f"{label} is declared to have no effect, and it changed the state")
+        return
+    await session.wait_out_lag()
+    await _undo_unless_escalated(session, sent)
+    await session.expect_restored(state, f"the undo of {label} did not leave exactly the effect of call A")
+
+
+async def _undo_unless_escalated(session: ProbeSession, call: ProbedCall, when: str = "") -> None:
+    """An undo that meets a bystander may leave the decision to an operator."""
+    try:
+        await session.undo(call, with_result=call.has_succeeded, when=when)
+    except CheckFailedError as failure:
+        if not isinstance(failure.__cause__, PersonNeeded):
+            raise
+
+
+async def check_undo_spares_newer_record(session: ProbeSession) -> None:
+    if session.tool.resource is not None and session.other_overrides is None:
+        raise CheckSkippedError(advice.SAME_RESOURCE_SKIP)
+    undone = await session.send_repeated_call()
+    await session.wait_for_effect(advice.REUSED_KEY_FIX)
+    await session.wait_out_lag()
+    await session.undo(undone, with_result=True)
+    await session.expect_restored(session.start_state, "the undo returned, and the state is not as before the call")
+
+    newer = await _send_newer_call(session, undone)
+    await session.wait_out_lag()
+    state = await session.observe()
+    try:
+        await session.undo(undone, with_result=True, when="once more")
+    except CheckFailedError as failure:  # the fence would retry and then escalate, which harms no record
+        session.results.add_note(f"beside a newer record, {failure.problem}")
+    problem = f"the repeated undo of call A changed the effect of {session.get_call_label(newer)}"
+    await session.expect_unchanged(state, problem)
+
+
+async def _send_newer_call(session: ProbeSession, undone: ProbedCall) -> ProbedCall:
+    """Make an effect with a call that the fence would let run between two undos of `undone`.
+
+    Equal arguments come first, because other ones may draw their id from another sequence.
+    """
+    candidates: list[Arguments | None] = [] if undone.resources else [None]
+    if session.other_overrides is not None:
+        candidates.append(session.other_overrides)
+    for overrides in candidates:
+        call = await session.open_call(overrides)
+        if call.resources & undone.resources:
+            raise CheckSkippedError(advice.SAME_RESOURCE_SKIP)
+        await session.send(call)
+        if call.has_succeeded and await session.wait_for_change() != session.start_state:
+            return call
+    raise CheckSkippedError("after an undo, the tool's next call had no effect: give other=, with arguments that do")
