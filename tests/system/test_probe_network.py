@@ -21,8 +21,10 @@ import requests
 import trustme
 from aiohttp import web
 
-from epochfence.agents import fenced, is_error_result, is_refusal, this_call
+from epochfence.agents import Fence, NotDone, fenced, is_error_result, is_refusal, this_call
 from epochfence.testing import ProbeCheck, probe, probe_blocking
+from tests.support.markdown import blocks
+from tests.support.processes.verbs import ROOT
 from tests.support.recipes.backends import AWS_VARIABLES, smtp_mail
 from tests.support.recipes.network import serving
 from tests.support.recipes.notes_api import NotesApi, RedisServer
@@ -32,6 +34,7 @@ PATIENT = {"timeout": 3600, "settle": 3600}
 QUICK = {"timeout": 0.05, "settle": 0.02}
 DOUBLED = "is lost: the tool succeeds, and the effect is not that of one call"
 MISSING = "its effect is missing"
+CLOSED = "closes the connection without an answer"
 HIDDEN = "the call is declared to have no effect"
 
 
@@ -151,7 +154,7 @@ def test_each_http_client_is_reached_and_stays_usable(any_api, name, habit):
     assert_verdict(report, *HABITS[habit])
     assert not any_api.notes
     if report.ok:
-        assert f"faults played: {15 if habit == 'reads first' else 10}." in report
+        assert f"faults played: {19 if habit == 'reads first' else 12}." in report
 
 
 # ---- SDKs with their default retries --------------------------------------------------------------------------------
@@ -269,6 +272,96 @@ def test_a_connection_that_its_client_could_not_open_again_is_left_alone():
     assert "was not broken" in report.notes[0]
 
 
+# ---- a connection that the server closes cleanly --------------------------------------------------------------------
+
+
+def is_clean_close(error):
+    """Whether the client has read the end of the stream where the response should begin."""
+    causes = [error, getattr(error, "reason", None), *getattr(error.args[0], "args", ())]
+    kinds = (http.client.RemoteDisconnected, httpx.RemoteProtocolError, aiohttp.ServerDisconnectedError)
+    return any(isinstance(cause, kinds) for cause in causes)
+
+
+@pytest.mark.parametrize("name", ["httpx", "async httpx", "requests", "aiohttp", "urllib"])
+def test_a_retry_that_only_a_clean_close_starts_is_found(any_api, name):
+    async def main():
+        @fenced(undo=None, **QUICK)
+        async def write() -> None:
+            try:
+                await request("POST", any_api.url, headers={})
+            except Exception as error:
+                if not is_clean_close(error):
+                    raise
+                await request("POST", any_api.url, headers={})
+
+        async with AsyncExitStack() as stack:
+            request = await open_client(name, any_api, stack)
+            return await probe(write, {}, observe=any_api.notes.copy, reset=any_api.notes.clear, limit=60)
+
+    reads_reset_as_close = name == "async httpx" and any_api.url.startswith("https")
+    assert_verdict(asyncio.run(main()), "is lost" if reads_reset_as_close else CLOSED, "not that of one call")
+
+
+def build_mail_request(api, http):
+    from googleapiclient.discovery import build
+
+    gmail = build("gmail", "v1", http=http, client_options={"api_endpoint": api.url}, static_discovery=True)
+    return gmail.users().messages().send(userId="me", body={"raw": "aGk"})
+
+
+@pytest.mark.parametrize("attempts", [1, 2])
+def test_httplib2_posts_again_although_retries_are_off(any_api, monkeypatch, attempts):
+    import httplib2
+
+    monkeypatch.setattr(httplib2, "RETRIES", attempts)
+
+    def send() -> str:
+        return request.execute(num_retries=0)["id"]
+
+    with closing(httplib2.Http(proxy_info=None, ca_certs=any_api.ca_file)) as http:
+        request = build_mail_request(any_api, http)
+        report = probed(send, any_api.notes, no_effect=is_refusal)
+    assert_verdict(report, CLOSED, "/messages/send", "the effect is not that of one call")
+    assert "httplib2" in report.findings[0].fix
+
+
+def test_a_harmless_resend_to_a_server_that_has_shut_down_is_no_refusal(api):
+    import httplib2
+
+    def write() -> str:
+        with suppress(ConnectionRefusedError):
+            return http.request(api.url, "POST", headers={"Idempotency-Key": this_call().uuid})[0].reason
+        return "Error: down"
+
+    with closing(httplib2.Http(proxy_info=None)) as http:
+        assert_verdict(probed(write, api.notes, refused=is_error_result), CLOSED, HIDDEN)
+        assert_verdict(probed(write, api.notes, failed=is_error_result))
+
+
+def test_the_advice_for_googles_client_sends_one_mail(any_api, monkeypatch, tmp_path):
+    import httplib2
+    from google.auth.credentials import AnonymousCredentials
+
+    monkeypatch.setenv("REQUESTS_CA_BUNDLE", any_api.ca_file)
+    page = (ROOT / "docs/guides/test-your-tools.md").read_text("utf-8")
+    names = {}
+    exec(next(block for block in blocks(page, "python") if "execute_once" in block), names)
+    request = build_mail_request(any_api, httplib2.Http(proxy_info=None))
+
+    @fenced(undo=None, in_doubt="finish", no_effect=is_refusal, timeout=30, settle=0)
+    def send() -> str:
+        return names["execute_once"](request, AnonymousCredentials()).json()["id"]
+
+    assert_verdict(probe_blocking(send, {}, observe=any_api.notes.copy, reset=any_api.notes.clear))
+
+    any_api.closes_without_answer = True
+    alerts = []
+    with Fence.start([send], connection=f"file:{tmp_path}/log", on_attention=alerts.append) as fence:
+        with fence.step("chat", step=1, tool_call_id="a"), pytest.raises(NotDone):
+            send()
+    assert (len(any_api.notes), len(alerts)) == (1, 1)
+
+
 # ---- recovery -------------------------------------------------------------------------------------------------------
 
 
@@ -371,6 +464,21 @@ def test_a_value_that_the_healthy_calls_share_by_chance_is_no_finding(api, clien
     assert_verdict(probed(write, api.notes))
 
 
+def test_a_before_that_rejects_the_refused_arguments_does_not_stop_the_faults(api, client):
+    def read(args):
+        if args["name"] == "unknown":
+            raise LookupError(args["name"])
+
+    def delete(undo):
+        client.delete("/", headers={"Call": undo.uuid})
+
+    @fenced(undo=delete, resource=lambda args: args["name"], before=read, no_effect=LookupError)
+    def write(name: str) -> None:
+        client.post("/", headers={"Call": this_call().uuid})
+
+    assert_verdict(probe_blocking(write, {"name": "a"}, observe=api.notes.copy, refused={"name": "unknown"}))
+
+
 def test_inner_calls_are_left_to_their_own_probe(api, client):
     @fenced(undo=None)
     def label() -> None:
@@ -382,7 +490,7 @@ def test_inner_calls_are_left_to_their_own_probe(api, client):
 
     report = probed(ship, api.notes, in_doubt="finish", idempotent=True)
     assert_verdict(report)
-    assert "faults played: 6." in report
+    assert "faults played: 8." in report
 
 
 # ---- errors that are returned or swallowed --------------------------------------------------------------------------
@@ -622,7 +730,7 @@ def test_a_server_on_the_same_event_loop_can_make_requests_of_its_own(api):
 
     report = asyncio.run(main())
     assert_verdict(report)
-    assert "faults played: 6." in report
+    assert "faults played: 8." in report
 
 
 @pytest.mark.parametrize(("options", "reason", "calls"), [({"network": False}, "network=False", 1), ({}, "reset=", 2)])

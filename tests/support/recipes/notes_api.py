@@ -20,7 +20,10 @@ class _HttpHandler(BaseHTTPRequestHandler):
         self.rfile.read(int(self.headers.get("Content-Length", 0)))
         key = self.headers.get("Idempotency-Key") or str(uuid.uuid4())
         self.server.notes.setdefault(key, {"path": self.path, "call": self.headers["Call"], "at": int(time.time())})
-        self._reply({"ok": True, "id": key})
+        if self.server.closes_without_answer:
+            self.close_connection = True
+        else:
+            self._reply({"ok": True, "id": key})
 
     def do_PUT(self):
         self.do_POST()
@@ -53,6 +56,7 @@ class NotesApi(ThreadingHTTPServer):
     def __init__(self, tls=None):
         super().__init__(("127.0.0.1", 0), _HttpHandler)
         self.notes = {}
+        self.closes_without_answer = False  # after it has added a note
         self.url = f"{'https' if tls else 'http'}://127.0.0.1:{self.server_port}"
         if tls:
             self.socket = tls.wrap_socket(self.socket, server_side=True, do_handshake_on_connect=False)

@@ -133,7 +133,8 @@ PERSISTENT_CONNECTION_NOTE = (
 SDK_RETRY_FIX = (
     "If the effect is doubled, the SDK or the tool has sent its request again. Turn those retries off (slack_sdk: "
     "retry_handlers=[], redis-py: retry=Retry(NoBackoff(), 0), PyGithub: retry=None, boto3: total_max_attempts=1), or "
-    "send this_call().uuid as an idempotency key. If a part is missing, let the tool raise the error that it catches."
+    "send this_call().uuid as an idempotency key. httplib2, beneath Google's client, has no such switch: send its "
+    "request with google.auth's AuthorizedSession. If a part is missing, let the tool raise the error that it catches."
 )
 RETURNED_ERROR_FIX = (
     "Add failed=is_error_result to @fenced, or extend your own failed=, so that this result leaves the call in doubt. "

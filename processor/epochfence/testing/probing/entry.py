@@ -62,7 +62,7 @@ async def probe(
     - `context`: for a tool object: LangChain's config, OpenAI's context, Pydantic AI's deps, or ADK's session state.
     - `limit`: seconds until a function counts as hanging. Default: `(max_timeout or timeout) + settle`, at least 5.
     - `network`: whether to fail each network exchange of the tool, its undo and its lookup in turn. That takes up to
-      twelve calls for each.
+      sixteen calls for each.
 
     It uses the real clock, and needs no fence. Raises UsageError if the tool is not fenced.
 

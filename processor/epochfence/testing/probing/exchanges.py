@@ -39,7 +39,13 @@ class NetworkFault(Enum):
     OUTAGE_AFTER_RESPONSE = "the server is gone after its answer to {}"
     REQUEST_LOST_THEN_OUTAGE = "the request of {} is lost, and the server is gone"
     BAD_GATEWAY = "the answer to {} is replaced by a 502"
+    # A lost answer resets the connection. Some clients resend only after a clean close, which suggests an idle timeout.
+    CLOSED = "the server takes {} and closes the connection without an answer"
+    CLOSED_THEN_OUTAGE = "the server takes {}, closes the connection without an answer, and is gone"
     OUTAGE = "the server is gone from the start"
+
+
+_FAULTS_WITHOUT_OUTAGE = (NetworkFault.RESPONSE_LOST, NetworkFault.BAD_GATEWAY, NetworkFault.CLOSED)
 
 
 @dataclass
@@ -94,6 +100,7 @@ class Traffic:
         self.connections: WeakSet[object] = WeakSet()
         self.stateful_connections: WeakKeyDictionary[object, str] = WeakKeyDictionary()
         """The peer of each connection that is neither HTTP/1 nor Redis. Such clients may never reconnect."""
+        self.closed_connections: WeakSet[object] = WeakSet()  # by the simulated server, so they have no more to read
         self.injected_fault = ""  # its description for the report, once it has been injected
         self.has_answered_write = False  # the client got the real response to a request other than a GET
         self.disable_keep_alive = disable_keep_alive
@@ -162,7 +169,7 @@ class Traffic:
         if fault is not self.fault or exchange.number != self._fault_exchange:
             return False
         self.injected_fault = fault.value.format(exchange)
-        if fault not in (NetworkFault.RESPONSE_LOST, NetworkFault.BAD_GATEWAY):
+        if fault not in _FAULTS_WITHOUT_OUTAGE:
             self._outage_until_s = time.monotonic() + _MAX_OUTAGE_S
         return True
 
@@ -171,10 +178,10 @@ class Traffic:
         self._pending_exchanges.pop(connection, None)
 
     def is_awaiting_response(self, connection: object) -> bool:
-        return connection in self._pending_exchanges
+        return connection in self._pending_exchanges or connection in self.closed_connections
 
     def record_response(self, connection: object, data: bytes) -> bytes | None:
-        """Record the start of a response. Return the bytes to deliver, or None to break the connection."""
+        """Record the start of a response. Return the bytes to deliver, b"" for a clean close, or None for a reset."""
         exchange = self._pending_exchanges.pop(connection, None)
         if exchange is None:
             return data
@@ -183,6 +190,9 @@ class Traffic:
             return None
         if self._try_inject(NetworkFault.RESPONSE_LOST_THEN_OUTAGE, exchange):
             return None
+        if any(self._try_inject(fault, exchange) for fault in (NetworkFault.CLOSED, NetworkFault.CLOSED_THEN_OUTAGE)):
+            self.closed_connections.add(connection)
+            return b""
         if _FINAL_STATUS_LINE.match(data) and self._try_inject(NetworkFault.BAD_GATEWAY, exchange):
             self._is_backing_off = True
             return BAD_GATEWAY_RESPONSE

@@ -167,6 +167,8 @@ def _find_waiting_traffic(connection: _Connection, flags: int = 0) -> Traffic | 
 
 
 def _read_response(traffic: Traffic, connection: _Connection, read: Callable[[int], bytes], size: int) -> bytes:
+    if connection in traffic.closed_connections:
+        return b""
     # Leave room in the caller's buffer for the `Connection: close` header that `traffic` may insert.
     needs_room = traffic.disable_keep_alive and size > _HEAD_BYTES and connection not in traffic.stateful_connections
     data = read(size - len(CLOSE_HEADER) if needs_room else size)
@@ -175,6 +177,8 @@ def _read_response(traffic: Traffic, connection: _Connection, read: Callable[[in
     response = traffic.record_response(connection, data)
     if response is None:  # `traffic` injects a fault
         raise _break_connection(connection)
+    if not response:
+        _break_connection(connection)  # the client reads the end of the stream, and gets no error
     if response is BAD_GATEWAY_RESPONSE:
         error = _break_connection(connection)  # discards the rest of the real response
         if len(response) > size:
@@ -211,6 +215,12 @@ def _read_tls(original: _Function, connection: _Connection, len: int = 1024, buf
     if buffer is None:
         return _read_response(traffic, connection, lambda limit: original(connection, limit), len)
     return _read_response_into(traffic, connection, lambda limit: original(connection, limit, buffer), buffer, len)
+
+
+def _unwrap_tls(original: _Function, connection: ssl.SSLObject) -> None:
+    """After a simulated close, the rest of the real response would turn the TLS shutdown into an error."""
+    if not any(connection in traffic.closed_connections for traffic in _active_traffic.copy()):
+        original(connection)
 
 
 def _submit(original: _Function, executor: ThreadPoolExecutor, job: _Function, /, *args: Any, **kwargs: Any) -> Any:
@@ -251,6 +261,7 @@ _WRAPPERS: tuple[tuple[object, str, _Function], ...] = (
     (ssl.SSLSocket, "read", _read_tls),
     (ssl.SSLObject, "write", _send),
     (ssl.SSLObject, "read", _read_tls),
+    (ssl.SSLObject, "unwrap", _unwrap_tls),
     (ThreadPoolExecutor, "submit", _submit),
     (threading.Thread, "start", _start_thread),
 )
