@@ -356,9 +356,12 @@ def test_the_advice_for_googles_client_sends_one_mail(any_api, monkeypatch, tmp_
 
     any_api.closes_without_answer = True
     alerts = []
-    with Fence.start([send], connection=f"file:{tmp_path}/log", on_attention=alerts.append) as fence:
-        with fence.step("chat", step=1, tool_call_id="a"), pytest.raises(NotDone):
-            send()
+    with (
+        Fence.start([send], connection=f"file:{tmp_path}/log", on_attention=alerts.append) as fence,
+        fence.step("chat", step=1, tool_call_id="a"),
+        pytest.raises(NotDone),
+    ):
+        send()
     assert (len(any_api.notes), len(alerts)) == (1, 1)
 
 

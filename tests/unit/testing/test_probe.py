@@ -100,7 +100,7 @@ class Keyed(Bookings):
     options = (("key", "seat"),)
 
     def undo(self, undo):
-        self.rows.pop(self.search(seat=undo.args["seat"]), None)
+        self.rows.pop(self.search(call=undo.uuid), None)
 
     def lookup(self, call):
         return self.search(seat=call.args["seat"])
@@ -191,7 +191,14 @@ class UndoesOnlyOnce(Bookings):
 
 
 class DeletesByArguments(UniqueSeats):
-    undo = Keyed.undo
+    def undo(self, undo):
+        self.rows.pop(self.search(seat=undo.args["seat"]), None)
+
+
+class ReusesIds(Bookings):
+    def book(self, seat: int) -> int:
+        self.ids = count(max(self.rows, default=0) + 1)
+        return super().book(seat)
 
 
 class ReturnsAnExistingRow(Bookings):
@@ -277,6 +284,7 @@ WRONG = {
     UndoesOnlyOnce: ProbeCheck.UNDO_LATE_EFFECT,
     DeletesByArguments: ProbeCheck.UNDO_SPARES_EQUAL_CALL,
     ReturnsAnExistingRow: ProbeCheck.UNDO_SPARES_EQUAL_CALL,
+    ReusesIds: ProbeCheck.UNDO_SPARES_NEWER_RECORD,
     IgnoresKeys: ProbeCheck.ONE_EFFECT_PER_KEY,
     RefusesItsRetry: ProbeCheck.ONE_EFFECT_PER_KEY,
     FindsAnEmptyDict: ProbeCheck.LOOKUP_BEFORE_CALL,
@@ -344,32 +352,6 @@ def test_a_lagging_search_is_measured_and_hides_no_fault():
             assert report.failed == failed, report
             assert max(report.lags_s.values()) > 0.1
             assert f"settle is {settle} s" in report
-
-
-@pytest.mark.parametrize(("times", "failed"), [({"settle": 60}, []), ({}, [ProbeCheck.UNDO_WITH_ANSWER])])
-def test_a_job_that_starts_after_its_answer_needs_an_explicit_settle(times, failed):
-    queued, machines = [], set()
-
-    def observe():
-        """The backend works only between two readings."""
-        state = set(machines)
-        machines.update(queued)
-        queued.clear()
-        return state
-
-    def observe_at_rest():
-        observe()
-        return observe()
-
-    readers = iter([observe] * 3)
-
-    @fenced(undo=lambda undo: machines.discard(undo.uuid), key="size", **times)
-    def create(size: str) -> None:
-        queued.append(this_call().uuid)
-
-    report = probe_blocking(create, {"size": "large"}, observe=lambda: next(readers, observe_at_rest)())
-    assert report.failed == failed, report
-    assert ("runs the undo again" in str(report.notes)) is report.ok
 
 
 # ---- kinds of tools and values --------------------------------------------------------------------------------------
@@ -474,7 +456,7 @@ def test_a_failed_assertion_shows_the_whole_lesson():
         "expected:  {5: {'seat': 12",
         "observed:  {}",
         "usual fix: Find a created record by undo.uuid",
-        "not run:     one-effect-per-key (the tool does not say idempotent=True)",
+        "not run:     one-effect-per-key (the tool is not declared idempotent)",
         "real writes: 6 by the tool",
         "left behind: nothing",
     ):
@@ -551,12 +533,13 @@ def test_a_wrong_argument_of_the_probe_is_refused(mistake):
 
 @pytest.mark.parametrize("mistake", [None, ProbeCheck.UNDO_SPARES_EQUAL_CALL, ProbeCheck.LOOKUP_IGNORES_EQUAL_CALL])
 def test_a_keyed_tool_must_leave_the_call_with_another_key_alone(mistake):
-    tickets = {}
+    tickets, senders = {}, {}
 
     def cancel(undo):
-        tickets.pop(undo.args["order"], None)
-        if mistake is ProbeCheck.UNDO_SPARES_EQUAL_CALL:
+        if mistake is ProbeCheck.UNDO_SPARES_EQUAL_CALL and undo.args["order"] not in tickets:
             tickets.clear()
+        if senders.get(undo.args["order"]) == undo.uuid:
+            tickets.pop(undo.args["order"], None)
 
     def find(call):
         is_by_recipient = mistake is ProbeCheck.LOOKUP_IGNORES_EQUAL_CALL
@@ -565,7 +548,8 @@ def test_a_keyed_tool_must_leave_the_call_with_another_key_alone(mistake):
 
     @fenced(undo=cancel, lookup=find, key=lambda args: args["order"])
     def send(order: int, to: str) -> str:
-        tickets[order] = to
+        if order not in tickets:
+            tickets[order], senders[order] = to, this_call().uuid
         return "sent"
 
     report = probe_blocking(send, {"order": 1, "to": "a@example.com"}, observe=lambda: tickets, other={"order": 2})

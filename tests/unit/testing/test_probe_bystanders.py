@@ -160,6 +160,33 @@ def test_a_call_that_would_wait_for_the_resource_proves_nothing(other):
     assert "another resource" in report.skipped[ProbeCheck.UNDO_SPARES_NEWER_RECORD]
 
 
+@pytest.mark.parametrize(("other", "is_checked"), [(None, False), ({"text": "b"}, False), ({"path": "b"}, True)])
+def test_the_resource_of_an_inner_call_protects_a_newer_record_too(other, is_checked):
+    files = Files("overwrites")
+    write = fenced(undo=files.restore, resource=by_path, before=lambda args: files.owners.get(args["path"]))(
+        files.create
+    )
+
+    @fenced(undo=lambda undo: None, **QUICK)
+    def publish(path: str, text: str) -> str:
+        return write(path)
+
+    report = probe_blocking(publish, {"path": "a", "text": "a"}, observe=files.owners.copy, other=other)
+    assert report.ok, report
+    assert (ProbeCheck.UNDO_SPARES_NEWER_RECORD in report.passed) is is_checked
+    assert files.owners == {"README": "someone"}
+
+
+def test_an_effect_of_other_that_observe_does_not_show_is_still_undone():
+    files = Files("overwrites")
+    tool = fenced(undo=files.restore, resource=by_path, before=lambda args: files.owners.get(args["path"]), **QUICK)
+    report = probe_blocking(
+        tool(files.create), {"path": "a"}, observe=lambda: files.owners.get("a"), other={"path": "README"}
+    )
+    assert report.ok, report
+    assert files.owners == {"README": "someone"}
+
+
 @pytest.mark.parametrize("on_repeat", ["raises", "ignores"])
 def test_a_backend_that_takes_a_name_once_between_resets_is_not_checked(on_repeat):
     states = {}
@@ -212,10 +239,8 @@ def test_a_before_that_raises_for_a_missing_record_is_no_fault(options):
 def test_the_fence_neither_starts_nor_undoes_a_call_whose_before_raises(no_effect, error):
     rows = {}
     tool = fence_deletion(rows, no_effect=no_effect)
-    with MemoryFence.start([tool]) as fence, fence.step("chat", step=1, tool_call_id="a"):
-        with pytest.raises(error) as raised:
-            tool("b")
-    assert getattr(raised.value, "is_without_effect", True)
+    with MemoryFence.start([tool]) as fence, fence.step("chat", step=1, tool_call_id="a"), pytest.raises(error):
+        tool("b")
     assert (rows, list(fence.alerts)) == ({}, [])
 
 

@@ -3,7 +3,8 @@
 `FIX_BY_CHECK` has the default advice for each failed check. A `*_FIX` replaces it when the cause is more specific, and
 a `*_HINT` is appended to it. A `*_NOTE` is an observation that fails no check. A `*_SKIP` says why one was not run.
 In the texts, `observe`, `reset=`, `limit=` and `network=` are arguments of `probe`; most other options belong to
-`@fenced`. "Answer" is the tool's result, and `settle` is how long after its timeout a request can still land.
+the tool's decorator. An option that one of the four kinds lacks is named only together with a decorator that has it.
+"Answer" is the tool's result, and `settle` is how long after its timeout a request can still land.
 """
 
 from epochfence.stories.probe_report import ProbeCheck
@@ -20,8 +21,8 @@ FIX_BY_CHECK = {
     ),
     ProbeCheck.UNDO_WITH_ANSWER: (
         "If the result is known, the undo may run only once, and a search may not show the effect yet. Use "
-        "undo.result (JSON values) if it is not None, and also search by undo.uuid. Remove all parts of the effect. "
-        "If the effect appears after the response, as after a 202, set settle above that delay."
+        "undo.result (JSON values) if that record holds undo.uuid, and also search by undo.uuid. Remove all parts of "
+        "the effect."
     ),
     ProbeCheck.UNDO_TWICE: (
         "Make the undo idempotent: treat 'already gone' as success, write a value instead of subtracting, or send "
@@ -37,7 +38,7 @@ FIX_BY_CHECK = {
     ),
     ProbeCheck.UNDO_SPARES_EQUAL_CALL: (
         "Find a created record by undo.uuid, never by undo.args alone. For a record that has a name, use "
-        "fenced_overwrite with resource= and before=, and let the undo restore what was there, or delete if nothing was."
+        "fenced_overwrite with resource= and before=. Its undo restores what was there, or deletes if nothing was."
     ),
     ProbeCheck.UNDO_SPARES_NEWER_RECORD: (
         "Before deleting by undo.result, check that the record holds undo.uuid. Any undo can run again, also with "
@@ -45,7 +46,8 @@ FIX_BY_CHECK = {
     ),
     ProbeCheck.ONE_EFFECT_PER_KEY: (
         "Send this_call().uuid as the idempotency key, with an identical request in each attempt. If the backend "
-        "ignores keys, remove idempotent=True. If it ignores them or refuses a repetition, give a lookup."
+        "ignores keys, the tool is not idempotent: use fenced_create or fenced_irreversible. If it refuses a "
+        "repetition, give a lookup."
     ),
     ProbeCheck.LOOKUP_BEFORE_CALL: "Search by call.uuid. If nothing is found, return None: no error, no empty value.",
     ProbeCheck.LOOKUP_AFTER_CALL: (
@@ -66,6 +68,10 @@ FIX_BY_CHECK = {
     ),
 }
 
+RESTORE_FIX = (
+    "Let the undo write undo.before back, or delete if nothing was there. It must do so in each run, also if "
+    "undo.result is None. Let before read all that the tool changes, and let resource name it."
+)
 UNDO_RECORDS_HINT = (
     "If the difference is only a record of the undo (a refund, a cancelled row, a version) or the order of rows, the "
     "undo may be right: let observe return only the active records, sorted."
@@ -80,12 +86,18 @@ BROKEN_CALLBACK_FIX = (
 NO_STATE_HINT = "observe returned None: it must return the backend's records, not print them or assert on them."
 PREPARATION_FIX = (
     "Give the probe arguments that match the parameters of {tool} ({parameters}). For a method, pass instance.method. "
-    "The functions in key=, resource=, labels= and before= get these arguments as one dict."
+    "The functions in key, resource, labels and before get these arguments as one dict."
 )
 BEFORE_FIX = (
     "before gets the arguments as one dict. If the tool may create the record, let before return None for a missing "
     "one. Otherwise, give the probe the arguments of a record that exists."
 )
+DOUBTED_RESULT_HINT = "If that result is a success, write a failed= that does not match it, or failed=None."
+DEFERRED_FIX = (
+    "If the backend answers before its effect, as with a 202, add deferred=True, and set settle above the longest "
+    "delay. Or let the tool wait for its effect. If only observe lags, let it read where the tool writes."
+)
+SHORT_SETTLE_FIX = "The last undo runs when settle has passed, so set settle above the longest delay of the effect."
 HANG_FIX = "Give each request a timeout. If the function is only slow, raise limit=."
 REUSED_KEY_FIX = (
     "After an undo the model may call again, and would be told of a success that has no effect. Send this_call().uuid "
@@ -102,21 +114,27 @@ DELAYED_EFFECT_NOTE = (
     "the effect appears after the response, and an undo in between misses it. The fence runs the undo again after "
     "settle, so keep settle above the longest delay"
 )
+UNDEFERRED_NOTE = (
+    "observe did not show the effect when the tool returned, and the undo runs only once. If the backend answers "
+    "before its effect, as with a 202, add deferred=True"
+)
 RETURNED_REFUSAL_FIX = (
-    "Add refused=lambda result: … to @fenced, for the results that prove that nothing was written. Add "
+    "Add refused=lambda result: …, for the results that prove that nothing was written. With @fenced, also add "
     "failed=is_error_result for the tool's other errors. If its result does not show the refusal, let it raise."
 )
 REJECTED_RETRY_FIX = (
-    "Add failed=is_error_result to @fenced, and a lookup that finds the first answer. If this result is a success, add "
+    "Add failed=is_error_result, and a lookup that finds the first answer. If this result is a success, add "
     "failed=lambda _: False."
 )
 DECLINED_REQUEST_FIX = (
     "Let lookup return None for the record of a declined request, or declare the refusal with no_effect=."
 )
 
-SAME_RESOURCE_SKIP = (
-    "a call on the tool's resource waits for the undo: give other=, with arguments for another resource"
+NOT_STARTED_SKIP = "{}. Give refused= arguments that only the write rejects"
+NO_NEWER_RECORD_SKIP = (
+    "after an undo, observe showed no effect of the next call: give other=, with arguments that have one"
 )
+SAME_RESOURCE_SKIP = "a call on the same resource waits for the undo: give other=, with arguments for another resource"
 
 COVERAGE_NOTE = (
     "Not reached: drivers with I/O in C (such as psycopg, sqlite3, gRPC and uvloop), subprocesses, long-lived threads "
@@ -137,12 +155,12 @@ SDK_RETRY_FIX = (
     "request with google.auth's AuthorizedSession. If a part is missing, let the tool raise the error that it catches."
 )
 RETURNED_ERROR_FIX = (
-    "Add failed=is_error_result to @fenced, or extend your own failed=, so that this result leaves the call in doubt. "
+    "Add failed=is_error_result, or extend your own failed=, so that this result leaves the call in doubt. "
     "Do not put it into refused=: the request may have arrived."
 )
 SWALLOWED_ERROR_FIX = (
-    "Let the tool raise the error that it catches. Or, if only a failure has this result, add failed=lambda result: … "
-    "to @fenced, with a condition that tells it from a success."
+    "Let the tool raise the error that it catches. Or, if only a failure has this result, add failed=lambda result: …, "
+    "with a condition that tells it from a success."
 )
 SWALLOWED_UNDO_ERROR_FIX = (
     "The fence would report the call as undone. Add `raise` to the undo's except block, or, if it calls a tool that "
@@ -174,3 +192,8 @@ NO_RECONNECT_FIX = (
     "Use a client or a pool that reconnects, or connect in each call. If a circuit breaker has opened, close it in "
     "reset=. network=False leaves this check out."
 )
+
+
+def get_default_fix(check: ProbeCheck, *, has_before: bool) -> str:
+    """The undo of a tool with `before` restores a value, so advice to search by UUID would mislead."""
+    return RESTORE_FIX if has_before and check.startswith("undo-") else FIX_BY_CHECK[check]

@@ -7,6 +7,7 @@ come from a person or another program. So `key=`, which only deduplicates the fe
 - A newer record has the same id. Row 7 of call A is undone, call B gets row 7, and the undo of call A runs again.
 """
 
+from contextlib import suppress
 from typing import Any
 
 from epochfence.calls.tools import PersonNeeded
@@ -62,21 +63,20 @@ async def _undo_second_calls(session: ProbeSession, state: Any, overrides: Argum
         return
     await session.wait_out_lag()
     await _undo_unless_escalated(session, sent)
+    await session.undo_again_if_deferred(sent, state)
     await session.expect_restored(state, f"the undo of {label} did not leave exactly the effect of call A")
 
 
-async def _undo_unless_escalated(session: ProbeSession, call: ProbedCall, when: str = "") -> None:
+async def _undo_unless_escalated(session: ProbeSession, call: ProbedCall) -> None:
     """An undo that meets a bystander may leave the decision to an operator."""
     try:
-        await session.undo(call, with_result=call.has_succeeded, when=when)
+        await session.undo(call, with_result=call.has_succeeded)
     except CheckFailedError as failure:
         if not isinstance(failure.__cause__, PersonNeeded):
             raise
 
 
 async def check_undo_spares_newer_record(session: ProbeSession) -> None:
-    if session.tool.resource is not None and session.other_overrides is None:
-        raise CheckSkippedError(advice.SAME_RESOURCE_SKIP)
     undone = await session.send_repeated_call()
     await session.wait_for_effect(advice.REUSED_KEY_FIX)
     await session.wait_out_lag()
@@ -102,11 +102,16 @@ async def _send_newer_call(session: ProbeSession, undone: ProbedCall) -> ProbedC
     candidates: list[Arguments | None] = [] if undone.resources else [None]
     if session.other_overrides is not None:
         candidates.append(session.other_overrides)
+    skip_reason = advice.SAME_RESOURCE_SKIP
     for overrides in candidates:
         call = await session.open_call(overrides)
-        if call.resources & undone.resources:
-            raise CheckSkippedError(advice.SAME_RESOURCE_SKIP)
         await session.send(call)
-        if call.has_succeeded and await session.wait_for_change() != session.start_state:
+        has_effect = call.has_succeeded and await session.wait_for_change() != session.start_state
+        shares_resource = bool(call.resources & undone.resources)  # those of inner calls are known only now
+        if has_effect and not shares_resource:
             return call
-    raise CheckSkippedError("after an undo, the tool's next call had no effect: give other=, with arguments that do")
+        skip_reason = advice.SAME_RESOURCE_SKIP if shares_resource else advice.NO_NEWER_RECORD_SKIP
+        if not call.declares_no_effect:  # the cleanup would miss an effect that `observe` does not show
+            with suppress(CheckFailedError):
+                await session.undo(call, with_result=call.has_succeeded)
+    raise CheckSkippedError(skip_reason)

@@ -57,7 +57,7 @@ class ProbedCall:
         self.traffic: Traffic | None = None  # set before an attempt, to record its exchanges; None for nested calls
 
         # Set by `prepare`.
-        self.resources: set[str] = set()
+        self._own_resources: set[str] = set()
         self._before_state: bytes | None = None
         self._labels: dict[str, str] = {}
 
@@ -77,6 +77,11 @@ class ProbedCall:
     @property
     def has_nested_calls(self) -> bool:
         return bool(self._nested_calls)
+
+    @property
+    def resources(self) -> set[str]:
+        """The locks of this call, and of the nested calls that it has made so far."""
+        return self._own_resources.union(*(nested.resources for nested in self._nested_calls))
 
     @property
     def is_retryable(self) -> bool:
@@ -103,7 +108,7 @@ class ProbedCall:
         tool = self.tool
         values = self._arguments.values
         if tool.resource is not None:
-            self.resources = _format_resources(await call_without_blocking(tool.resource, values))
+            self._own_resources = _format_resources(await call_without_blocking(tool.resource, values))
         if tool.labels is not None:
             labels = await call_without_blocking(tool.labels, values) or {}
             self._labels = {str(name): str(value) for name, value in labels.items()}

@@ -166,7 +166,7 @@ def _find_skip_reason(session: ProbeSession, check: ProbeCheck) -> str | None:
     if check.startswith("lookup-") and tool.lookup is None:
         return "the tool has no lookup"
     if check is ProbeCheck.ONE_EFFECT_PER_KEY and not tool.idempotent:
-        return "the tool does not say idempotent=True"
+        return "the tool is not declared idempotent"
     if check is ProbeCheck.REFUSAL and session.refused_overrides is None:
         return "give refused=, with arguments that the backend refuses"
     if check is ProbeCheck.LOOKUP_IGNORES_EQUAL_CALL and tool.undo is None and not session.can_make_sibling:

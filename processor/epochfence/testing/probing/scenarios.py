@@ -14,8 +14,10 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
+from epochfence.agents.identity.call_identity import NoKeyError
 from epochfence.calls.typed_ledger import parse_json_object
 from epochfence.clients.tool_errors.error_results import is_error_result
+from epochfence.clients.tool_errors.returned_errors import ToolReportedError
 from epochfence.stories.probe_report import ProbeCheck
 from epochfence.testing.probing import advice
 from epochfence.testing.probing.bystanders import check_undo_spares_equal_call, check_undo_spares_newer_record
@@ -49,7 +51,8 @@ async def _check_first_call(session: ProbeSession) -> None:
     await session.send(call, traffic=_watch_traffic(session))
     if not call.has_succeeded:
         problem = f"the tool does not succeed with these arguments: it {session.describe_outcome(call)}"
-        raise CheckFailedError(problem) from call.error
+        hint = advice.DOUBTED_RESULT_HINT if isinstance(call.error, ToolReportedError) else ""
+        raise CheckFailedError(problem, hint=hint) from call.error
 
     # Poll `lookup` and `observe` concurrently: waiting for one first would hide the other's lag.
     lookup_task = asyncio.create_task(_check_lookup_after_call(session, call))
@@ -84,7 +87,7 @@ async def _check_idempotent_retry(session: ProbeSession, call: ProbedCall, state
     first_result = call.stored_result
     success_looks_like_error = is_error_result(call.return_value)
     await session.send(call, description="is sent again with the same key")
-    problem = "the tool says idempotent=True, and its second request changed the state"
+    problem = "the tool is declared idempotent, and its second request changed the state"
     await session.expect_unchanged(state_after_call, problem)
     if not call.has_succeeded and session.tool.lookup is None:
         raise CheckFailedError(f"a retry cannot recover a lost answer: it {session.describe_outcome(call)}")
@@ -231,11 +234,28 @@ async def _check_lost_result(session: ProbeSession) -> None:
 async def _check_late_result(session: ProbeSession) -> None:
     call = await session.send_repeated_call()
     await session.undo(call, with_result=True, when="at once")
-    effect_may_lag = session.tool.has_settle and 0 < session.results.lags_s.get("observe", 0) <= session.settle_s
-    if effect_may_lag and await session.observe() != session.start_state:
-        await session.undo(call, with_result=True, when="after settle")
-        session.results.add_note(advice.DELAYED_EFFECT_NOTE)
-    await session.expect_restored(session.start_state, _NOT_RESTORED)
+    await session.undo_again_if_deferred(call, session.start_state)
+    if session.observe_lag_s == 0:
+        await session.expect_restored(session.start_state, _NOT_RESTORED)
+    elif session.tool.is_deferred:
+        fix = advice.SHORT_SETTLE_FIX if session.observe_lag_s > session.settle_s else ""
+        await session.expect_restored(session.start_state, _NOT_RESTORED, fix)
+    else:
+        await _check_lag_without_deferred(session)
+
+
+async def _check_lag_without_deferred(session: ProbeSession) -> None:
+    """The effect was missing when the tool returned, and the fence would run no second undo.
+
+    An undo that succeeds all the same may only have been slow enough. That is no proof of a fault, so it fails only a
+    tool that declares the opposite of what was observed.
+    """
+    problem = "the tool returns before its effect and is not deferred, so its only undo misses the effect"
+    await session.expect_restored(session.start_state, problem, advice.DEFERRED_FIX)
+    if session.tool.deferred is False:
+        problem = "the tool has deferred=False, and observe did not show its effect when it returned"
+        raise CheckFailedError(problem, "no lag", f"a lag of {session.observe_lag_s:.2f} s", advice.DEFERRED_FIX)
+    session.results.add_note(advice.UNDEFERRED_NOTE)
 
 
 async def _check_late_request(session: ProbeSession) -> None:
@@ -256,7 +276,11 @@ async def _check_refused_call(session: ProbeSession) -> None:
     try:
         call = await session.open_call(session.refused_overrides)
     except NotStartedError as error:
-        raise CheckSkippedError(f"{error}. Give refused= arguments that only the write rejects") from error
+        raise CheckSkippedError(advice.NOT_STARTED_SKIP.format(error)) from error
+    except CheckFailedError as failure:
+        if not isinstance(failure.__cause__, NoKeyError):
+            raise
+        raise CheckSkippedError(advice.NOT_STARTED_SKIP.format("the fence rejects the empty key")) from failure
     await session.send(call, description="is sent with the arguments that the backend refuses")
     if call.has_succeeded:
         problem = "the backend accepted the call"

@@ -125,7 +125,8 @@ class ProbeSession:
         try:
             yield
         except CheckFailedError as failure:
-            fix = failure.fix or f"{advice.FIX_BY_CHECK[check]} {failure.hint}".strip()
+            default_fix = advice.get_default_fix(check, has_before=self.tool.before is not None)
+            fix = failure.fix or f"{default_fix} {failure.hint}".strip()
             steps = failure.steps or self.steps
             finding = ProbeFinding(check, failure.problem, steps, failure.expected, failure.observed, fix)
             self.results.add_finding(finding)
@@ -223,6 +224,11 @@ class ProbeSession:
         """Track the maximum lag per reader: "observe", "lookup" or "undo"."""
         self.results.lags_s[reader] = max(lag_s, self.results.lags_s.get(reader, 0))
 
+    @property
+    def observe_lag_s(self) -> float:
+        """The longest time so far from a tool's return until `observe` showed its effect."""
+        return self.results.lags_s.get("observe", 0)
+
     async def wait_out_lag(self) -> None:
         """Sleep long enough for all writes so far to become visible to the lookup and the undo."""
         await asyncio.sleep(1.5 * max(self.results.lags_s.values(), default=0))
@@ -256,7 +262,7 @@ class ProbeSession:
 
     async def observe(self) -> Any:
         """Wait for earlier writes to become visible, and return a copy of the state."""
-        await asyncio.sleep(2 * self.results.lags_s.get("observe", 0))
+        await asyncio.sleep(2 * self.observe_lag_s)
         return await self._read_state()
 
     async def reset_and_observe(self) -> None:
@@ -425,6 +431,16 @@ class ProbeSession:
                 self.results.add_note(f"{failures[0].problem}, and succeeded when it was retried")
             return
         raise failures[0]
+
+    async def undo_again_if_deferred(self, call: ProbedCall, expected: Any) -> None:
+        """Run the second undo of a deferred tool's result, if the first has missed the effect.
+
+        The fence runs it when the settle time has passed, so it cannot help an effect that lags longer.
+        """
+        is_covered = self.tool.is_deferred and 0 < self.observe_lag_s <= self.settle_s
+        if is_covered and call.has_succeeded and await self.observe() != expected:
+            await self.undo(call, with_result=True, when="after settle")
+            self.results.add_note(advice.DELAYED_EFFECT_NOTE)
 
     async def look_up(self, call: ProbedCall, when: str, traffic: Traffic | None = None) -> bytes | None:
         """Run the tool's lookup. Return the serialized result, or None if it finds no effect."""
