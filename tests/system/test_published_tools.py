@@ -6,6 +6,7 @@ The programs are found by a search, so a new example is probed too. The recipes 
 import ast
 import inspect
 import os
+import re
 import sqlite3
 import subprocess
 import sys
@@ -73,7 +74,7 @@ def state_of(names):
     [
         pytest.param(text, id=path.name)
         for path, text in texts()
-        if "@fenced(" in text.replace("@fenced(undo=None)", "")
+        if re.search(r"@fenced(_\w+)?\(", text.replace("@fenced(undo=None)", ""))
     ],
 )
 def test_a_published_tool_passes_the_probe(program, tmp_path, monkeypatch):

@@ -134,7 +134,9 @@ NOT_STARTED_SKIP = "{}. Give refused= arguments that only the write rejects"
 NO_NEWER_RECORD_SKIP = (
     "after an undo, observe showed no effect of the next call: give other=, with arguments that have one"
 )
-SAME_RESOURCE_SKIP = "a call on the same resource waits for the undo: give other=, with arguments for another resource"
+SAME_RESOURCE_SKIP = (
+    "a call on the tool's resource waits for the undo: give other=, with arguments for another resource"
+)
 
 COVERAGE_NOTE = (
     "Not reached: drivers with I/O in C (such as psycopg, sqlite3, gRPC and uvloop), subprocesses, long-lived threads "
