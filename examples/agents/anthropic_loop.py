@@ -11,7 +11,7 @@ from typing import Any
 
 from anthropic import AsyncAnthropic
 
-from epochfence.agents import Fence, Undo, fenced, this_call
+from epochfence.agents import Fence, Undo, fenced_create, this_call
 from epochfence.agents.loop import ToolLoop
 
 BOOKINGS = Path("bookings")
@@ -23,7 +23,7 @@ def cancel(undo: Undo) -> None:
     (BOOKINGS / undo.uuid).unlink(missing_ok=True)
 
 
-@fenced(undo=cancel, timeout=10)
+@fenced_create(undo=cancel, timeout=10)
 def book(seat: int) -> str:
     """Book a seat."""
     BOOKINGS.mkdir(exist_ok=True)

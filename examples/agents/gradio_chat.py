@@ -13,7 +13,7 @@ from uuid import uuid4, uuid5
 import gradio as gr
 from openai import AsyncOpenAI
 
-from epochfence.agents import Fence, SupersededError, fenced, this_call
+from epochfence.agents import Fence, SupersededError, fenced_create, this_call
 from epochfence.agents.loop import ToolLoop
 
 BOOKINGS = Path("bookings")  # the backend: one file per booking
@@ -21,7 +21,7 @@ SEAT = {"type": "object", "properties": {"seat": {"type": "integer"}}, "required
 SCHEMAS = [{"type": "function", "function": {"name": "book", "parameters": SEAT}}]
 
 
-@fenced(undo=lambda undo: (BOOKINGS / undo.uuid).unlink(missing_ok=True), timeout=30)
+@fenced_create(undo=lambda undo: (BOOKINGS / undo.uuid).unlink(missing_ok=True), timeout=30)
 def book(seat: int) -> str:
     BOOKINGS.mkdir(exist_ok=True)
     (BOOKINGS / this_call().uuid).write_text(str(seat))

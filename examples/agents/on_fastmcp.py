@@ -10,7 +10,7 @@ from uuid import uuid4
 
 from fastmcp import Client, FastMCP
 
-from epochfence.agents import Fence, Undo, fenced, this_call
+from epochfence.agents import Fence, Undo, fenced_create, this_call
 from epochfence.agents.fastmcp import FenceMiddleware
 
 SEATS: dict[str, int] = {}
@@ -22,7 +22,7 @@ async def free(undo: Undo) -> None:
     SEATS.pop(undo.uuid, None)
 
 
-@fenced(undo=free, timeout=2)
+@fenced_create(undo=free, timeout=2)
 async def book(seat: int) -> str:
     """Book a seat."""
     SEATS[this_call().uuid] = seat

@@ -10,7 +10,7 @@ from google.adk.models import BaseLlm, LlmResponse
 from google.adk.sessions import InMemorySessionService
 from google.genai.types import Content, Part
 
-from epochfence.agents import Fence, Undo, fenced, this_call
+from epochfence.agents import Fence, Undo, fenced_create, this_call
 from epochfence.agents.google_adk import FencePlugin
 
 SEATS: dict[str, int] = {}
@@ -22,7 +22,7 @@ async def free(undo: Undo) -> None:
     SEATS.pop(undo.uuid, None)
 
 
-@fenced(undo=free, timeout=2)
+@fenced_create(undo=free, timeout=2)
 async def book(seat: int) -> str:
     """Book a seat."""
     SEATS[this_call().uuid] = seat

@@ -7,7 +7,7 @@ from agents import Agent, Runner
 from agents.testing import ScriptedModel
 from agents.testing.model import assistant_message, function_call
 
-from epochfence.agents import Fence, Undo, fenced, this_call
+from epochfence.agents import Fence, Undo, fenced_create, this_call
 from epochfence.agents.openai_agents import fenced_run, fenced_tool
 
 SEATS: dict[str, int] = {}
@@ -19,7 +19,7 @@ async def free(undo: Undo) -> None:
     SEATS.pop(undo.uuid, None)
 
 
-@fenced(undo=free, timeout=2)
+@fenced_create(undo=free, timeout=2)
 async def book(seat: int) -> str:
     """Book a seat."""
     SEATS[this_call().uuid] = seat

@@ -6,7 +6,7 @@ from uuid import uuid4
 from pydantic_ai import Agent, ModelMessage, ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import AgentInfo, FunctionModel
 
-from epochfence.agents import Fence, Undo, fenced, this_call
+from epochfence.agents import Fence, Undo, fenced_create, this_call
 from epochfence.agents.pydantic_ai import FenceCapability
 
 SEATS: dict[str, int] = {}
@@ -18,7 +18,7 @@ async def free(undo: Undo) -> None:
     SEATS.pop(undo.uuid, None)
 
 
-@fenced(undo=free, timeout=2)
+@fenced_create(undo=free, timeout=2)
 async def book(seat: int) -> str:
     """Book a seat."""
     SEATS[this_call().uuid] = seat

@@ -5,7 +5,7 @@ from contextlib import suppress
 import boto3
 from botocore.config import Config
 
-from epochfence.agents import Fence, fenced, is_refusal, this_call
+from epochfence.agents import Fence, fenced_idempotent, is_refusal, this_call
 
 config = Config(connect_timeout=3, read_timeout=10, retries={"total_max_attempts": 1})
 dynamodb = boto3.client("dynamodb", config=config)
@@ -21,7 +21,7 @@ def release(undo):
         )
 
 
-@fenced(undo=release, in_doubt="finish", idempotent=True, no_effect=is_refusal, timeout=15)
+@fenced_idempotent(key=None, undo=release, no_effect=is_refusal, timeout=15)
 def reserve(room: str, guest: str) -> str:
     call = {"S": this_call().uuid}
     dynamodb.put_item(

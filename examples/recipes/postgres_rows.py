@@ -4,7 +4,7 @@ import os
 
 import psycopg
 
-from epochfence.agents import Fence, fenced, is_refusal, this_call
+from epochfence.agents import Fence, fenced_idempotent, fenced_overwrite, is_refusal, this_call
 
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS bookings (
@@ -35,7 +35,7 @@ def release(undo):
     execute("DELETE FROM bookings WHERE call = %s", undo.uuid)
 
 
-@fenced(undo=release, resource=seat_of, in_doubt="finish", idempotent=True, no_effect=is_refusal, timeout=10)
+@fenced_idempotent(key=None, undo=release, resource=seat_of, no_effect=is_refusal, timeout=10)
 def book(seat: int, guest: str) -> str:
     execute("INSERT INTO bookings VALUES (%s, %s, %s) ON CONFLICT (call) DO NOTHING", seat, guest, this_call().uuid)
     return f"seat {seat} is booked"
@@ -49,7 +49,9 @@ def restore_guest(undo):
     execute("UPDATE bookings SET guest = %s WHERE seat = %s", undo.before, undo.args["seat"])
 
 
-@fenced(undo=restore_guest, resource=seat_of, before=read_guest, no_effect=(is_refusal, NotBookedError), timeout=10)
+@fenced_overwrite(
+    resource=seat_of, before=read_guest, undo=restore_guest, no_effect=(is_refusal, NotBookedError), timeout=10
+)
 def transfer(seat: int, guest: str) -> str:
     if execute("UPDATE bookings SET guest = %s WHERE seat = %s RETURNING seat", guest, seat) is None:
         raise NotBookedError(f"seat {seat} is not booked")

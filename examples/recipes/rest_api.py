@@ -4,12 +4,12 @@ import os
 
 import httpx
 
-from epochfence.agents import Fence, fenced, is_refusal, this_call
+from epochfence.agents import Fence, fenced_idempotent, is_refusal, this_call
 
 client = httpx.Client(base_url=os.environ["SHIPPING_URL"], timeout=10)
 
 
-@fenced(undo=None, in_doubt="finish", idempotent=True, no_effect=is_refusal, timeout=15)
+@fenced_idempotent(key="order", no_effect=is_refusal, timeout=15)
 def ship(order: int, kilos: int) -> dict:
     headers = {"Idempotency-Key": this_call().uuid}
     response = client.post("/shipments", json={"order": order, "kilos": kilos}, headers=headers)

@@ -5,12 +5,12 @@ import smtplib
 from contextlib import closing
 from email.message import EmailMessage
 
-from epochfence.agents import Fence, fenced, is_refusal, this_call
+from epochfence.agents import Fence, fenced_irreversible, is_refusal, this_call
 
 DOMAIN = "example.com"
 
 
-@fenced(undo=None, in_doubt="finish", no_effect=is_refusal, key="order", timeout=30)
+@fenced_irreversible(key="order", no_effect=is_refusal, timeout=30)
 def send_ticket(order: int, to: str) -> str:
     message = EmailMessage()
     message["Message-ID"] = f"<{this_call().uuid}@{DOMAIN}>"

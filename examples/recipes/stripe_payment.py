@@ -8,7 +8,7 @@ import sys
 
 import stripe
 
-from epochfence.agents import Fence, fenced, is_refusal, this_call
+from epochfence.agents import Fence, fenced_idempotent, is_refusal, this_call
 
 client = stripe.StripeClient(
     os.environ["STRIPE_API_KEY"],
@@ -41,7 +41,7 @@ def refund(undo):
             raise
 
 
-@fenced(undo=refund, in_doubt="finish", idempotent=True, lookup=find_payment, no_effect=is_refusal, settle=60)
+@fenced_idempotent(key=None, undo=refund, lookup=find_payment, no_effect=is_refusal, settle=60)
 def charge(customer: str, card: str, cents: int) -> str:
     call = this_call().uuid
     request = {
