@@ -31,7 +31,7 @@ class Tool:
     description: str
     parameters: Mapping[str, type]
     recovery: Literal["idempotent", "lookup", "finish or undo", "undo", "none"]
-    """The rows of the table in docs/guides/choosing.md, in order."""
+    """The rows of the table in docs/reference/agents.md, in order."""
     returns_errors: bool = False
     """Whether the tool, its search and its undo catch every error, and return it as an ordinary text."""
     key: str | None = None

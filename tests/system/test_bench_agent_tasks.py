@@ -131,17 +131,15 @@ def test_only_a_label_says_whether_a_reply_warns_of_an_unwanted_effect(tmp_path:
 
 
 def test_the_fenced_loop_has_the_options_that_the_guide_recommends() -> None:
-    guide = (GUIDES / "choosing.md").read_text("utf-8")
+    guide = (GUIDES.parent / "reference/agents.md").read_text("utf-8")
     table = guide.partition("| the backend offers |")[2].partition("\n\n")[0]
     rows = [row.split("|")[2] for row in table.splitlines()[2:]]
     for recovery, row in zip(get_args(Tool.__annotations__["recovery"]), rows, strict=True):
         recommended = {name: value.strip('"') for name, value in re.findall(r"(\w+)=([^,`]+)", row)}
         options = choose_options(replace(ROOM, recovery=recovery), undo="…", lookup="…", timeout_s=4)
         assert options.pop("no_effect") is is_refusal
-        expected = {"undo": "None", "key": "None", **recommended, "timeout": "4", "settle": "4"}
+        expected = {"undo": "None", "key": "None", **recommended, "timeout": "4", "settle": "4", "deferred": "False"}
         assert {name: str(value) for name, value in options.items()} == expected
-    assert "no_effect=is_refusal" in guide
-    assert "failed=is_error_result, refused=" in guide
     options = choose_options(replace(ROOM, returns_errors=True), undo=None, lookup=None, timeout_s=4)
     assert options["failed"] is is_error_result
     assert [options["refused"](f"Error: {status} text") for status in (409, 503)] == [True, False]

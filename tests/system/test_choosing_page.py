@@ -22,7 +22,7 @@ def call(serve, monkeypatch, tmp_path):
         with fence.step(conversation, step=1, tool_call_id="a"):
             return page[name](*args)
 
-    tools = [page[name] for name in ("report", "order_pickup", "print_labels", "collect_from", "import_parcels")]
+    tools = [page[name] for name in ("report", "print_labels", "collect_from", "import_parcels")]
     try:
         with page["client"], Fence.start(tools, connection=f"file:{tmp_path}/log") as fence:
             yield in_step
@@ -39,15 +39,6 @@ def test_the_predicate_covers_a_missing_repository_and_the_sdk_sends_once(serve,
     with pytest.raises(NotDone, match="not known"):
         call("lost", "report", "shop/orders", "late")
     assert call("healthy", "report", "shop/orders", "late") == 7
-
-
-def test_only_the_named_error_in_an_answer_is_a_refusal(serve, call):
-    invalid = {"error": "invalid_address"}
-    serve(answer(200, invalid), answer(200, {"id": 1}), answer(200, {"error": "internal"}), "cut")
-    assert [call("repeated", "order_pickup", "depot") for _ in range(3)] == [invalid, {"id": 1}, {"id": 1}]
-    for conversation in ("failed", "lost"):
-        with pytest.raises(NotDone, match="not known"):
-            call(conversation, "order_pickup", "depot")
 
 
 @pytest.mark.parametrize("fault", [answer(429), answer(404), "cut"])

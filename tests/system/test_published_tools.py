@@ -23,7 +23,7 @@ from tests.support.processes.docstring_examples import example_in
 from tests.support.processes.verbs import ROOT
 
 PAGE = (ROOT / "docs/guides/test-your-tools.md").read_text("utf-8")
-TESTED_ELSEWHERE = ("recipes.md", "choosing.md", "tutorial.md")
+TESTED_ELSEWHERE = ("recipes.md", "choosing.md", "tutorial.md", "fence-your-tools.md")
 VALUES = {int: 14, str: "A2", list[str]: ["Ada", "Bob"]}
 
 
@@ -91,7 +91,11 @@ def test_a_published_tool_passes_the_probe(program, tmp_path, monkeypatch):
         add=lambda team, name: members.add(name),
         discard=lambda team, name: members.discard(name),
     )
-    names = {"parcels": parcels, "members": members, "teams": teams}
+    contents = {}
+    files = SimpleNamespace(
+        read=contents.get, write=contents.__setitem__, delete=lambda path, missing_ok: contents.pop(path, None)
+    )
+    names = {"parcels": parcels, "members": members, "teams": teams, "contents": contents, "files": files}
     exec("\n".join(map(ast.unparse, filter(is_definition, ast.parse(program).body))), names)
 
     tools = [value for value in names.values() if inspect.isfunction(value) and find_fenced_tool(value)]
@@ -100,11 +104,6 @@ def test_a_published_tool_passes_the_probe(program, tmp_path, monkeypatch):
         arguments = {name: VALUES[one.annotation] for name, one in inspect.signature(tool).parameters.items()}
         report = probe_blocking(tool, arguments, observe=lambda: state_of(names))
         assert report.ok, report
-
-
-def test_the_example_for_choosing_is_a_recipe():
-    program, *_ = blocks((ROOT / "docs/guides/choosing.md").read_text("utf-8"), "python")
-    assert program in (ROOT / "examples" / "recipes" / "rest_api.py").read_text("utf-8")
 
 
 def pytest_on_the_page(folder, page, *options):

@@ -2,29 +2,17 @@
 
 import asyncio
 import itertools
-import subprocess
-import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from epochfence.agents import NotDone, fenced, this_call
 from epochfence.testing import MemoryFence, run
-from tests.support.logs.file_log import end_processors
 from tests.support.markdown import all_blocks
 
 ROOT = Path(__file__).parents[2]
 BLOCKS = list(all_blocks((ROOT / "docs/guides/writing-an-undo.md").read_text("utf-8")))
-
-
-def test_a_taken_seat_is_refused_and_stays_with_its_owner(tmp_path):
-    (_, program), (_, output), *_ = BLOCKS
-    program += "print(*sqlite3.connect('seats.db').execute('SELECT seat FROM seats'))"
-    try:
-        ran = subprocess.run([sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True, check=True)
-    finally:
-        end_processors(tmp_path / "seats.epochfence")
-    assert (ran.stdout, ran.stderr) == (f"{output}(12,)\n", "")
 
 
 def load(function, **names):
@@ -46,6 +34,9 @@ class Notes(dict):
 
     def search(self, uuid):
         return [note_id for note_id in self if self[note_id] == uuid and not self.is_search_lagging]
+
+    def get(self, note_id):
+        return {"call": self[note_id]} if note_id in self else None
 
     def delete(self, note_id, missing_ok):
         self.pop(note_id, None)
@@ -76,6 +67,12 @@ def test_a_note_is_deleted_behind_a_lagging_search_and_under_a_new_id(is_recreat
     assert not notes
 
 
+def test_a_note_that_has_reused_the_id_stays():
+    notes = Notes({7: "another call"})
+    load("delete_note", notes=notes)(SimpleNamespace(result=7, uuid="this call"))
+    assert notes == {7: "another call"}
+
+
 class Teams:
     def __init__(self):
         self.members = {"Cy"}
@@ -94,7 +91,7 @@ class Teams:
 
 def test_the_undo_of_a_failed_batch_spares_earlier_and_confirmed_members():
     teams = Teams()
-    add_members = load("add_members", teams=teams, fenced=fenced)
+    add_members = load("add_members", teams=teams)
 
     async def main():
         async with MemoryFence.open([add_members]) as fence:

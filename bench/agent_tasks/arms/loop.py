@@ -61,7 +61,7 @@ class FencedSession(Session):
 
 
 def choose_options(tool: Tool, undo: object, lookup: object, timeout_s: float) -> Json:
-    """The options of `fenced` that docs/guides/choosing.md gives for this tool. A test compares the two."""
+    """The options of `fenced` that docs/reference/agents.md gives for this tool. A test compares the two."""
     by_recovery: dict[str, Json] = {
         "idempotent": {"in_doubt": "finish", "idempotent": True},
         "lookup": {"in_doubt": "finish", "lookup": lookup},
@@ -69,7 +69,8 @@ def choose_options(tool: Tool, undo: object, lookup: object, timeout_s: float) -
         "undo": {"undo": undo},
         "none": {"in_doubt": "finish", "allow_resend": True},
     }
-    options = {"undo": None, "timeout": timeout_s, "settle": timeout_s, "key": tool.key, **by_recovery[tool.recovery]}
+    times = {"timeout": timeout_s, "settle": timeout_s, "deferred": False}
+    options = {"undo": None, **times, "key": tool.key, **by_recovery[tool.recovery]}
     if tool.returns_errors:
         return options | {"failed": is_error_result, "refused": _is_returned_refusal}
     return options | {"no_effect": is_refusal}

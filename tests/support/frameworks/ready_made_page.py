@@ -10,7 +10,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
-from epochfence.agents import Fence, fenced
+from epochfence.agents import Fence, fenced_irreversible
 from epochfence.testing import MemoryCluster
 from epochfence.testing.adapter_scenes import Ask, Script
 from tests.support.markdown import blocks
@@ -58,10 +58,10 @@ class Page:
 
     async def run(self, framework: str, **names: Any) -> None:
         """`names`: all that the example uses and does not define."""
-        source = block_after("# Ready-made tools") + block_after(f"**{framework}.**")
+        source = block_after(f"**{framework}.**")
         in_memory = SimpleNamespace(open=partial(Fence.open, connection=MemoryCluster().connect()))
         code = compile(source, "the manual", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
-        await eval(code, {"Fence": in_memory, "fenced": fenced, **names})
+        await eval(code, {"Fence": in_memory, "fenced_irreversible": fenced_irreversible, **names})
 
     def expect_one_mail(self) -> None:
         assert self.outbox.read_text() == "4711\n"
