@@ -8,10 +8,7 @@ import textwrap
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from epochfence.logger import Logger
 from epochfence.text.printable import printable
-
-log = Logger()
 
 _LINE_WIDTH = 110
 
@@ -122,19 +119,6 @@ class ProbeResults:
         return [_wrap_with_label(f"{label:13}", text) for label, text in rows]
 
 
-class _PassedDespiteFailure(list[ProbeCheck]):
-    """The checks that a failed probe passed. With a plain list, `assert report.passed` would hide the failure."""
-
-    def __bool__(self) -> bool:
-        if len(self) == 0:
-            return False
-        log.warning(  # `warnings.warn` would stop a program that runs with `-W error`
-            "the probe did not succeed, but report.passed is true because it lists the checks that did",
-            what_to_do="write `assert report.ok, report`, or len(report.passed) to count them",
-        )
-        return True
-
-
 class ProbeReport(str):
     """The result of a probe. Write `assert report.ok, report`: it is a `str` so that pytest does not truncate it.
 
@@ -152,7 +136,7 @@ class ProbeReport(str):
         self.ok = ProbeCheck.EFFECT in results.passed and not results.findings and not results.incomplete
         self.incomplete = results.incomplete
         self.network = results.network
-        self.passed = results.passed if self.ok else _PassedDespiteFailure(results.passed)
+        self.passed = results.passed
         self.failed = results.failed
         self.findings = results.findings
         self.skipped = results.skipped

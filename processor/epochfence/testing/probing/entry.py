@@ -40,6 +40,19 @@ _PURPOSE_BY_OPTION = {
 }
 
 
+class _PassedDespiteFailure(list[ProbeCheck]):
+    """The checks that a failed probe passed. With a plain list, `assert report.passed` would hide the failure."""
+
+    def __bool__(self) -> bool:
+        if len(self) == 0:
+            return False
+        log.warning(  # `warnings.warn` would stop a program that runs with `-W error`
+            "the probe did not succeed, but report.passed is true because it lists the checks that did",
+            what_to_do="write `assert report.ok, report`, or len(report.passed) to count them",
+        )
+        return True
+
+
 async def probe(
     tool: Any,
     arguments: Mapping[str, Any],
@@ -99,7 +112,10 @@ async def probe(
     loop = asyncio.get_running_loop()
     with loop.at_real_speed() if isinstance(loop, VirtualTimeLoop) else nullcontext():
         await _run_probe(session)
-    return ProbeReport(session.results)
+    report = ProbeReport(session.results)
+    if not report.ok:
+        report.passed = _PassedDespiteFailure(report.passed)
+    return report
 
 
 def probe_blocking(
