@@ -52,10 +52,15 @@ def _find_order(arguments):
     return re.search(r"order-\d+", str(dict(arguments)))[0]
 
 
-def fence_tool(tool, offers, *, declares_failed, **times):
+def fence_tool(tool, offers, backend, *, declares_failed, **times):
     """Give the tool the options of docs/frameworks/ready-made-tools.md."""
 
+    def count_orders(arguments):
+        return backend.orders.count(_find_order(arguments))
+
     def undo(call):
+        if count_orders(call.args) <= call.before:
+            return None
         result = tool.delete(_find_order(call.args))
         if tool.drops_status and str(result) != "{}" and "Not Found" not in str(result):
             raise RuntimeError(result)
@@ -70,7 +75,7 @@ def fence_tool(tool, offers, *, declares_failed, **times):
 
     options = {
         "nothing": {"undo": None, "in_doubt": "finish"},
-        "undo": {"undo": undo},
+        "undo": {"undo": undo, "resource": _find_order, "before": count_orders},
         "lookup": {"undo": None, "in_doubt": "finish", "lookup": lookup},
     }[offers]
     if declares_failed and tool.drops_status:
@@ -83,7 +88,7 @@ def fence_tool(tool, offers, *, declares_failed, **times):
 
 async def judge_row(tool, row, backend, *, declares_failed):
     """Return RIGHT, ESCALATED, or what is wrong."""
-    write = fence_tool(tool, row.offers, declares_failed=declares_failed)
+    write = fence_tool(tool, row.offers, backend, declares_failed=declares_failed)
     backend.reset()
     for operation, fault in row.faults.items():
         backend.faults[operation].append(fault)
@@ -121,7 +126,7 @@ async def judge_row(tool, row, backend, *, declares_failed):
 
 def probe_tool(tool, offers, backend, *, declares_failed):
     return probe_blocking(
-        fence_tool(tool, offers, declares_failed=declares_failed, settle=0.1),
+        fence_tool(tool, offers, backend, declares_failed=declares_failed, settle=0.1),
         tool.arguments(ORDER),
         observe=backend.orders.copy,
         reset=backend.reset,
