@@ -2,6 +2,7 @@
 
 import asyncio
 import sqlite3
+import subprocess
 
 import httpx
 import pytest
@@ -38,6 +39,7 @@ CONFLICTS = {
     "errno as text": lambda: "Error: [Errno 17] File exists: 'plan.md'",
     "body of an error": build_http_error,
     "constraint": lambda: sqlite3.IntegrityError("UNIQUE constraint failed: files.path"),
+    "output of a command": lambda: subprocess.CalledProcessError(1, ["create"], stderr=b"that name already exists"),
     "class name": BucketAlreadyExistsError,
     "cause": build_wrapped_error,
     "group": lambda: ExceptionGroup("one task failed", [FileExistsError()]),

@@ -5,10 +5,11 @@ Only words are read, so a match never proves anything. It only keeps an undo fro
 
 from collections.abc import Iterator
 from contextlib import suppress
+from subprocess import CalledProcessError
 from typing import Any
 
 from epochfence.clients.tool_errors.error_results import read_error_or_detail
-from epochfence.clients.tool_errors.error_texts import reports_conflict
+from epochfence.clients.tool_errors.error_texts import iter_texts, reports_conflict
 from epochfence.clients.tool_errors.messages import safe_str
 from epochfence.clients.tool_errors.responses import extract_http_response
 from epochfence.clients.tool_errors.returned_errors import ToolReportedError, parse_arguments
@@ -22,7 +23,7 @@ def mark_as_judged(error: BaseException) -> None:
 
 
 def is_conflict_error(error: BaseException, arguments: bytes | None) -> bool:
-    """Read the class name, the message and the response body of each error in the chain."""
+    """Read the class name, the message, and the response body or a command's output, of each error in the chain."""
     echoed = parse_arguments(arguments)
     return any(reports_conflict(text, echoed) for linked in _walk_links(error) for text in _list_texts(linked))
 
@@ -50,6 +51,8 @@ def _list_texts(error: BaseException) -> list[str]:
     texts = [type(error).__name__, safe_str(error)]
     if isinstance(error, ToolReportedError) and (returned := read_error_or_detail(error.result)) is not None:
         texts.append(returned.reason or "")
+    if isinstance(error, CalledProcessError):
+        texts += iter_texts([error.stderr, error.stdout])
     if (response := extract_http_response(error)) is not None:
         with suppress(Exception):  # a streamed body that was not read
             texts.append(response.read_body())
