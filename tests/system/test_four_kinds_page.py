@@ -139,7 +139,7 @@ def test_the_agent_runs(page, server, tmp_path):
     from tests.support.frameworks.on_langchain import Follows
 
     try:
-        asyncio.run(page["ask"](Follows(script=build_script()), "Please"))
+        asyncio.run(page["serve"](Follows(script=build_script()), [("chat-7", "Please")]))
     finally:
         end_processors(tmp_path / "agent.epochfence")
     assert count_changes(server) == len(CALLS)
