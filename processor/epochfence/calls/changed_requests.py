@@ -12,9 +12,19 @@ from epochfence.protocol.conventions import ledgers
 
 
 async def assign_changed_id(
-    call_log: CallLog, taken_id: str, tool: str, hasher: RequestHasher, preferred_id: str
+    call_log: CallLog,
+    taken_id: str,
+    tool: str,
+    hasher: RequestHasher,
+    preferred_id: str,
+    *,
+    former_hasher: RequestHasher | None = None,
 ) -> str:
-    """Return the id of an equal changed request, or else list a new one. Raises DigestKeyMissingError."""
+    """Return the id of an equal changed request, or else list a new one. Raises DigestKeyMissingError.
+
+    `former_hasher` hashes the request as 0.8.0 did, if that differs.
+    """
+    hashers = [hasher] if former_hasher is None else [hasher, former_hasher]
     ledger = call_log.ledger(ledgers.changed_calls(taken_id, tool))
     call_id = preferred_id
     count = 0
@@ -23,7 +33,9 @@ async def assign_changed_id(
         if head is None or head.accepted or head.closed:  # None: the log is too old for ledgers
             return call_id
         records = await ledger.read_records(head)
-        id_by_equality = {hasher.compare(record.entry.request): record.entry.call_id for record in reversed(records)}
+        id_by_equality = {
+            each.compare(record.entry.request): record.entry.call_id for record in reversed(records) for each in hashers
+        }
         if Equality.EQUAL in id_by_equality:
             return id_by_equality[Equality.EQUAL]
         if Equality.KEY_MISSING in id_by_equality:

@@ -144,6 +144,10 @@ class ComparableRequest(Protocol):
     def listed_request(self) -> StoredRequest:
         """The digests for the conversation's list of calls."""
 
+    @property
+    def former(self) -> "ComparableRequest | None":
+        """The request as 0.8.0 logged it, if that differs."""
+
     def compute_target_in(self, scheme: str) -> bytes:
         """Return the target that a call of this scheme has, if it logged the same arguments."""
 

@@ -249,7 +249,7 @@ class TargetIndex:
 
     def list_rehashed_targets(self, tool: Tool, request: ComparableRequest | None) -> list[Target]:
         """Return a request's targets in the digest scheme of each indexed call, which differs during a key rotation."""
-        if request is None:
+        if request is None or not self._schemes_by_scope.get(tool.target_scope or tool.name):
             return []
         values = []
         for scheme in sorted(self._schemes_by_scope.get(tool.target_scope or tool.name, ())):
@@ -259,7 +259,7 @@ class TargetIndex:
             values.append(request.compute_target_in(scheme))
             if scheme and (rehashed := request.hasher.hash_in(scheme)):
                 values += map(str.encode, rehashed.global_digests)
-        return [hash_target(tool, value) for value in values]
+        return [hash_target(tool, value) for value in values] + self.list_rehashed_targets(tool, request.former)
 
     def add(self, call_id: str, tool: Tool, arguments: bytes | None) -> None:
         if call_id in self._targets_by_call_id or not (targets := list_targets(tool, arguments)):

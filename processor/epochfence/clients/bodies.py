@@ -8,15 +8,23 @@ import inspect
 import json
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence, Set
 from dataclasses import fields, is_dataclass
+from datetime import date, timedelta
+from decimal import Decimal
+from enum import Enum
 from functools import cache, partial
+from numbers import Number
 from types import SimpleNamespace, UnionType
 from typing import Any, Union, cast, get_args, get_origin, get_type_hints
+from uuid import UUID
 from weakref import WeakSet
 
+from epochfence.clients.dumped_parts import DumpedPart, iter_dumped_parts
 from epochfence.clients.misuse import require_attribute, warn_if_wrong_signature, warn_of_argument
 from epochfence.errors import UsageError, require_callable
 from epochfence.system.annotations import get_raw_annotations
 from epochfence.wire.jsonl import canonical_json, ordered_json
+
+_LEAF_TYPES = (str, int, float, Decimal, UUID, date, Enum)
 
 
 def validate_tool_functions(functions_by_tool: Mapping[str, Callable[..., object]]) -> None:
@@ -103,11 +111,9 @@ def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 def _json_default(value: Any) -> Any:
     # Imported lazily, because Pydantic would double the import time of the clients.
     from pydantic import BaseModel
-    from pydantic_core import PydanticSerializationError, to_jsonable_python
 
     if isinstance(value, BaseModel):
-        # Pydantic's warnings would leak field values.
-        return _sort_dumped_sets(value, value.model_dump(mode="json", warnings=False))
+        return dump_with_pydantic(value)
     if is_dataclass(value) and not isinstance(value, type) and not hasattr(value, "__pydantic_serializer__"):
         return {field.name: getattr(value, field.name) for field in fields(value)}
     if isinstance(value, Mapping):
@@ -116,10 +122,59 @@ def _json_default(value: Any) -> Any:
         return _sort_by_json(value)
     if isinstance(value, Sequence) and not isinstance(value, bytes | bytearray | memoryview):
         return list(value)
-    try:
-        return _sort_dumped_sets(value, to_jsonable_python(value, by_alias=False))
-    except (PydanticSerializationError, UnicodeDecodeError):
-        raise NoBodyError(value) from None
+    return dump_with_pydantic(value)
+
+
+def dump_with_pydantic(value: Any, edit: Callable[[DumpedPart], None] | None = None) -> Any:
+    """Return Pydantic's JSON form of a value, with its sets sorted. `edit` may first change each part in place."""
+    from pydantic import BaseModel
+    from pydantic_core import PydanticSerializationError, to_jsonable_python
+
+    if isinstance(value, BaseModel):
+        dumped = value.model_dump(mode="json", warnings=False)  # Pydantic's warnings would leak field values
+    else:
+        try:
+            dumped = to_jsonable_python(value, by_alias=False)
+        except (PydanticSerializationError, UnicodeDecodeError):
+            raise NoBodyError(value) from None
+    if edit is not None or _may_dump_set(value):
+        for part in iter_dumped_parts(value, dumped):
+            if edit is not None:
+                edit(part)
+            if isinstance(part.value, Set) and isinstance(part.dumped, list) and not _has_fixed_hash(part.value):
+                part.dumped.sort(key=_to_canonical_json)
+    return _sort_dumped_sets(value, dumped)
+
+
+def _may_dump_set(value: Any) -> bool:
+    """A quick check, which spares most values a second dump."""
+    seen_ids = set()  # an excluded field may lead back to its owner
+    pending = [value]
+    for part in pending:  # it grows
+        if part is None or isinstance(part, _LEAF_TYPES) or id(part) in seen_ids:
+            continue
+        seen_ids.add(id(part))
+        if isinstance(part, dict | list | tuple):
+            pending += part.values() if isinstance(part, dict) else part
+            continue
+        decorators = getattr(type(part), "__pydantic_decorators__", None)
+        if decorators is None or decorators.computed_fields or not hasattr(part, "__dict__"):
+            return True
+        pending += [vars(part), getattr(part, "__pydantic_extra__", None)]
+    return False
+
+
+def _has_fixed_hash(value: Any) -> bool:
+    """Whether a value consists of numbers. A set of those has the same order in every process."""
+    from pydantic import BaseModel
+
+    if isinstance(value, Set | tuple):
+        return all(map(_has_fixed_hash, value))
+    if isinstance(value, BaseModel):
+        return all(map(_has_fixed_hash, vars(value).values()))
+    if is_dataclass(value):
+        return all(_has_fixed_hash(getattr(value, field.name, None)) for field in fields(value))
+    return isinstance(value, Number | UUID | timedelta)
 
 
 def _sort_by_json(items: Iterable[Any]) -> list[Any]:
@@ -128,7 +183,10 @@ def _sort_by_json(items: Iterable[Any]) -> list[Any]:
 
 
 def _sort_dumped_sets(value: Any, dumped: Any) -> Any:
-    """Return `dumped`, Pydantic's JSON form of `value`, after sorting each list that is a set in `value`."""
+    """Return `dumped`, Pydantic's JSON form of `value`, after sorting each set that a field's own name leads to.
+
+    Under an alias or within a set, a set of numbers keeps its own order, because logged calls have those bytes.
+    """
     from pydantic import RootModel
 
     if isinstance(value, RootModel):

@@ -100,17 +100,33 @@ def _identify_by_model_call(
 
 async def _choose_changed_id(arguments: CallArguments, call_id: str, call_log: CallLog, holder: ToolCall) -> str:
     """Prefer the id that 0.7 derives, so that its replicas and this one find each other's changed calls."""
-    name = arguments.name_in_log
     logged = StoredArguments.parse(holder.arguments)
-    may_follow_older_release = bool(logged.digests) and not logged.request.scheme
+    former = None if logged.had_excluding_format else arguments.former
+    if former is not None and _is_whole_request(former):
+        former_id = _derive_changed_id(former, call_id, logged)
+        if await call_log.fetch_state(former_id) is not None:
+            return former_id
+    changed_id = _derive_changed_id(arguments, call_id, logged)
+    if _is_whole_request(arguments):
+        return changed_id
+    former_hasher = None if former is None else former.hasher
+    name = arguments.name_in_log
+    return await assign_changed_id(call_log, call_id, name, arguments.hasher, changed_id, former_hasher=former_hasher)
+
+
+def _is_whole_request(arguments: CallArguments) -> bool:
+    """Whether the logged arguments are the whole request."""
+    return not arguments.serialized.request.scheme and not arguments.secret_parameter_names
+
+
+def _derive_changed_id(arguments: CallArguments, call_id: str, holder: StoredArguments) -> str:
+    name = arguments.name_in_log
+    may_follow_older_release = bool(holder.digests) and not holder.request.scheme
     if arguments.withholds_legacy_digests and not may_follow_older_release:
         digest = "0"
     else:
         digest = arguments.as_logged_by(name, NO_SCHEME).digest
-    changed_id = call_ids.for_business_key("changed", call_id, name, digest)
-    if not arguments.serialized.request.scheme and not arguments.secret_parameter_names:
-        return changed_id  # the logged arguments are the whole request
-    return await assign_changed_id(call_log, call_id, name, arguments.hasher, changed_id)
+    return call_ids.for_business_key("changed", call_id, name, digest)
 
 
 def _identify_by_step(
@@ -175,6 +191,7 @@ def _derive_key_ids(
     legacy_ids = []
     for name in (arguments.name_in_log, *former_names):
         text = format_key(key, name, secrets)
+        _warn_if_key_shows_excluded_field(arguments, text)
         # A field that has its default value may be new, so also try the key without it.
         texts = [text, *list_former_key_texts(key, name, secrets, _list_defaulted_parameters(arguments, key))]
         texts += _list_unconverted_key_texts(arguments, key_function, model_call, name)
@@ -183,6 +200,15 @@ def _derive_key_ids(
         legacy_ids += [call_ids.for_business_key(name, variant) for variant in legacy_texts if variant not in texts]
     current, *earlier = dict.fromkeys(ids)
     return _KeyIds(current, earlier, legacy=list(dict.fromkeys(legacy_ids)))
+
+
+def _warn_if_key_shows_excluded_field(arguments: CallArguments, key_text: str) -> None:
+    """The id cannot hide it: a retry would have to ask the log for the plain id that an earlier release derived."""
+    if any(text in key_text for text in arguments.excluded_texts):
+        arguments.tool.warn_once(
+            "the key contains the value of an excluded field, which the call id shows in the log",
+            what_to_do="make that field a SecretStr, or build the key from other fields",
+        )
 
 
 def _compute_keys(arguments: CallArguments, key_function: ArgumentsCallback, model_call: ModelCall | None) -> list[Any]:

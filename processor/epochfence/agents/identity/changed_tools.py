@@ -22,14 +22,17 @@ from epochfence.agents.identity.argument_diffs import (
     secrets_differ,
 )
 from epochfence.agents.identity.instance_tags import is_attribute_digest, parse_instance_id
-from epochfence.agents.identity.key_differences import find_differences_of_equal_request, name_differences
+from epochfence.agents.identity.key_differences import (
+    find_differences_of_equal_request,
+    name_differences,
+    name_differing_objects,
+)
 from epochfence.agents.legacy.identities import is_equal_in_0_2_0
 from epochfence.agents.values.arguments import CallArguments, fingerprint_arguments
 from epochfence.agents.values.differences import Difference
 from epochfence.agents.values.stored_arguments import INSTANCE_KEY, NORMALIZED_INPUT_KEY, StoredArguments
 from epochfence.calls.equality import DigestKeyMissingError, Equality
 from epochfence.errors import UsageError
-from epochfence.protocol.conventions.requests import parse_request
 from epochfence.protocol.events import ToolCall
 
 
@@ -98,11 +101,12 @@ class CallMatcher:
         verdict = match_call(arguments, logged_call)
         if verdict is CallMatch.KEY_MISSING:
             raise DigestKeyMissingError(logged_call.call_id)
-        if verdict is CallMatch.SAME:
-            return find_differences_of_equal_request(arguments, logged_call)
         if verdict in (CallMatch.NEWER_VERSION, CallMatch.INSTANCE_UNKNOWN):
             return []
-        return name_differences(arguments, StoredArguments.parse(logged_call.arguments))
+        objects = name_differing_objects(arguments, logged_call)
+        if verdict is CallMatch.SAME:
+            return objects or find_differences_of_equal_request(arguments, logged_call)
+        return sorted({*objects, *name_differences(arguments, arguments.parse_logged(logged_call.arguments))})
 
     def _match(self, logged_call: ToolCall) -> CallMatch:
         name = logged_call.tool
@@ -113,12 +117,12 @@ class CallMatcher:
         return CallMatch.DIFFERENT
 
     def _get_arguments_for(self, logged_call: ToolCall) -> CallArguments:
-        return self._arguments.as_logged_by(logged_call.tool, parse_request(logged_call.arguments).scheme)
+        return self._arguments.in_form_of(logged_call.tool, logged_call.arguments)
 
 
 def _may_be_renamed_tool(arguments: CallArguments, logged_call: ToolCall) -> bool:
     """Return whether a call of an unknown tool has the same values, possibly under other parameter names."""
-    logged = StoredArguments.parse(logged_call.arguments)
+    logged = arguments.parse_logged(logged_call.arguments)
     return _has_equal_values(arguments.serialized, logged) or match_call(arguments, logged_call) is CallMatch.SAME
 
 
@@ -127,7 +131,7 @@ def _has_equal_values(current: StoredArguments, logged: StoredArguments) -> bool
 
 
 def match_call(arguments: CallArguments, logged_call: ToolCall) -> CallMatch:
-    logged = StoredArguments.parse(logged_call.arguments)
+    logged = arguments.parse_logged(logged_call.arguments)
     if logged.has_newer_format:
         return CallMatch.NEWER_VERSION
     if logged.request.scheme:

@@ -13,7 +13,7 @@ from uuid import UUID
 
 from epochfence.agents.values.classes import is_secret
 
-_ID_ATTRIBUTES = ("pk", "id", "uuid")
+ID_ATTRIBUTES = ("pk", "id", "uuid")
 _ID_PREFIX = "id "
 _PRIVATE = re.compile(r"^_|password|secret|token|key", re.IGNORECASE)
 _IDENTIFIER_NAME = re.compile(r"(^|_)(id|no|nr|number|index|code|account|tenant)$", re.IGNORECASE)
@@ -21,7 +21,7 @@ _IDENTIFIER_NAME = re.compile(r"(^|_)(id|no|nr|number|index|code|account|tenant)
 
 def make_instance_tag(instance: Any) -> str:
     class_name = type(instance).__qualname__
-    for name in _ID_ATTRIBUTES:
+    for name in ID_ATTRIBUTES:
         with suppress(Exception):  # a property may raise anything
             value = getattr(instance, name)
             if isinstance(value, str | int | UUID):

@@ -5,6 +5,7 @@ A key spans users, so an equal request is not enough. Alice and Bob both send `{
     what tells them apart                        in one conversation   in two
     a logged argument that the application adds  differs               differs
     a hidden value that it adds                  equal                 differs
+    the id of an object that it adds             equal                 differs
     a value that validation generates            equal                 see `_find_generated_differences`
 """
 
@@ -26,6 +27,7 @@ from epochfence.calls.equality import Equality
 from epochfence.calls.key_conflicts import find_differing_keys
 from epochfence.protocol.conventions.ledgers import fit_into_label
 from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
+from epochfence.protocol.conventions.requests import parse_request
 from epochfence.protocol.events import ToolCall
 
 _UNKNOWN_NAME = "a value that is not logged"
@@ -61,11 +63,10 @@ def find_differences_of_equal_request(arguments: CallArguments, logged_call: Too
     """Apply the table above."""
     if arguments.sent is None:
         return []
-    logged = StoredArguments.parse(logged_call.arguments)
+    logged = arguments.parse_logged(logged_call.arguments)
     names = sorted(_iter_differing_names(arguments, logged))
     added = [name for name in names if name not in arguments.sent and _is_added(arguments, logged, name)]
-    conversation = arguments.conversation
-    if added or (conversation and logged_call.labels.get(CONVERSATION_LABEL) == fit_into_label(conversation)):
+    if added or _is_in_same_conversation(arguments, logged_call):
         return added
     current = arguments.hasher.hash_in(logged.request.scheme) if logged.request.sent else None
     same_signature = has_same_signature(arguments, logged)
@@ -73,7 +74,24 @@ def find_differences_of_equal_request(arguments: CallArguments, logged_call: Too
         return [_join_names(arguments.request_parts.added_hidden)]
     if current and current.hidden != logged.request.hidden and same_signature:  # a validator has added it
         return [_join_names(arguments.request_parts.hidden)]
-    return _find_generated_differences(arguments, names)
+    return _find_generated_differences(arguments, logged, names)
+
+
+def name_differing_objects(arguments: CallArguments, logged_call: ToolCall) -> list[str]:
+    """Name the objects that differ in their ids. A call that has logged no ids, as on 0.8.0, cannot be compared."""
+    logged = parse_request(logged_call.arguments)
+    if not logged.objects or (arguments.sent is not None and _is_in_same_conversation(arguments, logged_call)):
+        return []
+    current = arguments.hasher.hash_in(logged.scheme)
+    if current is None or current.objects == logged.objects:
+        return []
+    parts = arguments.request_parts
+    return [_join_names(parts.object_ids or parts.added_opaque_names)]
+
+
+def _is_in_same_conversation(arguments: CallArguments, logged_call: ToolCall) -> bool:
+    conversation = arguments.conversation
+    return bool(conversation and logged_call.labels.get(CONVERSATION_LABEL) == fit_into_label(conversation))
 
 
 def _join_names(names: Iterable[str]) -> str:
@@ -94,15 +112,17 @@ def _is_added(arguments: CallArguments, logged: StoredArguments, name: str) -> b
     return not is_new and not _has_default(arguments, name)  # a deploy may have changed the default
 
 
-def _find_generated_differences(arguments: CallArguments, names: list[str]) -> list[str]:
+def _find_generated_differences(arguments: CallArguments, logged: StoredArguments, names: list[str]) -> list[str]:
     """Judge equal JSON with other values, from another conversation. They may be a timestamp, or the current user.
 
     No rule serves both, so each adapter does what it has always done: it refuses if it gets validated arguments.
     """
     if names and arguments.has_validated_input:
         return names
-    names = names + arguments.request_parts.added_opaque_names  # a connection, or the user
-    if names or arguments.request_parts.has_generated_hidden_values:
+    parts = arguments.request_parts
+    objects = dict.fromkeys([*parts.added_opaque_names, *parts.object_ids])  # a connection, or the user
+    names = names + [name for name in objects if not (logged.request.objects and name in parts.object_ids)]
+    if names or parts.has_generated_hidden_values:
         arguments.tool.warn_once(
             "a call got the result of another conversation's call with its key, although some values may differ",
             parameters=", ".join(names) or _UNKNOWN_NAME,

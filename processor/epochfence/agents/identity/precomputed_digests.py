@@ -20,6 +20,7 @@ from epochfence.agents.scope.call_sites import CallScope, get_current_scope
 from epochfence.agents.tool_options import UNSET, FencedTool
 from epochfence.agents.values.arguments import CallArguments
 from epochfence.agents.values.context_parameters import is_context
+from epochfence.agents.values.exclusions import find_exclusions
 from epochfence.agents.values.whole_values import has_hidden_fields
 from epochfence.calls.equality import DigestKey
 from epochfence.clients.bodies import NoBodyError
@@ -57,9 +58,11 @@ async def precompute_digests(
 def _has_secrets(tool: FencedTool, arguments: dict[str, Any]) -> bool:
     if tool.unlogged:  # the names of arguments that are declared secret
         return True
-    values = (value for name, value in arguments.items() if name != "self" and name not in tool.contexts)
-    objects = (value for value in values if not isinstance(value, str | int) and not is_context(value))
-    return any(map(has_hidden_fields, objects))
+    return any(
+        has_hidden_fields(value) or find_exclusions(value, tool.parameters.get_annotation(name))
+        for name, value in arguments.items()
+        if name != "self" and name not in tool.contexts and not isinstance(value, str | int) and not is_context(value)
+    )
 
 
 def _must_start_immediately(scope: CallScope | None) -> bool:

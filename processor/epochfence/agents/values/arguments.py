@@ -26,14 +26,17 @@ from typing import Any
 from epochfence.agents.identity.instance_tags import make_instance_tag
 from epochfence.agents.identity.key_text import slow_digest
 from epochfence.agents.tool_options import UNSET, FencedTool
-from epochfence.agents.values.classes import JSON_SCALARS, is_secret
-from epochfence.agents.values.codec import StoredValue
+from epochfence.agents.values.classes import JSON_SCALARS, has_dumped_set, is_secret
+from epochfence.agents.values.codec import StoredValue, ValueCodec
 from epochfence.agents.values.context_parameters import is_context
+from epochfence.agents.values.exclusions import NO_EXCLUSIONS, Exclusions, find_exclusions
 from epochfence.agents.values.redaction import MIN_SECRET_LENGTH, iter_secrets, redact_secrets
 from epochfence.agents.values.request_parts import RequestParts
-from epochfence.agents.values.serialization import pack_value
+from epochfence.agents.values.serialization import ValueChangedError, pack_value
+from epochfence.agents.values.set_order import reorder_sets, to_unordered_text
 from epochfence.agents.values.shapes import get_snapshot
 from epochfence.agents.values.stored_arguments import (
+    EXCLUDING_FORMAT,
     INSTANCE_KEY,
     NORMALIZED_INPUT_KEY,
     REQUEST_ONLY_FORMAT,
@@ -42,7 +45,7 @@ from epochfence.agents.values.stored_arguments import (
     StoredArguments,
 )
 from epochfence.agents.values.undo_arguments import FlattenedArguments
-from epochfence.agents.values.whole_values import is_rewindable, read_lazy_fields
+from epochfence.agents.values.whole_values import are_equal_values, is_rewindable, list_texts, read_lazy_fields
 from epochfence.calls.equality import DigestKey, RequestHasher
 from epochfence.clients.bodies import NoBodyError, as_bytes
 from epochfence.protocol.conventions.requests import NO_REQUEST, PLAIN, StoredRequest, needs_key, parse_request
@@ -67,6 +70,7 @@ class CallArguments:
     - `instance`: the `self` of a method. Unless `identity_ignores_self`, calls on different objects count as different.
     - `model_arguments`: the raw arguments before the framework converted them, if an LLM requested this call.
     - `sent`: a copy of those that no validator has touched.
+    - `is_former`: take the form that 0.8.0 logged, for comparison only. See `former`.
     """
 
     def __init__(
@@ -81,6 +85,7 @@ class CallArguments:
         sent: Mapping[str, Any] | None = None,
         conversation: str | None = None,
         digest_keys: tuple[DigestKey, ...] = (),
+        is_former: bool = False,
     ) -> None:
         self.tool = tool
         self.passed = arguments
@@ -95,11 +100,16 @@ class CallArguments:
         self.conversation = conversation
         self._identity_ignores_self = identity_ignores_self
         self._digest_keys = digest_keys
+        self._is_former = is_former
         self._copies: dict[tuple[str, tuple[DigestKey, ...]], CallArguments] = {}
 
         self.values = self._build_callback_arguments()
-        self._serializer = _ArgumentSerializer(tool, arguments, model_arguments)
+        self._serializer = _ArgumentSerializer(tool, arguments, model_arguments, is_former=is_former)
         self.serialized = self._serializer.stored
+        self._unabridged = whole = self._serializer.serialize_with_excluded_fields()
+        is_abridged = whole.explicit != self.serialized.explicit or whole.shapes != self.serialized.shapes
+        exceeds_0_8 = any(exclusions.exceeds_0_8 for exclusions in self._serializer.exclusions_by_name.values())
+        self._hides_more_than_0_8 = is_abridged or exceeds_0_8
         if instance is not UNSET and not identity_ignores_self:
             self.serialized.digests[INSTANCE_KEY] = make_instance_tag(instance)
         self._has_keyed_secrets = bool(digest_keys) and self._serializer.has_secrets and needs_key(self.hasher.scheme)
@@ -112,6 +122,8 @@ class CallArguments:
         self.withholds_legacy_digests = False
         """Whether the digests that 0.7 compares, and the id that it derives from them, would expose a hidden value."""
         to_log = self.serialized if self._is_whole_in_log() else self._add_request_digests()
+        if self._hides_more_than_0_8:
+            to_log = replace(to_log, format=EXCLUDING_FORMAT)
         self.body = as_bytes(canonical_json(to_log.to_json()))
 
     def as_logged_by(self, name: str, scheme: str) -> "CallArguments":
@@ -122,18 +134,73 @@ class CallArguments:
         if (name, keys) == (self.name_in_log, self._digest_keys):
             return self
         if (name, keys) not in self._copies:
-            self._copies[name, keys] = CallArguments(
-                self.tool,
-                self.passed,
-                name,
-                instance=self.instance,
-                identity_ignores_self=self._identity_ignores_self,
-                model_arguments=self.model_arguments,
-                sent=self.sent,
-                conversation=self.conversation,
-                digest_keys=keys,
-            )
+            self._copies[name, keys] = self._rebuild(name, keys, is_former=self._is_former)
         return self._copies[name, keys]
+
+    def _rebuild(self, name: str, keys: tuple[DigestKey, ...], *, is_former: bool) -> "CallArguments":
+        return CallArguments(
+            self.tool,
+            self.passed,
+            name,
+            instance=self.instance,
+            identity_ignores_self=self._identity_ignores_self,
+            model_arguments=self.model_arguments,
+            sent=self.sent,
+            conversation=self.conversation,
+            digest_keys=keys,
+            is_former=is_former,
+        )
+
+    @cached_property
+    def former(self) -> "CallArguments | None":
+        """The arguments as 0.8.0 logged them, if that differs. They may show excluded fields, so never store them."""
+        if self._hides_more_than_0_8:
+            with suppress(NoBodyError):  # that release could not make this call
+                return self._rebuild(self.name_in_log, self._digest_keys, is_former=True)
+        return None
+
+    def in_form_of(self, name: str, logged_arguments: bytes | None) -> "CallArguments":
+        """Return the arguments as a logged call of the tool `name` would have them, if it were this call."""
+        needs_former = self._hides_more_than_0_8 and not StoredArguments.parse(logged_arguments).had_excluding_format
+        arguments = (self.former or self) if needs_former else self
+        return arguments.as_logged_by(name, parse_request(logged_arguments).scheme)
+
+    def parse_logged(self, logged_arguments: bytes | None) -> StoredArguments:
+        """Parse a logged call. An argument that differs only in the order of a set takes this call's JSON.
+
+        A serializer can turn a set into any list or text, and 0.8.0 did not sort a set under an alias.
+        """
+        logged, current = StoredArguments.parse(logged_arguments), self.serialized
+        for name in logged.explicit.keys() & current.explicit.keys():
+            if logged.get_explicit(name)[:2] != current.get_explicit(name)[:2] and self._has_equal_sets(logged, name):
+                logged.explicit[name] = current.explicit[name]
+                logged.shapes.pop(name, None)
+                if name in current.shapes:
+                    logged.shapes[name] = current.shapes[name]
+        return logged
+
+    def _has_equal_sets(self, logged: StoredArguments, name: str) -> bool:
+        parameters = self.tool.parameters
+        value = self._get_logged_part(name)
+        codec = parameters.codecs.get(name, parameters.untyped_codec)
+        stored = logged.get_explicit(name)
+        if not has_dumped_set(value):
+            return False
+        with suppress(NoBodyError, ValueChangedError):
+            # This also serves a value that the log cannot rebuild.
+            as_json = self.serialized.explicit[name]
+            has_same_shape = to_unordered_text(stored.shape) == to_unordered_text(self.serialized.shapes.get(name))
+            if has_same_shape and reorder_sets(stored.as_json, as_json, value, NO_EXCLUSIONS) == as_json:
+                return True
+            if logged.signature == parameters.digest:
+                return are_equal_values(codec.deserialize(stored.as_json, stored.shape), value)
+            return are_equal_values(codec.deserialize_checked(stored), value)
+        return False
+
+    def _get_logged_part(self, name: str) -> Any:
+        value = self.passed[name]
+        is_kwargs = name == self.tool.parameters.kwargs_name
+        return {key: value[key] for key in self.serialized.explicit[name]} if is_kwargs else value
 
     @cached_property
     def request_parts(self) -> RequestParts:
@@ -141,7 +208,7 @@ class CallArguments:
         passed = self.tool.parameters.flatten(self.passed)
         received = {name: value for name, value in passed.items() if not serializer.is_context(name, value)}
         unlogged = {name for name, value in received.items() if serializer.is_unlogged(name, value)}
-        return RequestParts(self.tool, received, unlogged, self.sent)
+        return RequestParts(self.tool, received, unlogged, self.sent, serializer.exclusions_by_name)
 
     @cached_property
     def hasher(self) -> RequestHasher:
@@ -162,10 +229,11 @@ class CallArguments:
 
     def has_values_of(self, logged_arguments: bytes) -> bool:
         logged = parse_request(logged_arguments)
-        current = self.hasher.hash_in(logged.scheme) if logged.scheme else NO_REQUEST
+        arguments = self.in_form_of(self.name_in_log, logged_arguments)
+        current = arguments.hasher.hash_in(logged.scheme) if logged.scheme else NO_REQUEST
         if current is None or current.hidden != logged.hidden:
             return False
-        return self.compute_target_in(logged.scheme) == fingerprint_target(self.tool, logged_arguments)
+        return arguments.fingerprint == _fingerprint_with_defaults(self.tool, arguments.parse_logged(logged_arguments))
 
     def _is_whole_in_log(self) -> bool:
         """Whether `serialized` is the whole request, as for `book(seat=12)`, so that it needs no further digests.
@@ -175,6 +243,10 @@ class CallArguments:
         stored, serializer = self.serialized, self._serializer
         if self.has_validated_input or stored.verbatim_input_digest:
             return False  # validation, the framework or the application has changed or added something
+        if self._hides_more_than_0_8 or self._has_objects_to_compare():
+            return False
+        if any(has_dumped_set(self._get_logged_part(name)) for name in stored.type_tags.keys() | stored.shapes.keys()):
+            return False  # a serializer may show the set's order, as `",".join` does
         if not (stored.type_tags or stored.shapes or serializer.unlogged or self.tool.unlogged):
             return True  # plain JSON
         has_added_unlogged = self.request_parts.added_hidden or self.request_parts.added_opaque_names
@@ -184,6 +256,11 @@ class CallArguments:
         exact_names = {name for name in serializer.unlogged if self._is_hidden_scalar(name)}
         omitted_names = self.tool.unlogged - self.tool.parameters.flatten(self.passed).keys()
         return not omitted_names and self.request_parts.names_with_hidden_fields <= exact_names
+
+    def _has_objects_to_compare(self) -> bool:
+        if self.tool.key is None or not self._serializer.has_opaque_values:
+            return False
+        return bool(self.request_parts.object_ids or self.request_parts.added_opaque_names)
 
     def _is_hidden_scalar(self, name: str) -> bool:
         value = self.values.get(name)
@@ -244,17 +321,13 @@ class CallArguments:
         """Rebuild the arguments that the tool mutated, so a retry gets the originals. Raises ValueChangedError."""
         parameters = self.tool.parameters
         originals = {}
-        for name, as_json in self.serialized.explicit.items():
-            value = self.passed[name]
-            is_kwargs = name == parameters.kwargs_name
-            with suppress(NoBodyError):
-                logged_part = {key: value[key] for key in as_json} if is_kwargs else value
-                current_json, _ = pack_value(logged_part)
-                if current_json == as_json:
-                    continue
-            stored = StoredValue(deepcopy(as_json), self.serialized.shapes.get(name))
-            rebuilt = parameters.codecs.get(name, parameters.untyped_codec).deserialize_checked(stored)
-            originals[name] = value | rebuilt if is_kwargs else rebuilt
+        for name, as_json in self._unabridged.explicit.items():
+            codec = parameters.codecs.get(name, parameters.untyped_codec)
+            value = self._get_logged_part(name)
+            if _has_json(value, as_json, NO_EXCLUSIONS) or _has_json(value, as_json, codec.find_exclusions(value)):
+                continue
+            rebuilt = codec.deserialize_checked(StoredValue(deepcopy(as_json), self._unabridged.shapes.get(name)))
+            originals[name] = self.passed[name] | rebuilt if name == parameters.kwargs_name else rebuilt
         return originals
 
     @property
@@ -271,6 +344,13 @@ class CallArguments:
         return tuple(text for text in texts if len(text) >= MIN_SECRET_LENGTH)
 
     @property
+    def excluded_texts(self) -> list[str]:
+        """The hidden values, as text, of the arguments that have excluded fields."""
+        names = self._serializer.exclusions_by_name
+        texts = list_texts([self.request_parts.hidden.get(name) for name in names])
+        return [text for text in texts if len(text) >= MIN_SECRET_LENGTH]
+
+    @property
     def unlogged_values(self) -> list[Any]:
         """The original unlogged objects, including unserializable ones such as API clients."""
         if not self.tool.has_unlogged and not self._serializer.unlogged and not self._serializer.has_nested_secrets:
@@ -285,22 +365,62 @@ class CallArguments:
         return redact_secrets(text, [values.get(name) for name in self.tool.unlogged], self.values.values())
 
 
+def _has_json(value: Any, as_json: Any, exclusions: Exclusions) -> bool:
+    with suppress(NoBodyError):
+        return bool(pack_value(value, exclusions=exclusions)[0] == as_json)
+    return False
+
+
 class _ArgumentSerializer:
     """Sorts `passed` into `stored` and `unlogged` on construction, and converts both to JSON."""
 
-    def __init__(self, tool: FencedTool, passed: dict[str, Any], model_arguments: Mapping[str, Any] | None) -> None:
+    def __init__(
+        self, tool: FencedTool, passed: dict[str, Any], model_arguments: Mapping[str, Any] | None, *, is_former: bool
+    ) -> None:
+        self._is_former = is_former
         self.tool = tool
         self.passed = passed
         self.model_arguments = model_arguments
         self.stored = StoredArguments(signature=tool.parameters.digest)
         self.unlogged: dict[str, list[Any]] = {}  # what to hash of each argument that is unlogged or contains a secret
         self.has_nested_secrets = False
+        self.has_opaque_values = False
+        """Whether an argument has no JSON form."""
+        self.exclusions_by_name: dict[str, Exclusions] = {}
+        """Of each logged argument that has excluded fields. The entries of `**kwargs` are arguments too."""
+        self._abridged: dict[str, Any] = {}
         self._store_values()
         self._collect_nested_secrets()
 
     @property
     def has_secrets(self) -> bool:
         return bool(self.unlogged) or _PYDANTIC_MASK in str(self.stored.explicit)
+
+    def serialize_with_excluded_fields(self) -> StoredArguments:
+        """Return the arguments as 0.8.0 logged them, as far as it could. They are for this process only."""
+        if not self._abridged:
+            return self.stored
+        whole = StoredArguments(dict(self.stored.explicit), dict(self.stored.shapes))
+        for name, value in self._abridged.items():
+            with suppress(NoBodyError):
+                whole.explicit[name], shape, _ = self._get_codec(name).serialize(value, exclusions=NO_EXCLUSIONS)
+                whole.shapes.pop(name, None)
+                if shape is not None:
+                    whole.shapes[name] = shape
+        return whole
+
+    def _get_codec(self, name: str) -> ValueCodec:
+        return self.tool.parameters.codecs.get(name, self.tool.parameters.untyped_codec)
+
+    def _find_exclusions(self, name: str, value: Any) -> Exclusions:
+        if self._is_former or type(value) in JSON_SCALARS:
+            return NO_EXCLUSIONS
+        exclusions = find_exclusions(value, self.tool.parameters.get_annotation(name))
+        if exclusions:
+            self._abridged[name] = value
+            names = value if name == self.tool.parameters.kwargs_name else [name]
+            self.exclusions_by_name |= dict.fromkeys(names, exclusions)
+        return exclusions
 
     def is_injected(self, name: str) -> bool:
         """Return whether the framework or the application added this argument to those that the LLM sent."""
@@ -345,6 +465,8 @@ class _ArgumentSerializer:
             as_json = to_json_value(value.get_secret_value() if is_secret(value) else value)
         if as_json is not UNSET:  # an unserializable object, such as a connection, cannot be hashed
             self.unlogged[name] = [as_json, *map(to_json_value, iter_secrets(value))]
+        else:
+            self.has_opaque_values = True
 
     def _describe_iterator(self, iterator: Any) -> Any:
         """Return what 0.7 hashed of a file, cursor or generator, but leave its items for the tool.
@@ -366,9 +488,11 @@ class _ArgumentSerializer:
         try:
             if type(value) not in JSON_SCALARS:
                 read_lazy_fields(value)
-            as_json, shape, type_tag = parameters.codecs.get(name, parameters.untyped_codec).serialize(value)
+            exclusions = self._find_exclusions(name, value)
+            as_json, shape, type_tag = self._get_codec(name).serialize(value, exclusions=exclusions)
         except NoBodyError:
             if self.is_injected(name) and name in parameters.defaults:
+                self.has_opaque_values = True
                 return  # an optional dependency, such as a database handle
             raise NoBodyError(value, f"leave it out of the log with @fenced(unlogged={name!r})") from None
         self.stored.explicit[name] = as_json
@@ -464,9 +588,12 @@ def fingerprint_target(tool: FencedTool, arguments: bytes) -> bytes:
 
     A `book()` from when `seat` defaulted to 12 must equal today's `book(seat=12)`, so old defaults count as passed.
     """
-    stored = StoredArguments.parse(arguments)
+    return _fingerprint_with_defaults(tool, StoredArguments.parse(arguments)).encode()
+
+
+def _fingerprint_with_defaults(tool: FencedTool, stored: StoredArguments) -> str:
     for name, old_default in stored.defaults.items():
         # None means that the default could not be logged.
         if old_default is not None and old_default != tool.parameters.stored_defaults.get(name, old_default):
             stored.explicit[name] = old_default.as_json
-    return fingerprint_arguments(tool, stored).encode()
+    return fingerprint_arguments(tool, stored)

@@ -1,8 +1,10 @@
 """Introspect Pydantic models, dataclasses and similar records, and resolve the class names stored in the log."""
 
 import sys
-from collections.abc import Iterator, Mapping
+from collections import deque
+from collections.abc import Iterator, Mapping, Set
 from dataclasses import MISSING, fields, is_dataclass
+from types import SimpleNamespace
 from typing import Any, NamedTuple, cast, get_args, get_type_hints
 from weakref import WeakValueDictionary
 
@@ -35,13 +37,13 @@ def is_secret(value: object) -> bool:
     return hasattr(type(value), "get_secret_value")
 
 
-def _is_model(cls: type) -> bool:
+def is_model(cls: type) -> bool:
     return issubclass(cls, getattr(sys.modules.get("pydantic.main"), "BaseModel", ()))  # slow to import
 
 
 def get_field_values(value: Any) -> dict[str, Any] | None:
     """Return the fields of a Pydantic model or dataclass instance, or None for any other value."""
-    if _is_model(type(value)):
+    if is_model(type(value)):
         if value.__pydantic_root_model__:  # a subclass often iterates over its items instead
             return {"root": value.root}
         # dict() prefers a `keys` method to iteration, and would mistake a field named `keys` for one.
@@ -51,13 +53,32 @@ def get_field_values(value: Any) -> dict[str, Any] | None:
     return None
 
 
+def is_flat_list(value: Any) -> bool:
+    return type(value) is list and all(type(item) in JSON_SCALARS for item in value)
+
+
+def has_dumped_set(value: Any, path: tuple[int, ...] = (), *, is_dumped: bool = False) -> bool:
+    """Whether Pydantic dumps a set of several items in the value, so that its JSON may differ in another process."""
+    if type(value) in JSON_SCALARS or is_flat_list(value) or id(value) in path:
+        return False
+    if is_dumped and isinstance(value, Set) and len(value) > 1:
+        return True
+    is_dumped |= hasattr(type(value), "__pydantic_serializer__")
+    try:
+        children = value if isinstance(value, Mapping | list | tuple | deque | Set) else get_field_values(value) or ()
+    except AttributeError:  # a dataclass field with init=False may be unset
+        return False
+    items = children.values() if isinstance(children, Mapping) else children
+    return any(has_dumped_set(item, (*path, id(value)), is_dumped=is_dumped) for item in items)
+
+
 def get_tuple_fields(value: Any) -> tuple[str, ...]:
     return getattr(value, "_fields", ()) if isinstance(value, tuple) else ()
 
 
 def get_class_fields(cls: type) -> dict[str, ClassField]:
     """Return the fields of a Pydantic model, dataclass, TypedDict or NamedTuple, or {} for any other class."""
-    if _is_model(cls):
+    if is_model(cls):
         declared = cast(Any, cls).model_fields
         return {name: ClassField(field.annotation, get_model_default(field)) for name, field in declared.items()}
     if is_dataclass(cls):
@@ -74,6 +95,28 @@ def _get_hints(cls: type) -> dict[str, Any]:
         return get_type_hints(cls)
     except Exception:  # noqa: BLE001 - an annotation is any expression
         return get_raw_annotations(cls)
+
+
+def resolve_hints(cls: type) -> dict[str, Any]:
+    """Return a class's annotations with their metadata. A name that is undefined at run time stands for Any."""
+    hints = {}
+    for base in reversed(cls.__mro__):
+        namespace = getattr(sys.modules.get(base.__module__), "__dict__", {})
+        for name, declared in get_raw_annotations(base).items():
+            hints[name] = _resolve_hint(declared, namespace, {base.__name__: base})
+    return hints
+
+
+def _resolve_hint(declared: Any, namespace: dict[str, Any], local_names: dict[str, Any]) -> Any:
+    try:
+        stub = SimpleNamespace(__annotations__={"field": declared})
+        return get_type_hints(stub, namespace, local_names, include_extras=True)["field"]
+    except NameError as error:
+        if error.name is None or error.name in local_names:
+            return declared
+        return _resolve_hint(declared, namespace, local_names | {error.name: Any})
+    except Exception:  # noqa: BLE001 - an annotation is any expression
+        return declared
 
 
 def get_model_default(field: Any) -> Any:
@@ -94,7 +137,7 @@ def has_default_value(value: Any, name: str) -> bool:
     field = get_class_fields(type(value)).get(name)
     if field is None or field.default is NO_DEFAULT:
         return False
-    if _is_model(type(value)) and name not in value.model_fields_set:
+    if is_model(type(value)) and name not in value.model_fields_set:
         return True
     return (getattr(value, name) == field.default) is True
 

@@ -17,8 +17,9 @@ from inspect import Parameter, unwrap
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple, get_type_hints
 
-from epochfence.agents.values.classes import iter_classes
+from epochfence.agents.values.classes import has_dumped_set, iter_classes
 from epochfence.agents.values.differences import Difference, iter_differences
+from epochfence.agents.values.exclusions import NO_EXCLUSIONS, Exclusions, find_exclusions
 from epochfence.agents.values.serialization import (
     JSON_PRIMITIVES,
     ValueChangedError,
@@ -26,7 +27,9 @@ from epochfence.agents.values.serialization import (
     pack_value,
     unpack_value,
 )
+from epochfence.agents.values.set_order import reorder_sets
 from epochfence.agents.values.shapes import (
+    OMITTED,
     PLAIN_JSON,
     Shape,
     Snapshot,
@@ -36,6 +39,7 @@ from epochfence.agents.values.shapes import (
     needs_annotation,
 )
 from epochfence.agents.values.type_tags import compute_type_tag, matches_type_tag
+from epochfence.agents.values.whole_values import are_equal_values
 from epochfence.clients.bodies import NoBodyError
 from epochfence.system.annotations import get_raw_annotations
 
@@ -136,33 +140,49 @@ class ValueCodec:
         """Where to look up a class that has moved: in the annotation, then in the function's module."""
         return ChainMap(self._annotated_classes, getattr(unwrap(self._function), "__globals__", {}))
 
-    def serialize(self, value: Any, *, preserve_classes: bool = True) -> StoredValue:
+    def find_exclusions(self, value: Any) -> Exclusions:
+        return find_exclusions(value, self.annotation)
+
+    def serialize(
+        self, value: Any, *, preserve_classes: bool = True, exclusions: Exclusions | None = None
+    ) -> StoredValue:
         """Raises NoBodyError if the value is not serializable. Without `preserve_classes`, objects may become dicts."""
         if type(value) is self.annotation and type(value) in JSON_PRIMITIVES:
             return StoredValue(value, None, _PLAIN_JSON_TAG)
+        if exclusions is None:
+            exclusions = self.find_exclusions(value)
+        pack = partial(pack_value, value, keep_order=self._keeps_order, exclusions=exclusions)
         try:
-            as_json, shape = pack_value(value, keep_order=self._keeps_order)
+            as_json, shape = pack()
         except RecursionError:
             raise NoBodyError(value, "it is nested too deep") from None
         is_plain_json = shape is None
 
+        def is_original(restored: Any) -> bool:
+            # A dataclass may leave an excluded field out of `==`, and a default must not pass for its value.
+            is_equal = _is_strictly_equal(restored, value)
+            return is_equal and (not exclusions.exceeds_0_8 or are_equal_values(restored, value))
+
         # Try ANNOTATION, except for bytes, whose base64 Pydantic would not decode.
         if not has_bytes(shape):
             validated = self._validate(as_json, fallback_json=as_json)
-            if _is_strictly_equal(validated, value):
+            if is_original(validated):
                 return StoredValue(as_json, None, _PLAIN_JSON_TAG if is_plain_json else compute_type_tag(validated))
 
-        # SHAPE suffices unless the value contains custom objects.
-        if not preserve_classes or not needs_annotation(shape):
-            return StoredValue(as_json, PLAIN_JSON if is_plain_json else shape, _UNTAGGED)
+        # SHAPE suffices unless the value contains custom objects, or a dict has lost a key.
+        shape = PLAIN_JSON if is_plain_json else shape
+        if not preserve_classes or not (needs_annotation(shape) or exclusions):
+            return StoredValue(as_json, shape, _UNTAGGED)
 
         # Use SHAPE_THEN_ANNOTATION, unless it alters the value and a SNAPSHOT can do better.
         restored = self.deserialize(as_json, shape)
-        if not _is_strictly_equal(restored, value):
-            with suppress(NoBodyError, RecursionError):  # the raw fields may not be serializable
-                snapshot = Snapshot(shape, *pack_value(value, with_classes=True, keep_order=self._keeps_order))
-                if (snapshot.as_json, snapshot.shape) != (as_json, shape):
-                    return _store_snapshot(as_json, snapshot)
+        if not is_original(restored):
+            try:
+                snapshot = Snapshot(shape, *pack(with_classes=True))
+            except (NoBodyError, RecursionError):  # the raw fields may not be serializable
+                snapshot = Snapshot(shape, None, OMITTED) if exclusions.exceeds_0_8 else Snapshot(shape, as_json, shape)
+            if (snapshot.as_json, snapshot.shape) != (as_json, shape):
+                return _store_snapshot(as_json, snapshot)
         return StoredValue(as_json, shape, compute_type_tag(restored))
 
     def is_lossless(self, value: Any, as_json: Any, shape: Shape) -> bool:
@@ -190,10 +210,10 @@ class ValueCodec:
             if as_json is None:
                 return None
             value = self._validate(as_json, fallback_json=as_json)
-            _require_same_json(value, as_json)
+            _require_same_json(value, as_json, self.annotation)
         elif encoding is _Encoding.SHAPE_THEN_ANNOTATION and has_bytes(shape):
             value = self._validate(unpack_value(as_json, shape))
-            _require_same_json(value, as_json)
+            _require_same_json(value, as_json, self.annotation)
         else:
             # The annotation is either not used, or did not reproduce this value even when it was logged.
             value = self.deserialize(as_json, shape)
@@ -207,7 +227,7 @@ class ValueCodec:
         if value is _INVALID:
             return as_json
         try:
-            return pack_value(value)[0]
+            return pack_value(value, exclusions=NO_EXCLUSIONS)[0]
         except NoBodyError:
             return as_json
 
@@ -247,16 +267,25 @@ def _is_strictly_equal(left: Any, right: Any) -> bool:
     return (left == right) is True
 
 
-def _require_same_json(validated: Any, logged_json: Any) -> None:
+def _list_differences(validated: Any, logged_json: Any, exclusions: Exclusions) -> set[Difference]:
+    try:
+        current_json, _ = pack_value(validated, exclusions=exclusions)
+        if current_json != logged_json and has_dumped_set(validated):
+            logged_json = reorder_sets(logged_json, current_json, validated, exclusions)
+    except NoBodyError:
+        return {Difference.TYPE_CHANGED}
+    # A new field whose value is None changes nothing.
+    return set(iter_differences(logged_json, current_json, validated)) - {Difference.ADDED_NONE}
+
+
+def _require_same_json(validated: Any, logged_json: Any, annotation: Any) -> None:
     """Raise ValueChangedError unless validation succeeded, and its result serializes back to the logged JSON."""
     if validated is _INVALID:
         raise ValueChangedError("today's annotation does not accept it")
-    try:
-        current_json, _ = pack_value(validated)
-    except NoBodyError:
-        raise ValueChangedError(f"today's code {Difference.TYPE_CHANGED.value}") from None
-    # A new field whose value is None changes nothing.
-    harmful = set(iter_differences(logged_json, current_json, validated)) - {Difference.ADDED_NONE}
+    exclusions = find_exclusions(validated, annotation)
+    harmful = _list_differences(validated, logged_json, exclusions)
+    if harmful and exclusions and not _list_differences(validated, logged_json, NO_EXCLUSIONS):
+        return  # the log has the excluded fields too, as 0.8.0 wrote them
     for difference in Difference:
         if difference in harmful:
             raise ValueChangedError(f"today's code {difference.value}")

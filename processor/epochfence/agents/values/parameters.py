@@ -10,10 +10,11 @@ from enum import Enum
 from functools import cached_property
 from hashlib import sha256
 from inspect import Parameter
+from types import GenericAlias
 from typing import Any
 
 from epochfence.agents.values.classes import get_class_fields, get_field_values, is_secret, iter_classes
-from epochfence.agents.values.codec import StoredValue, ValueCodec
+from epochfence.agents.values.codec import StoredValue, ValueCodec, resolve_annotation
 from epochfence.agents.values.context_parameters import declares_context, is_context
 from epochfence.agents.values.whole_values import ValueCopier
 from epochfence.clients.bodies import NoBodyError, as_bytes
@@ -57,6 +58,16 @@ class ToolParameters:
         excluded = {"self", *self._unlogged, *self.contexts}
         declared = self.signature.parameters.values()
         return [param.name for param in declared if param.name not in excluded and param.kind not in _VARIADIC]
+
+    def get_annotation(self, name: str) -> Any:
+        """Return the annotation of what a parameter holds, such as `tuple[Card, ...]` for `*cards: Card`."""
+        parameter = self.signature.parameters.get(name)
+        if parameter is None or parameter.kind not in _VARIADIC:
+            return self.codecs.get(name, self.untyped_codec).annotation
+        item = resolve_annotation(self._function, name)
+        if parameter.kind is Parameter.VAR_POSITIONAL:
+            return GenericAlias(tuple, (item, ...))
+        return GenericAlias(dict, (str, item))
 
     def accepts(self, name: str) -> bool:
         return name in self.signature.parameters or self.kwargs_name is not None

@@ -13,9 +13,11 @@ from contextlib import suppress
 from datetime import datetime
 from typing import Any
 
+from epochfence.agents.identity.added_objects import ObjectId, find_object_ids
 from epochfence.agents.tool_options import FencedTool
 from epochfence.agents.values.classes import JSON_SCALARS
 from epochfence.agents.values.context_parameters import is_context
+from epochfence.agents.values.exclusions import NO_EXCLUSIONS, Exclusions
 from epochfence.agents.values.whole_values import OPAQUE, ValueCopier, list_texts
 from epochfence.calls.equality import RequestPart
 
@@ -26,8 +28,14 @@ class RequestParts:
     """`received` has the flattened arguments without framework contexts. `sent` is None unless a model called."""
 
     def __init__(
-        self, tool: FencedTool, received: Mapping[str, Any], unlogged: Collection[str], sent: Mapping[str, Any] | None
+        self,
+        tool: FencedTool,
+        received: Mapping[str, Any],
+        unlogged: Collection[str],
+        sent: Mapping[str, Any] | None,
+        exclusions_by_name: Mapping[str, Exclusions],
     ) -> None:
+        self._exclusions_by_name = exclusions_by_name
         self._tool = tool
         self._defaults = tool.parameters.whole_defaults
         self._sent = None if sent is None else _copy_sent(tool, sent)
@@ -36,6 +44,7 @@ class RequestParts:
         self.hidden: dict[str, Any] = {}
         self.added_hidden: dict[str, Any] = {}
         self.added_opaque_names: list[str] = []
+        self.object_ids: dict[str, list[ObjectId]] = {}
         self.has_added_logged = False
         self.names_with_hidden_fields: set[str] = set()
         self.has_generated_hidden_values = False
@@ -49,12 +58,15 @@ class RequestParts:
             self.names_with_hidden_fields.add(name)
             return
         is_added = self._sent is not None and name not in self._sent
-        copier = ValueCopier(is_from_model=self._sent is not None)
+        exclusions = self._exclusions_by_name.get(name, NO_EXCLUSIONS)
+        copier = ValueCopier(is_from_model=self._sent is not None, exclusions=exclusions)
         copied = copier.copy_hidden(value) if is_unlogged else copier.copy(value)
         if added_hidden := copier.generated_secrets + (copier.hidden if is_added else []):
             self.added_hidden[name] = added_hidden
         if is_added and copied is OPAQUE:
             self.added_opaque_names.append(name)
+        if copied is OPAQUE and self._tool.key is not None:
+            self._add_object_ids(name, value)
         if is_added and is_unlogged and not self._has_aliases:
             return  # an access token may change with each attempt
         self._values[name] = copied
@@ -69,6 +81,12 @@ class RequestParts:
         self.has_added_logged |= is_added and not self._is_default(name, value)
         self.has_generated_hidden_values |= copier.has_generated_hidden_values
 
+    def _add_object_ids(self, name: str, value: Any) -> None:
+        # A callback or a middleware may have put the object among the model's arguments.
+        is_from_model = self._sent is not None and self._sent.get(name, OPAQUE) is not OPAQUE
+        if not is_from_model and (ids := find_object_ids(value, name)):
+            self.object_ids[name] = ids
+
     def _is_default(self, name: str, value: Any) -> bool:
         defaults = self._tool.defaults
         return name in defaults and (value is defaults[name] or (value == defaults[name]) is True)
@@ -78,6 +96,9 @@ class RequestParts:
         parts = {"values": RequestPart([self._values, instance_tag], hidden_texts)}
         if self.hidden:
             parts["hidden"] = RequestPart(self.hidden, hidden_texts)
+        if self.object_ids:
+            texts = {text for ids in self.object_ids.values() for found in ids for text in found.id}
+            parts["objects"] = RequestPart(self.object_ids, frozenset(texts))
         if self._sent is None:
             return parts
         parts["sent"] = sent = RequestPart(self._sent, self.find_hidden_texts(self._sent))
@@ -87,7 +108,7 @@ class RequestParts:
         if self.added_hidden and self._tool.key is not None:
             parts["added"] = RequestPart(self.added_hidden, _list_hidden_texts(self.added_hidden))
         # Calls with the same bytes are not compared, so a key's call from another conversation would get no warning.
-        has_uncompared_values = self.added_opaque_names or self.has_generated_hidden_values
+        has_uncompared_values = self.added_opaque_names or self.object_ids or self.has_generated_hidden_values
         if self.has_added_logged or (has_uncompared_values and self._tool.key is not None):
             parts["within"] = RequestPart(conversation)
         return parts

@@ -7,18 +7,19 @@
 import base64
 import json
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import is_dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 from uuid import UUID
 
 from epochfence.agents.values.classes import find_class, get_class_fields, get_field_values, is_secret, register_class
 from epochfence.agents.values.differences import Difference
+from epochfence.agents.values.exclusions import Exclusions, find_exclusions
 from epochfence.agents.values.shapes import (
     BYTES,
     CLASS_PREFIX,
@@ -29,7 +30,8 @@ from epochfence.agents.values.shapes import (
     Shape,
     get_snapshot,
 )
-from epochfence.clients.bodies import NoBodyError, as_bytes, to_ordered_bytes
+from epochfence.clients.bodies import NoBodyError, as_bytes, dump_with_pydantic, to_ordered_bytes
+from epochfence.clients.dumped_parts import DumpedPart
 from epochfence.compat.import_paths import make_split_off_getattr
 from epochfence.errors import UsageError
 
@@ -57,71 +59,116 @@ class _NotStored:
     get_secret_value = __str__ = __bool__ = _fail
 
 
-def pack_value(value: Any, *, with_classes: bool = False, keep_order: bool = False) -> tuple[Any, Shape]:
-    """Return (JSON, shape). Raises NoBodyError if the value is not serializable.
+def pack_value(
+    value: Any, *, with_classes: bool = False, keep_order: bool = False, exclusions: Exclusions | None = None
+) -> tuple[Any, Shape]:
+    """Return (JSON, shape), without excluded fields. Raises NoBodyError if the value is not serializable.
 
     Pydantic models, dataclasses and enums can be rebuilt only if `with_classes` records their class names in the shape.
     Otherwise they are marked as UNNAMED_CLASS, and are unpacked as JSON. Their keys are sorted unless `keep_order`.
+    By default, `exclusions` are those that the value's classes declare.
     """
-    cls = type(value)
-    if cls in JSON_PRIMITIVES or (cls is float and math.isfinite(value)):
-        return value, None
-    if isinstance(value, bytes | bytearray):
-        return base64.b64encode(value).decode(), BYTES
-    if _SCALARS.get(cls.__name__) is cls:
-        return _get_adapter(cls).dump_python(value, mode="json"), cls.__name__
-    if cls is dict and (key_types := {type(key) for key in value}) in ({str}, {int}, set()):
-        as_json, shapes = _pack_fields(
-            {str(key): item for key, item in value.items()}, with_classes=with_classes, keep_order=keep_order
-        )
-        if key_types == {int}:
-            return as_json, {INT_KEYS: shapes}
-        return as_json, ({"dict": shapes} if shapes else None)
-    if COLLECTION_TYPES.get(cls.__name__) is cls:
-        items = sorted(value, key=_encode_for_sorting) if cls in (set, frozenset) else value
-        by_index = {str(index): item for index, item in enumerate(items)}
-        as_json, shapes = _pack_fields(by_index, with_classes=with_classes, keep_order=keep_order)
-        is_plain_json = cls is list and not shapes
-        return list(as_json.values()), (None if is_plain_json else {cls.__name__: shapes})
-    if with_classes and (packed_instance := _pack_instance(value, keep_order=keep_order)) is not None:
-        return packed_instance
+    return _Packer(with_classes, keep_order, find_exclusions(value) if exclusions is None else exclusions).pack(value)
+
+
+class _Packer(NamedTuple):
+    with_classes: bool
+    keep_order: bool
+    exclusions: Exclusions
+
+    def pack(self, value: Any) -> tuple[Any, Shape]:
+        cls = type(value)
+        if cls in JSON_PRIMITIVES or (cls is float and math.isfinite(value)):
+            return value, None
+        if isinstance(value, bytes | bytearray):
+            return base64.b64encode(value).decode(), BYTES
+        if _SCALARS.get(cls.__name__) is cls:
+            return _get_adapter(cls).dump_python(value, mode="json"), cls.__name__
+        if cls is dict and (key_types := {type(key) for key in value}) in ({str}, {int}, set()):
+            fields = {str(key): item for key, item in value.items()}
+            as_json, shapes = self._pack_fields(fields, self.exclusions.get_names(value))
+            if key_types == {int}:
+                return as_json, {INT_KEYS: shapes}
+            return as_json, ({"dict": shapes} if shapes else None)
+        if COLLECTION_TYPES.get(cls.__name__) is cls:
+            items = sorted(value, key=self._encode_for_sorting) if cls in (set, frozenset) else value
+            as_json, shapes = self._pack_fields({str(index): item for index, item in enumerate(items)})
+            is_plain_json = cls is list and not shapes
+            return list(as_json.values()), (None if is_plain_json else {cls.__name__: shapes})
+        if self.with_classes and (packed_instance := self._pack_instance(value)) is not None:
+            return packed_instance
+        if self.with_classes and self.exclusions and self.exclusions.is_new_within(value):
+            return None, OMITTED  # a shape cannot mark one field within such a container, say a deque
+        return self._pack_unnamed(value)
+
+    def _pack_unnamed(self, value: Any) -> tuple[Any, Shape]:
+        try:
+            # Both encode a list as JSON, including the objects in it.
+            encode = to_ordered_bytes if self.keep_order else as_bytes
+            shown = _drop_excluded(value, self.exclusions) if self.exclusions else value
+            return json.loads(encode([shown]))[0], UNNAMED_CLASS
+        except NoBodyError:
+            if (fields := get_field_values(value)) is None:
+                raise NoBodyError(value) from None
+            # Retry field by field, which also handles bytes.
+            as_json, shapes = self._pack_fields(fields, self.exclusions.get_names(value))
+            return as_json, {UNNAMED_CLASS: shapes}
+
+    def _encode_for_sorting(self, item: Any) -> bytes:
+        """Order a set's items by their JSON, so that every process logs the same list."""
+        as_json, _ = self._replace(with_classes=False, keep_order=False).pack(item)
+        return as_bytes([as_json])
+
+    def _pack_fields(self, fields: dict[str, Any], excluded: Set[str] = frozenset()) -> tuple[Any, dict[str, Shape]]:
+        """An excluded field is left out, or is marked as OMITTED if the value is to be rebuilt with its classes."""
+        packed = {
+            name: (None, OMITTED) if name in excluded else self.pack(item)
+            for name, item in fields.items()
+            if self.with_classes or name not in excluded
+        }
+        json_fields = {name: as_json for name, (as_json, _) in packed.items()}
+        return json_fields, {name: shape for name, (_, shape) in packed.items() if shape}
+
+    def _pack_instance(self, value: Any) -> tuple[Any, Shape] | None:
+        """Pack a model, dataclass or enum with its class name, omitting secrets. Return None for any other type."""
+        if is_secret(value):
+            return None, OMITTED
+        cls = type(value)
+        fields = {"value": value.value} if isinstance(value, Enum) else get_field_values(value)
+        if fields is None:
+            return None
+        excluded = {name for name, field in getattr(cls, "model_fields", {}).items() if field.exclude}
+        as_json, shapes = self._pack_fields(fields, excluded | self.exclusions.get_names(value))
+        return as_json, {CLASS_PREFIX + register_class(cls): shapes}
+
+
+def _drop_excluded(value: Any, exclusions: Exclusions) -> Any:
+    """Return what `as_bytes` turns into the value's JSON without its excluded fields. Raises NoBodyError."""
+
+    def drop_from_dump(part: DumpedPart) -> None:
+        # Pydantic itself shows a dataclass or a dict whole if its field is declared as Any.
+        decorators = getattr(part.value, "__pydantic_decorators__", None)
+        if isinstance(part.dumped, dict) and not (decorators and decorators.model_serializers):
+            excluded = exclusions.get_names(part.value)
+            for key in [key for key, name in part.name_by_key.items() if name in excluded]:
+                del part.dumped[key]
+
+    def convert(part: Any) -> Any:
+        if hasattr(type(part), "__pydantic_serializer__"):
+            return dump_with_pydantic(part, drop_from_dump)
+        if (fields := part if isinstance(part, Mapping) else get_field_values(part)) is not None:
+            excluded = exclusions.get_names(part)
+            return {name: convert(item) for name, item in fields.items() if name not in excluded}
+        if isinstance(part, Set):
+            return sorted(map(convert, part), key=lambda item: as_bytes([item])[1:-1])
+        if isinstance(part, Sequence) and not isinstance(part, str | bytes | bytearray | memoryview):
+            return list(map(convert, part))
+        return part
+
     try:
-        # Both encode a list as JSON, including the objects in it.
-        encode = to_ordered_bytes if keep_order else as_bytes
-        return json.loads(encode([value]))[0], UNNAMED_CLASS
-    except NoBodyError:
-        if (fields := get_field_values(value)) is None:
-            raise NoBodyError(value) from None
-        as_json, shapes = _pack_fields(fields, keep_order=keep_order)  # retry field by field, which also handles bytes
-        return as_json, {UNNAMED_CLASS: shapes}
-
-
-def _encode_for_sorting(item: Any) -> bytes:
-    """Order a set's items by their JSON, so that every process logs the same list."""
-    as_json, _ = pack_value(item)
-    return as_bytes([as_json])
-
-
-def _pack_fields(
-    fields: dict[str, Any], *, with_classes: bool = False, keep_order: bool = False
-) -> tuple[dict[str, Any], dict[str, Shape]]:
-    packed = {name: pack_value(item, with_classes=with_classes, keep_order=keep_order) for name, item in fields.items()}
-    json_fields = {name: as_json for name, (as_json, _) in packed.items()}
-    return json_fields, {name: shape for name, (_, shape) in packed.items() if shape}
-
-
-def _pack_instance(value: Any, *, keep_order: bool) -> tuple[Any, Shape] | None:
-    """Pack a model, dataclass or enum with its class name, omitting secrets. Return None for any other type."""
-    if is_secret(value):
-        return None, OMITTED
-    cls = type(value)
-    fields = {"value": value.value} if isinstance(value, Enum) else get_field_values(value)
-    if fields is None:
-        return None
-    excluded = {name for name, field in getattr(cls, "model_fields", {}).items() if field.exclude}
-    redacted = {name: None if name in excluded else fields[name] for name in fields}
-    as_json, shapes = _pack_fields(redacted, with_classes=True, keep_order=keep_order)
-    return as_json, {CLASS_PREFIX + register_class(cls): shapes | dict.fromkeys(excluded, OMITTED)}
+        return convert(value)
+    except (ValueError, TypeError, RecursionError):  # a model's own serializer raises, and its text may contain values
+        raise NoBodyError(value) from None
 
 
 def unpack_value(as_json: Any, shape: Shape, namespace: Mapping[str, Any] = _NO_CLASSES) -> Any:

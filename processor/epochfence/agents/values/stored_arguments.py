@@ -9,7 +9,7 @@
 
 | key in `@types` | holds |
 |---|---|
-| `@format` | 4 or 5. Versions 0.2.0 and 0.3.0 wrote none of these keys |
+| `@format` | 4, 5 or 6. Versions 0.2.0 and 0.3.0 wrote none of these keys |
 | `@signature` | a digest of the function's parameters, annotations and defaults |
 | `@defaults` | the default of each omitted parameter, or null if it is not serializable |
 | `@kinds` | the type tag of each non-JSON value: a digest of its types, and its class names |
@@ -41,6 +41,8 @@ _VERBATIM_INPUT_KEY = "@sent"
 _LEGACY_FORMAT = 3
 REQUEST_ONLY_FORMAT = 5
 """Format 4, for a call that only `@request` identifies. 0.7 refuses its replay, where it would run the tool again."""
+EXCLUDING_FORMAT = 6
+"""Format 4, for a call that hides a field which 0.8.0 logs. That release refuses its replay, which it would miss."""
 
 
 @dataclass(slots=True)
@@ -56,6 +58,7 @@ class StoredArguments:
     verbatim_input_digest: str = ""
     format: int = CURRENT_FORMAT
     request: StoredRequest = NO_REQUEST
+    had_excluding_format: bool = False
 
     @classmethod
     def parse(cls, body: bytes | None) -> "StoredArguments":
@@ -64,7 +67,8 @@ class StoredArguments:
         stored.digests = {key: logged[key] for key in _DIGEST_KEYS if key in logged}
         metadata = logged.get(TYPES_KEY, {})
         stored.format = metadata.get(_FORMAT_KEY, _LEGACY_FORMAT)
-        if stored.format == REQUEST_ONLY_FORMAT and REQUEST_KEY in metadata:
+        stored.had_excluding_format = stored.format == EXCLUDING_FORMAT
+        if stored.format in (REQUEST_ONLY_FORMAT, EXCLUDING_FORMAT) and REQUEST_KEY in metadata:
             stored.format = CURRENT_FORMAT
         if stored.has_newer_format:
             return stored

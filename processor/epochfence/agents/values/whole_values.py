@@ -15,8 +15,10 @@ from hashlib import file_digest, sha256
 from typing import Any
 
 from epochfence.agents.values.classes import DYNAMIC_DEFAULT, get_field_values, get_model_default, is_secret
+from epochfence.agents.values.exclusions import NO_EXCLUSIONS, Exclusions
 from epochfence.agents.values.serialization import JSON_PRIMITIVES, pack_value
 from epochfence.clients.bodies import NoBodyError
+from epochfence.errors import UsageError
 
 _MAX_DEPTH = 100
 OPAQUE = {"@opaque": None}
@@ -37,7 +39,8 @@ class ValueCopier:
     With `is_from_model`, fields that a default factory filled are left out, since they differ in each attempt.
     """
 
-    def __init__(self, *, is_from_model: bool = False) -> None:
+    def __init__(self, *, is_from_model: bool = False, exclusions: Exclusions = NO_EXCLUSIONS) -> None:
+        self._exclusions = exclusions
         self._is_from_model = is_from_model
         self.hidden: list[Any] = []
         self.generated_secrets: list[Any] = []
@@ -77,7 +80,11 @@ class ValueCopier:
             raise _OpaqueError
         path = (*path, id(value))
         if isinstance(value, dict | Mapping):
-            return {self._copy_key(key, path): self._copy(item, path) for key, item in value.items()}
+            excluded = self._exclusions.get_names(value)
+            return {
+                self._copy_key(key, path): self.copy_hidden(item, path) if key in excluded else self._copy(item, path)
+                for key, item in value.items()
+            }
         if isinstance(value, list | tuple | deque):
             return [self._copy(item, path) for item in value]
         if isinstance(value, Set):
@@ -105,12 +112,13 @@ class ValueCopier:
         cls = type(value)
         declared = _get_pydantic_fields(cls)
         given_names = getattr(value, "model_fields_set", fields)
+        excluded = self._exclusions.get_names(value)
         copied = {}
         needs_dump = bool(getattr(value, "__pydantic_private__", None))
         for name, item in fields.items():
             field = declared.get(name)
             default = None if field is None else get_model_default(field)
-            is_excluded = field is not None and bool(field.exclude)
+            is_excluded = name in excluded or (field is not None and bool(field.exclude))
             self.has_hidden_fields |= is_excluded
             if default is DYNAMIC_DEFAULT and name not in given_names and (self._is_from_model or is_excluded):
                 self.has_generated_hidden_values |= is_excluded
@@ -182,9 +190,18 @@ def _dump(value: Any) -> Any:
     if isinstance(value, Iterator):  # reading a file or a generator would leave nothing for the tool
         return OPAQUE
     try:
-        return pack_value(value)[0]
+        return pack_value(value, exclusions=NO_EXCLUSIONS)[0]
     except (NoBodyError, RecursionError, AttributeError):
         return OPAQUE
+
+
+def are_equal_values(first: Any, second: Any) -> bool:
+    """Compare two values field by field, which `==` does not promise. One with a placeholder equals no other."""
+    try:
+        copies = [ValueCopier().copy(value) for value in (first, second)]
+    except UsageError:
+        return False
+    return copies[0] is not OPAQUE and to_text(copies[0]) == to_text(copies[1])
 
 
 def has_hidden_fields(value: Any, path: _Path = ()) -> bool:

@@ -116,7 +116,8 @@ class DuplicateIndex:
 
     def _list_match_keys(self, request: CallRequested) -> list[_MatchKey]:
         digests = {request.request_digest, *_list_digests(request)}
-        if (comparable := _get_comparable(request)) is not None:
+        comparable = _get_comparable(request)
+        while comparable is not None:
             for scheme in self.schemes_by_tool.get(request.tool, ()):
                 if not scheme:
                     digests.add(target_digest(comparable.compute_target_in(scheme)))
@@ -124,6 +125,7 @@ class DuplicateIndex:
                     digests.update(rehashed.digests)
                 else:
                     digests.add(scheme)  # without its key, any request of the scheme may be a duplicate
+            comparable = comparable.former
         return [(request.tool, digest, request.parent_id) for digest in digests]
 
     def _iter_duplicates(self, request: CallRequested, before_number: int) -> Iterator[RequestRecord]:

@@ -31,6 +31,8 @@ class StoredRequest(NamedTuple):
     """The hidden values that the application added to a model's keyed call."""
     within: str = ""
     """The conversation, if the application added arguments. Equal JSON in another may be another user's."""
+    objects: str = ""
+    """The ids of the objects without a JSON form that the application passed to a keyed call."""
 
     @classmethod
     def from_json(cls, stored: object) -> "StoredRequest":
