@@ -63,8 +63,8 @@ def test_a_failed_callback_is_logged_with_its_line(option, error):
 
 @pytest.mark.parametrize(("option", "wrong", "right"), [("settle", True, 1), ("no_effect", lambda: True, is_refusal)])
 def test_a_misread_tool_option_is_reported(option, wrong, right):
-    assert f"{option}=" in collect_advice({option: wrong}, {})
-    assert not collect_advice({option: right}, {})
+    assert f"{option}=" in collect_advice({option: wrong, "deferred": False}, {})
+    assert not collect_advice({option: right, "deferred": False}, {})
 
 
 @pytest.mark.parametrize(
