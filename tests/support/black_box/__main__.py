@@ -6,6 +6,8 @@ import sys
 from collections import Counter
 from functools import partial
 
+from tests.support.black_box.bystanders.limits import Limit
+from tests.support.black_box.bystanders.play import play_bystanders
 from tests.support.black_box.hardships import HARDSHIPS
 from tests.support.black_box.obedient import play_obedient
 from tests.support.black_box.play import play, play_reused_ids
@@ -20,12 +22,16 @@ def main() -> int:
     parser.add_argument("--operator", action="store_true", help="add a burst, slow undos and an operator")
     parser.add_argument("--obedient", action="store_true", help="the model does whatever a text permits")
     parser.add_argument("--hardships", nargs="*", choices=HARDSHIPS, help="use these, and not those that a seed draws")
+    parser.add_argument("--bystanders", action="store_true", help="draw older records, reused ids and an outsider")
+    parser.add_argument("--let-in", nargs="*", default=[], choices=Limit.__members__, help="limits of --bystanders")
     options = parser.parse_args()
     scenario_of = partial(play, has_operator=options.operator, hardships=options.hardships)
     if options.reused_ids:
         scenario_of = play_reused_ids
     if options.obedient:
         scenario_of = partial(play_obedient, hardships=options.hardships)
+    if options.bystanders:
+        scenario_of = partial(play_bystanders, let_in=[Limit[name] for name in options.let_in])
     if options.show is not None:
         scenario = scenario_of(options.show)
         print(scenario.plan, *scenario.trace, *scenario.faults, sep="\n")

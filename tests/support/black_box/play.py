@@ -1,31 +1,27 @@
 """Runs the plan of a seed. The conversations stand outside of the replicas, as a queue and a database would."""
 
 import asyncio
-import logging
 import random
-import warnings
 from collections import defaultdict
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from types import SimpleNamespace
-from unittest import mock
 
 from epochfence.agents import Fence, NotDone
 from epochfence.calls import UnknownConversationError
 from epochfence.clients.attention import with_all_clear
-from tests.support.black_box import bystanders
+from tests.support.black_box import stale_views
 from tests.support.black_box.backend import Backend
+from tests.support.black_box.fleet import FleetScenario, run_scenario
 from tests.support.black_box.hardships import ACCEPTED, OUTAGE, SUPERSEDED, LateCluster, limit_caches
 from tests.support.black_box.history import DONE, History
 from tests.support.black_box.judge import Judge
 from tests.support.black_box.plan import Plan, Turn
 from tests.support.black_box.replica import Replica
 from tests.support.black_box.reused_ids import ReusedIds
-from tests.support.replicas.machines import Machine, MachinesLoop, RightsOfEachMachine, outside
+from tests.support.replicas.machines import outside
 from tests.support.replicas.on_call import OnCall
 from tests.support.replicas.small_pools import small_pools
-from tests.support.simulation import isolated_runner
 
 _PATIENCE_S = 2_000
 _REST_S = 300
@@ -41,52 +37,21 @@ def play(seed, *, has_operator=False, kind=None, hardships=None):
     """The finished scenario, with its `faults` and its `trace`. The same for the same seed."""
     plan = Plan(seed, has_operator=has_operator, hardships=hardships)
     with small_pools(plan.slots), limit_caches(plan):
-        return _played((kind or Scenario)(plan), seed)
+        return run_scenario((kind or Scenario)(plan), seed)
 
 
 def play_reused_ids(seed):
     """As `play`, for the seed's second scenario."""
-    return _played(ReusedIds(seed), seed)
+    return run_scenario(ReusedIds(seed), seed)
 
 
-def _played(scenario, seed):
-    random.seed(seed)  # for the jitter of backoffs
-    logging.disable(logging.CRITICAL)
-    try:
-        with (
-            warnings.catch_warnings(action="ignore"),
-            # A minted id holds the time, and decides whether its call is in a partition that stalls.
-            mock.patch("epochfence.clients.call_ids.time", SimpleNamespace(time_ns=lambda: 0)),
-            isolated_runner(MachinesLoop, random.Random(seed), RightsOfEachMachine()) as runner,
-        ):
-            runner.run(scenario.run())
-    finally:
-        logging.disable(logging.NOTSET)
-    return scenario
-
-
-class Scenario:
+class Scenario(FleetScenario):
     def __init__(self, plan):
-        self.plan = plan
-        self.faults = []
-        self.trace = []
-        self.alerts = {}
-        """The call_id of each open alert -> the call that it is about."""
-        self._is_over = False
+        super().__init__(plan)
         self._backend = Backend(plan, self._note)
         self._histories = [History(name, self._note) for name in plan.conversations]
         self._outers = defaultdict(set)
         self._undone_by_id = set()
-        self._machines = []
-        self._replicas = [None, None]
-
-    def _note(self, line):
-        if not self._is_over:
-            self.trace.append(f"{asyncio.get_running_loop().time():.3f} {line}")
-
-    def _fault(self, kind, detail):
-        if not self._is_over:
-            self.faults.append((kind, detail))
 
     async def run(self):
         asyncio.get_running_loop().set_exception_handler(lambda _, said: self._fault("error", repr(said)))
@@ -101,7 +66,9 @@ class Scenario:
                 async with asyncio.timeout(_PATIENCE_S):
                     work = list(map(self._converse, self._histories))
                     if OUTAGE in self.plan.hardships:
-                        work.append(bystanders.resolve_in_bulk(self.plan.seed, self.cluster, self.on_call, self._fault))
+                        work.append(
+                            stale_views.resolve_in_bulk(self.plan.seed, self.cluster, self.on_call, self._fault)
+                        )
                     await asyncio.gather(*work)
                     for _ in range(2):
                         await asyncio.sleep(_REST_S)
@@ -116,10 +83,7 @@ class Scenario:
         except TimeoutError:
             self._fault("hang", "a conversation still waits")
         finally:
-            self._is_over = True
-            for machine in self._machines:
-                machine.stop_before(None, None)
-                machine.go_on()
+            self._end()
 
     def _judge(self, alerts):
         return Judge(self._backend.records, self._histories, alerts, self._outers).faults()
@@ -134,20 +98,6 @@ class Scenario:
 
     # ---- replicas ---------------------------------------------------------------------------------------------------
 
-    async def _supervise(self, slot):
-        for crash in [*self.plan.crashes[slot], None]:
-            machine = Machine(f"replica {slot}", crash and crash.before_request)
-            self._machines.append(machine)
-            self._tasks.append(machine.start(self._live(slot, machine)))
-            if crash is None:
-                return
-            if crash.after_s is not None:
-                await asyncio.sleep(crash.after_s)
-                machine.stand_still()
-            await machine.stopped.wait()
-            self._note(f"replica {slot} crashes")
-            await asyncio.sleep(crash.down_s)
-
     async def _live(self, slot, machine):
         replica = Replica(machine, self.plan, self._backend, self._outers, self.on_call)
         on_attention = with_all_clear(self._open_alert, self._close_alert)
@@ -158,14 +108,6 @@ class Scenario:
             self.cluster.delay_answers(connection)
             self._replicas[slot] = replica
             await asyncio.Future()
-
-    async def _open_alert(self, story):
-        self._note(f"alert for {story.call_id}: {story.cause}")
-        self.alerts[story.call_id] = story.undoes or story.call_id
-
-    async def _close_alert(self, story):
-        self._note(f"all-clear for {story.call_id}")
-        self.alerts.pop(story.call_id, None)
 
     async def _escalated_calls(self):
         """The calls that an operator has resolved or must resolve, and the calls within them."""
@@ -180,25 +122,6 @@ class Scenario:
             pass
         return escalated
 
-    async def _on_replica(self, slot, work, cancel_after_s=None):
-        """Run `work(replica)`, on the other replica if this one is down. Returns False if it was cut off."""
-        while (replica := self._replicas[slot]) is None or replica.machine.stopped.is_set():
-            slot = 1 - slot
-            await asyncio.sleep(0.25)
-        task = replica.machine.start(work(replica))
-        either = [task, outside(replica.machine.stopped.wait())]
-        self._tasks += either
-        ended, _ = await asyncio.wait(either, timeout=cancel_after_s, return_when=asyncio.FIRST_COMPLETED)
-        if not ended:
-            self._note(f"a turn on replica {slot} is cancelled")
-            task.cancel()
-            await asyncio.wait(either, return_when=asyncio.FIRST_COMPLETED)
-        if not task.done() or task.cancelled():
-            return False
-        if task.exception() is not None:
-            self._fault("error", repr(task.exception()))
-        return True
-
     # ---- conversations ----------------------------------------------------------------------------------------------
 
     async def _converse(self, history):
@@ -210,10 +133,10 @@ class Scenario:
                 await self._take_turn(history, f"{number}r", Turn("step", 0, 1 - turn.replica, may_repeat), turn)
 
     async def _go_on_superseded(self, replica):
-        older = await bystanders.begin_exclusive_run("a", "older", replica)
-        if await outside(self._on_replica(1, partial(bystanders.begin_exclusive_run, "a", "newer"))):
+        older = await stale_views.begin_exclusive_run("a", "older", replica)
+        if await outside(self._on_replica(1, partial(stale_views.begin_exclusive_run, "a", "newer"))):
             self.plan.jobs.append(job := self.plan.jobs[0])
-            await bystanders.go_on(older, len(self.plan.jobs) - 1, job.tool, takes_back_first=self.plan.seed % 4 > 0)
+            await stale_views.go_on(older, len(self.plan.jobs) - 1, job.tool, takes_back_first=self.plan.seed % 4 > 0)
 
     async def _take_turn(self, history, step, turn, earlier=None):
         """Returns the jobs that the model may ask for again. It asks without reading the news."""

@@ -1,0 +1,85 @@
+"""The part of the generator that depends on the run: which record a step takes, and whether a limit rules it out."""
+
+from tests.support.black_box.bystanders.history import DONE, TakenStep
+from tests.support.black_box.bystanders.limits import Limit
+from tests.support.black_box.bystanders.network import now_s
+from tests.support.black_box.bystanders.plan import MAX_DOWN_S, TIMEOUT_S
+from tests.support.black_box.bystanders.store import OLD_NOTE_IDS
+
+
+class Choices:
+    """Each `choose_` method returns a TakenStep, or None to skip the step."""
+
+    def __init__(self, plan, store, history):
+        self._plan = plan
+        self._store = store
+        self._history = history
+        self.pending_undos = [step for step in plan.steps if step.kind in ("rollback", "undo")]
+
+    def choose_call(self, step):
+        if step.takes_new_note and step.request.action == "edit_note" and self._may_edit_new_note():
+            for call in reversed(self._history.list_calls(step.conversation)):
+                note_id = self._store.find_note(call.request.text)
+                if call.must_stand and note_id is not None:
+                    return TakenStep(step, step.request._replace(path=note_id), call.request.text)
+        return TakenStep(step, step.request)
+
+    def _may_edit_new_note(self):
+        is_undone_once = not self._plan.has_faults and not self._plan.tools["edit_note"].is_deferred
+        return is_undone_once or not self._plan.leaves_out(Limit.EDIT_OF_CREATED_RECORD)
+
+    def choose_outside_write(self, step):
+        taken = TakenStep(step, step.request)
+        note_id, note = max(self._store.list_table("notes").items(), default=(0, None))
+        if step.takes_new_note and note_id > OLD_NOTE_IDS[-1]:
+            taken = TakenStep(step, step.request._replace(path=note_id), note["origin"])
+            creator = self._history.calls.get(note["origin"])
+            if creator is not None and not self._may_touch_note_of(creator, step.request.action):
+                return None
+        cells = set(taken.request.cells)
+        writers = [call for call in self._history.calls.values() if cells.intersection(call.request.cells)]
+        if self._plan.leaves_out(Limit.OUTSIDE_EDIT) and any(map(self._may_be_undone_later, writers)):
+            return None
+        return taken
+
+    def _may_touch_note_of(self, creator, action):
+        if not self._may_be_undone_later(creator):
+            return True
+        if action == "edit_note":
+            return not self._plan.leaves_out(Limit.OUTSIDE_EDIT)
+        return creator.tool.undo != "delete_by_id" or not self._plan.leaves_out(Limit.UNCHECKED_ID)
+
+    def _may_be_undone_later(self, call):
+        """Judged by the manual's times, and not by the fence's state."""
+        if call.told is None or call.is_undo_failing:
+            return True
+        if call.must_stand:
+            return any(step.conversation == call.step.conversation for step in self.pending_undos)
+        if call.told == DONE and not call.is_reported_undone:
+            return True
+        quiet_s = now_s() - call.last_active_s
+        settle_s = self._plan.settle_s
+        if call.has_met_fault or any(self._plan.crashes):
+            return quiet_s < 2 * (TIMEOUT_S + max(settle_s, 30)) + MAX_DOWN_S
+        return call.tool.is_deferred and quiet_s < settle_s + 1
+
+    def choose_undo(self, step):
+        calls = self._history.list_calls(step.conversation)
+        if step.kind == "undo":
+            standing = [call for call in reversed(calls) if call.must_stand and call.tool.undo]
+            calls = standing[step.position :][:1]
+        if not calls or any(self._is_beneath_limit(call, calls) for call in calls if call.must_stand):
+            return None
+        previous = self._history.workload[-1]
+        meets_queue = step.pause_s < 1 and previous.request is calls[-1].request
+        return TakenStep(step, undone=tuple(calls), meets_queue=meets_queue)
+
+    def _is_beneath_limit(self, call, undone):
+        calls = list(self._history.calls.values())
+        later = [one for one in calls[calls.index(call) + 1 :] if one not in undone and not one.is_reported_undone]
+        edit_texts = {one.request.text for one in self._history.workload if one.note_origin == call.request.text}
+        if any(one.request.text in edit_texts for one in later):
+            return self._plan.leaves_out(Limit.EDIT_OF_CREATED_RECORD)
+        is_covered = any(one.must_stand and one.request.resource == call.request.resource for one in later)
+        is_refused = call.request.resource is not None and is_covered
+        return is_refused and self._plan.is_calm and self._plan.leaves_out(Limit.UNDO_BENEATH_LATER_CALL)

@@ -1,0 +1,253 @@
+"""Draws the tools and the steps of a seed. A *focus* makes one kind of meeting likely, which uniform draws rarely do."""
+
+import random
+from dataclasses import dataclass, field
+
+from tests.support.black_box.bystanders.limits import Limit
+from tests.support.black_box.bystanders.store import OLD_NOTE_IDS, Request
+from tests.support.black_box.plan import Crash
+
+TIMEOUT_S = 6
+SHORT_SETTLE_S = 4
+LONG_SETTLE_S = 60
+MAX_DOWN_S = 20
+KINDS = {
+    "create_note": "create",
+    "edit_note": "overwrite",
+    "delete_note": "overwrite",
+    "create_file": "overwrite",
+    "write_file": "overwrite",
+    "delete_file": "overwrite",
+    "add_members": "overwrite",
+    "pay": "idempotent",
+    "mail": "irreversible",
+}
+"""The kind of tool for each action."""
+_ACTIONS_BY_FOCUS = {
+    "reused ids": ["create_note"],
+    "notes": ["create_note", "edit_note", "edit_note", "delete_note"],
+    "files": ["create_file", "write_file", "write_file", "delete_file"],
+    "names": ["create_file", "create_file", "delete_file"],
+    "sets": ["add_members"],
+    "no undo": ["pay", "mail", "create_note"],
+    "queues": ["create_note", "write_file"],
+    "all": list(KINDS),
+}
+_FATES = ["request lost", "answer lost", "late request", "late result", "late result", "503", "503 after the write"]
+_UNDO_FATES = ["request lost", "answer lost", "late request", "slow", "409", "503", "503 not found"]
+
+
+@dataclass
+class Tool:
+    action: str
+    uses_decorator: bool
+    """Whether it has the decorator of its kind. Otherwise it has `fenced`."""
+    deferred: bool | None
+    sets_settle: bool
+    answers_early: bool
+    """Whether the backend answers 202 and queues the write."""
+    cancels: bool
+    """Whether the undo first cancels a queued write."""
+    undo: str | None
+    """A function of `undos`."""
+    has_failed: bool
+    error_form: str | None
+    """How it returns an error: as a "text", a "mapping", a "detail" or "False". With None it raises."""
+    undo_returns: bool
+    """Whether the undo returns the backend's last answer: an error, or the record that it has restored."""
+
+    @property
+    def has_before(self):
+        return KINDS[self.action] == "overwrite" and self.undo != "delete_by_name"
+
+    @property
+    def is_deferred(self):
+        if self.deferred is not None:
+            return self.deferred
+        return self.sets_settle and not self.has_before
+
+
+@dataclass
+class Step:
+    """`kind`: "call", "outsider", "rollback" or "undo". The steps of one conversation never overlap."""
+
+    kind: str
+    conversation: str
+    pause_s: float
+    replica: int
+    overlaps: bool
+    """Whether the next step begins without waiting for this one."""
+    request: Request | None = None
+    takes_new_note: bool = False
+    """Whether the request goes to the newest note that it may take, and not to its own `path`."""
+    fates: list = field(default_factory=list)
+    """Of the call's requests, in turn. Further ones are healthy."""
+    undo_fates: list = field(default_factory=list)
+    repeats: int = 0
+    """How often the model asks again for a keyed call."""
+    position: int = 0
+    """Which standing call a single undo takes, counted from the newest."""
+    patience_s: float | None = None
+    """How long the caller waits for a rollback or an undo."""
+
+
+class Plan:
+    def __init__(self, seed, let_in=()):
+        self._chance = chance = random.Random(f"bystanders {seed}")
+        self.seed = seed
+        self._let_in = set(let_in)
+        self._focus = chance.choice(list(_ACTIONS_BY_FOCUS))
+        self.is_calm = chance.random() < 0.35
+        self._fault_rate = 0 if self.is_calm else chance.choice([0, 0.25, 0.5])
+        self.crashes = [[self._draw_crash()] if chance.random() < self._fault_rate / 2 else [] for _ in range(2)]
+        self.has_faults = self._fault_rate > 0
+        self.settle_s = chance.choice([SHORT_SETTLE_S, SHORT_SETTLE_S, LONG_SETTLE_S])
+        self.wait_timeout_s = 300 if self.is_calm else chance.choice([2, 300])
+        self.has_error_as_data = chance.random() < 0.25
+        """Whether the old file has `"status": 503`."""
+        self._conflict = chance.choice([(409, "already exists"), (422, "already exists"), (409, "Conflict")])
+        self.tools = {action: self._draw_tool(action) for action in dict.fromkeys(_ACTIONS_BY_FOCUS[self._focus])}
+        self.steps = []
+        for _ in range(chance.choice([1, 2, 2, 3])):
+            self._draw_episode()
+
+    def leaves_out(self, limit):
+        return limit not in self._let_in
+
+    def name_conflict(self, request):
+        """The status and the reason with which the backend refuses a name that exists."""
+        status, reason = self._conflict
+        if not self.tools["create_file"].has_before and self.leaves_out(Limit.NAME_WITHOUT_BEFORE):
+            reason = "already exists"
+        return status, f"{request.path}: {reason}"
+
+    def settle_s_of(self, tool):
+        """At most the tool's `settle`."""
+        return self.settle_s if tool.sets_settle else SHORT_SETTLE_S
+
+    def _draw_crash(self):
+        down_s = self._chance.choice([0.5, 4, MAX_DOWN_S])
+        return Crash(None, self._chance.randrange(3, 50), down_s)
+
+    def _draw_tool(self, action):
+        chance = self._chance
+        undo = chance.choice(_list_undos(action))
+        may_queue = action in ("create_note", "write_file", "edit_note", "add_members")
+        answers_early = may_queue and chance.random() < (0.9 if self._focus == "queues" else 0.2)
+        uses_decorator = undo != "delete_by_name" and chance.random() < 0.5
+        deferred = chance.choice([True, None] if answers_early else [False, False, None, None, True])
+        if uses_decorator and deferred is None:
+            deferred = answers_early
+        has_failed = chance.random() < 0.7
+        forms = [None, "text", "mapping", *["detail", "False"] * (undo is None)]
+        tool = Tool(
+            action,
+            uses_decorator,
+            deferred=deferred if undo else None,
+            sets_settle=bool(answers_early or deferred) or chance.random() < 0.8,
+            answers_early=answers_early,
+            cancels=answers_early and chance.random() < 0.5,
+            undo=undo,
+            has_failed=has_failed,
+            error_form=chance.choice(forms) if has_failed else None,
+            undo_returns=chance.random() < 0.5,
+        )
+        if answers_early and not tool.is_deferred and self.leaves_out(Limit.UNDECLARED_202):
+            tool.deferred = True
+        if undo == "delete_by_id" and (tool.is_deferred or self.has_faults) and self.leaves_out(Limit.UNCHECKED_ID):
+            tool.undo = "delete_note"
+        return tool
+
+    def _draw_episode(self):
+        """Some calls, perhaps their rollback, and then the writes that a stray undo would hit."""
+        chance = self._chance
+        conversation = chance.choice("aab")
+        for _ in range(chance.choice([1, 2, 2, 3])):
+            self._add_write(conversation if chance.random() < 0.85 else "c", outsider_share=0.15)
+        if chance.random() < 0.8:
+            step = self._add_step(chance.choice(["rollback", "rollback", "undo"]), conversation)
+            step.position = chance.choice([0, 0, 1])
+            step.patience_s = None if self.is_calm else chance.choice([None, 1, 3])
+        for _ in range(chance.choice([0, 1, 1, 2])):
+            self._add_write(chance.choice("abc"), outsider_share=0.6)
+
+    def _add_step(self, kind, conversation):
+        chance = self._chance
+        pause_s = chance.choice([0, 0, 0, 0, 0.5, 0.5, 2, 5, 15, 200])
+        overlaps = not self.is_calm and chance.random() < 0.25
+        self.steps.append(Step(kind, conversation, pause_s, chance.randrange(2), overlaps))
+        return self.steps[-1]
+
+    def _add_write(self, conversation, outsider_share):
+        chance = self._chance
+        action = chance.choice(_ACTIONS_BY_FOCUS[self._focus])
+        if action not in ("pay", "mail") and chance.random() < outsider_share:
+            step = self._add_step("outsider", "")
+            action = chance.choice(_list_outside_actions(action))
+        else:
+            step = self._add_step("call", conversation)
+            step.fates = self._draw_fates(_FATES)
+            step.undo_fates = self._draw_undo_fates(self.tools[action])
+            step.repeats = chance.choice([0, 1, 2]) if action in ("pay", "mail") and not self.is_calm else 0
+        step.request = self._draw_request(action, f"step {len(self.steps) - 1}", step.kind)
+        step.takes_new_note = action in ("edit_note", "delete_note") and chance.random() < 0.7
+
+    def _draw_fates(self, fates):
+        drawn = []
+        while len(drawn) < 3 and self._chance.random() < self._fault_rate:
+            drawn.append(self._chance.choice(fates))
+        return drawn
+
+    def _draw_undo_fates(self, tool):
+        fates = self._draw_fates(_UNDO_FATES)
+        if fates == ["409"] and self._chance.random() < 0.3:
+            fates *= 8  # enough for an escalation
+        if tool.undo_returns and not tool.has_failed and self.leaves_out(Limit.UNDO_ERROR_WITHOUT_FAILED):
+            fates = [fate for fate in fates if fate != "409"]
+        if tool.action == "create_note" and self.leaves_out(Limit.LATE_DELETE_BY_ID):
+            fates = [fate for fate in fates if fate != "late request"]
+        return fates
+
+    def _draw_request(self, action, text, kind):
+        chance = self._chance
+        if action.endswith("_members"):
+            names = chance.sample(["ada", "bob", "eve"], chance.choice([1, 2]))
+            return Request(action, text, team="red", names=tuple(names))
+        if action.endswith("_file"):
+            path = chance.choice(["old.md", "new.md"])
+            is_by_name = kind == "call" and self.tools[action].undo == "delete_by_name"
+            if is_by_name and any(self.crashes) and self.leaves_out(Limit.NAME_WITHOUT_BEFORE):
+                path = f"{text}.md"
+            return Request(action, text, path)
+        if action in ("edit_note", "delete_note"):
+            note_id = chance.choice(OLD_NOTE_IDS[1:])
+            if action == "delete_note" and self.leaves_out(Limit.RESTORE_UNDER_REUSED_ID):
+                note_id = OLD_NOTE_IDS[1]  # an id is reused only if no higher one is left
+            return Request(action, text, note_id)
+        return Request(action, text)
+
+    def __str__(self):
+        traits = {
+            name: value for name, value in vars(self).items() if name[0] != "_" and name not in ("tools", "steps")
+        }
+        steps = [f"step {number}: {step}" for number, step in enumerate(self.steps)]
+        return "\n".join(map(str, [traits, *self.tools.values(), *steps]))
+
+
+def _list_undos(action):
+    return {
+        "create_note": ["delete_note", "delete_note", "delete_by_id"],
+        "create_file": ["restore_file", "delete_by_name"],
+        "add_members": ["remove_added"],
+        "pay": [None],
+        "mail": [None],
+    }.get(action, ["restore_file"])
+
+
+def _list_outside_actions(action):
+    """The outsider's actions on the data of a tool's action."""
+    if action.endswith("_note"):
+        return ["create_note", "create_note", "delete_note", action]
+    if action.endswith("_file"):
+        return ["write_file", "write_file", "delete_file"]
+    return ["add_members", "remove_members"]
