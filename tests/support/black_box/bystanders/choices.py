@@ -20,7 +20,7 @@ class Choices:
         if step.takes_new_note and step.request.action == "edit_note" and self._may_edit_new_note():
             for call in reversed(self._history.list_calls(step.conversation)):
                 note_id = self._store.find_note(call.request.text)
-                if call.must_stand and note_id is not None:
+                if call.is_standing and note_id is not None:
                     return TakenStep(step, step.request._replace(path=note_id), call.request.text)
         return TakenStep(step, step.request)
 
@@ -38,7 +38,7 @@ class Choices:
                 return None
         cells = set(taken.request.cells)
         writers = [call for call in self._history.calls.values() if cells.intersection(call.request.cells)]
-        if self._plan.leaves_out(Limit.OUTSIDE_EDIT) and any(map(self._may_be_undone_later, writers)):
+        if self._plan.leaves_out(Limit.UNLOCKED_WRITE) and any(map(self._may_be_undone_later, writers)):
             return None
         return taken
 
@@ -46,7 +46,7 @@ class Choices:
         if not self._may_be_undone_later(creator):
             return True
         if action == "edit_note":
-            return not self._plan.leaves_out(Limit.OUTSIDE_EDIT)
+            return not self._plan.leaves_out(Limit.UNLOCKED_WRITE)
         return creator.tool.undo != "delete_by_id" or not self._plan.leaves_out(Limit.UNCHECKED_ID)
 
     def _may_be_undone_later(self, call):
@@ -56,7 +56,9 @@ class Choices:
         if call.must_stand:
             return any(step.conversation == call.step.conversation for step in self.pending_undos)
         if call.told == DONE and not call.is_reported_undone:
-            return True
+            due_s = self._history.find_due_s(call)
+            if due_s is None or now_s() < due_s:
+                return True
         quiet_s = now_s() - call.last_active_s
         settle_s = self._plan.settle_s
         if call.has_met_fault or any(self._plan.crashes):

@@ -9,6 +9,8 @@ from tests.support.black_box.bystanders.store import Request
 DONE = "done"
 NOT_DONE = "not done"
 UNDER_WAY = "under way"
+PROMPT_S = 2
+"""An undo that runs "at once" has had its effect after this time."""
 
 
 @dataclass(eq=False)
@@ -16,20 +18,30 @@ class Call:
     step: Step
     tool: Tool
     request: Request
+    is_in_transaction: bool = False
     ids: list = field(default_factory=list)
     """The call_id of each run, oldest first. A step that is delivered again after a crash may run afresh."""
     told: str | None = None
     undo_requested_s: float | None = None
+    undone_with: tuple = ()
+    """The calls that the first request for its undo covers, oldest first."""
     is_reported_undone: bool = False
     undo_runs: int = 0
     has_met_fault: bool = False
     is_undo_failing: bool = False
+    started_s: float = 0
+    """When the timeout of its latest attempt began."""
     last_active_s: float = 0
     late_result_s: float | None = None
 
     @property
-    def must_stand(self):
+    def is_standing(self):
         return self.told == DONE and (self.undo_requested_s is None or self.tool.undo is None)
+
+    @property
+    def must_stand(self):
+        """Every transaction fails, if only by a crash."""
+        return self.is_standing and not self.is_in_transaction
 
 
 class TakenStep(NamedTuple):
@@ -44,13 +56,14 @@ class TakenStep(NamedTuple):
 
 
 class History:
-    def __init__(self):
+    def __init__(self, plan):
+        self._plan = plan
         self.calls = {}
         """By the text of their requests."""
         self.reports = []
-        """For each call in a report's `undone`: the call, its call_id, and the length of the store's journal."""
+        """For each call that a caller was told is undone: the call, its call_id, and the length of the store's journal."""
         self.abandoned_waits = []
-        """The times at which a caller stopped waiting for a rollback or an undo."""
+        """The times at which a caller stopped waiting for a rollback, an undo or a failed transaction."""
         self.workload = []
         """A TakenStep for each step that no limit has ruled out."""
 
@@ -65,3 +78,36 @@ class History:
         if call_id not in call.ids:
             call.ids.append(call_id)
         return call
+
+    def note_undo_request(self, taken, at_s):
+        self.workload.append(taken)
+        for call in taken.undone:
+            if call.undo_requested_s is None:
+                call.undo_requested_s = at_s
+                call.undone_with = taken.undone
+
+    def note_report(self, call_ids, journal_length):
+        for call_id in call_ids:
+            if (call := self.find_call(call_id)) is not None:
+                call.is_reported_undone |= call_id == call.ids[-1]
+                self.reports.append((call, call_id, journal_length))
+
+    def find_due_s(self, call):
+        """When the first undo must have run, whether or not its caller waits. None if anything may hold it up."""
+        if call.undo_requested_s is None or call.tool.undo is None or self._plan.has_faults:
+            return None
+        if any(self._may_hold_up(one, call.undone_with) for one in call.undone_with):
+            return None
+        return call.undo_requested_s + PROMPT_S
+
+    def _may_hold_up(self, call, undone):
+        """The manual's reasons: a call in doubt, a resource that is held, and a record that may be a new one."""
+        if call.has_met_fault or call.told != DONE:
+            return True
+        if call.request.resource is None:
+            return False
+        rivals = [one for one in self.calls.values() if one is not call]
+        rivals = [one for one in rivals if one.request.resource == call.request.resource]
+        if any(one.tool.is_deferred or one not in undone for one in rivals):
+            return True
+        return call.tool.is_deferred and any(one.request.resource is None for one in undone)

@@ -8,12 +8,9 @@ Transparency: a calm run ends as the unfenced one does, and an undo runs once un
 
 from collections import defaultdict
 
-from tests.support.black_box.bystanders.history import DONE, NOT_DONE
+from tests.support.black_box.bystanders.history import DONE, NOT_DONE, PROMPT_S
 from tests.support.black_box.bystanders.store import OLD_NOTE_IDS, OUTSIDER
 from tests.support.black_box.bystanders.unfenced import run_unfenced
-
-_PROMPT_S = 2
-"""An undo that runs "at once" has had its effect after this time."""
 
 
 class Judge:
@@ -26,8 +23,8 @@ class Judge:
 
     def find_faults(self):
         """The kind and the details of each."""
-        faults = [*self._check_undos(), *self._check_records(), *self._check_reports(), *self._check_late_results()]
-        faults += self._check_counts()
+        faults = [*self._check_undos(), *self._check_records(), *self._check_reports()]
+        faults += [*self._check_due_undos(), *self._check_late_results(), *self._check_counts()]
         if self._plan.is_calm:
             faults += [*self._compare_with_unfenced(), *self._count_undo_runs()]
         return faults
@@ -80,13 +77,22 @@ class Judge:
                 if not call.tool.is_deferred or write.at_s < call.undo_requested_s:
                     yield "reported undone, but stands", str(write)
 
+    def _check_due_undos(self):
+        for call in self._history.calls.values():
+            if (due_s := self._history.find_due_s(call)) is None:
+                continue
+            writes = [write for write in self._store.journal if write.at_s <= due_s]
+            for write in self._find_effects(call.ids[-1], writes):
+                if write.at_s < call.undo_requested_s:
+                    yield "an undo comes late", str(write)
+
     def _check_late_results(self):
         if any(self._plan.crashes):
             return
         for call in self._history.calls.values():
             if call.late_result_s is None or call.tool.undo is None or call.step.undo_fates:
                 continue
-            writes = [write for write in self._store.journal if write.at_s <= call.late_result_s + _PROMPT_S]
+            writes = [write for write in self._store.journal if write.at_s <= call.late_result_s + PROMPT_S]
             for write in self._find_effects(call.ids[-1], writes):
                 yield "a ghost write outlasts its result", str(write)
 

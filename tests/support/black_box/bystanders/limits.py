@@ -1,4 +1,4 @@
-"""The cases that the design does not cover. The generator leaves each out by its name, and `--let-in NAME` draws it."""
+"""The cases that the fence does not cover. The generator leaves each out by name, and `--let-in NAME` draws it."""
 
 from enum import Enum
 
@@ -9,20 +9,23 @@ class Limit(Enum):
         "An undo deletes by id without checking the UUID, and runs when its record is gone: "
         "the tool is deferred, a request or a process has failed, or somebody else has deleted the record."
     )
+    LATE_DELETE_BY_ID = "An undo checks the UUID and then deletes by id, and that request lands after the id is reused."
     NAME_WITHOUT_BEFORE = (
         "An undo deletes by name, its tool has no `before`, the name exists, and the fence does not learn that: "
         'the request, the answer or the process is lost, or the error does not say "already exists".'
     )
-    OUTSIDE_EDIT = "A writer outside the fence changes a record between a call's `before` and its last undo."
     UNDO_ERROR_WITHOUT_FAILED = "An undo returns an error that is not transient, and its tool has no `failed`."
+    ERROR_AS_OLD_STATE = "`before` returns a record that looks like a transient error, and `failed` covers it."
     STALE_BEFORE = "`before` reads a record while an earlier call's accepted write to it is still queued."
-    RESTORE_UNDER_REUSED_ID = "The undo of a delete writes the record back under its id, which the backend has reused."
+    UNLOCKED_WRITE = (
+        "A writer that does not hold the resource changes a record between a call's `before` and its last undo: "
+        "the outsider, or a creation that gets the id of the deleted record."
+    )
     EDIT_OF_CREATED_RECORD = (
         "A call edits a record that a call without its `resource` has created, and the edit's last undo does not "
         "come first: the edit is deferred, meets a fault, or stays while the creation is undone."
     )
-    LATE_DELETE_BY_ID = "An undo checks the UUID and then deletes by id, and that request lands after the id is reused."
     UNDO_BENEATH_LATER_CALL = (
-        "Without any fault, a call is undone while a later call on its resource stands. "
+        "In a calm run, a call is undone while a later call on its resource stands. "
         "The fence escalates it, whereas the unfenced program overwrites the later write."
     )

@@ -30,8 +30,8 @@ class Network:
         self._store = store
         self._trace = trace
         self._chance = random.Random(f"network {plan.seed}")
-        self._fates = {step.request.text: iter(step.fates) for step in plan.steps if step.request}
-        self._undo_fates = {step.request.text: iter(step.undo_fates) for step in plan.steps if step.request}
+        self._fates = {step.request.text: iter(step.fates) for step in plan.writes}
+        self._undo_fates = {step.request.text: iter(step.undo_fates) for step in plan.writes}
         self._queue = {}
         """For each accepted write, by call_id: its request and its task."""
         self.cancelled = []
@@ -66,6 +66,7 @@ class Network:
     async def _deliver(self, call, call_id, fate, land):
         chance = self._chance
         settle_s = self._plan.settle_s_of(call.tool)
+        timeout_s = call.started_s + TIMEOUT_S - now_s()
         match fate:
             case "healthy" if call.tool.answers_early:
                 delay_s = chance.choice([1.5, SHORT_SETTLE_S - _SLACK_S])
@@ -79,14 +80,13 @@ class Network:
                 land()
                 raise BackendError(*_ERRORS["503"])
             case "late result":
-                await asyncio.sleep(chance.choice([0, TIMEOUT_S - 1]))
+                await asyncio.sleep(chance.choice([0, timeout_s + 1]))
                 answer = land()
-                await asyncio.sleep(chance.choice([TIMEOUT_S + 1, TIMEOUT_S + 1, TIMEOUT_S + settle_s + 5]))
+                await asyncio.sleep(timeout_s + chance.choice([1, 1, settle_s + 5]))
                 call.late_result_s = now_s()
                 return answer
             case "late request":
-                # A `before` that waits for the queue has used up some of the timeout.
-                latest_s = TIMEOUT_S - SHORT_SETTLE_S + settle_s - _SLACK_S
+                latest_s = timeout_s + settle_s - _SLACK_S
                 outside(_land_after(latest_s * chance.choice([1, chance.random()]), land))
             case "answer lost":
                 with suppress(BackendError):

@@ -1,4 +1,4 @@
-"""Draws the tools and the steps of a seed. A *focus* makes one kind of meeting likely, which uniform draws rarely do."""
+"""Draws the tools and the steps of a seed. A *focus* keeps to a few actions, so that their writes often meet."""
 
 import random
 from dataclasses import dataclass, field
@@ -31,6 +31,7 @@ _ACTIONS_BY_FOCUS = {
     "sets": ["add_members"],
     "no undo": ["pay", "mail", "create_note"],
     "queues": ["create_note", "write_file"],
+    "impatient callers": ["create_note", "write_file"],
     "all": list(KINDS),
 }
 _FATES = ["request lost", "answer lost", "late request", "late result", "late result", "503", "503 after the write"]
@@ -69,7 +70,7 @@ class Tool:
 
 @dataclass
 class Step:
-    """`kind`: "call", "outsider", "rollback" or "undo". The steps of one conversation never overlap."""
+    """`kind`: "call", "outsider", "rollback", "undo" or "transaction". Those of one conversation never overlap."""
 
     kind: str
     conversation: str
@@ -89,6 +90,8 @@ class Step:
     """Which standing call a single undo takes, counted from the newest."""
     patience_s: float | None = None
     """How long the caller waits for a rollback or an undo."""
+    calls: list = field(default_factory=list)
+    """The steps in a transaction, whose block then raises."""
 
 
 class Plan:
@@ -97,17 +100,20 @@ class Plan:
         self.seed = seed
         self._let_in = set(let_in)
         self._focus = chance.choice(list(_ACTIONS_BY_FOCUS))
-        self.is_calm = chance.random() < 0.35
+        is_impatient = self._focus == "impatient callers"
+        self.is_calm = not is_impatient and chance.random() < 0.35
         self._fault_rate = 0 if self.is_calm else chance.choice([0, 0.25, 0.5])
         self.crashes = [[self._draw_crash()] if chance.random() < self._fault_rate / 2 else [] for _ in range(2)]
         self.has_faults = self._fault_rate > 0
         self.settle_s = chance.choice([SHORT_SETTLE_S, SHORT_SETTLE_S, LONG_SETTLE_S])
-        self.wait_timeout_s = 300 if self.is_calm else chance.choice([2, 300])
-        self.has_error_as_data = chance.random() < 0.25
-        """Whether the old file has `"status": 503`."""
+        self.wait_timeout_s = 2 if is_impatient or (not self.is_calm and chance.random() < 0.5) else 1_000
         self._conflict = chance.choice([(409, "already exists"), (422, "already exists"), (409, "Conflict")])
         self.tools = {action: self._draw_tool(action) for action in dict.fromkeys(_ACTIONS_BY_FOCUS[self._focus])}
+        self.has_error_as_data = chance.random() < 0.5 and self._may_have_error_as_data()
+        """Whether the old file has `"status": 503`."""
         self.steps = []
+        self.writes = []
+        """The steps that have a request, also those in transactions."""
         for _ in range(chance.choice([1, 2, 2, 3])):
             self._draw_episode()
 
@@ -125,6 +131,10 @@ class Plan:
         """At most the tool's `settle`."""
         return self.settle_s if tool.sets_settle else SHORT_SETTLE_S
 
+    def _may_have_error_as_data(self):
+        readers = [tool for tool in self.tools.values() if tool.action.endswith("_file") and tool.has_before]
+        return not any(tool.has_failed for tool in readers) or not self.leaves_out(Limit.ERROR_AS_OLD_STATE)
+
     def _draw_crash(self):
         down_s = self._chance.choice([0.5, 4, MAX_DOWN_S])
         return Crash(None, self._chance.randrange(3, 50), down_s)
@@ -133,7 +143,8 @@ class Plan:
         chance = self._chance
         undo = chance.choice(_list_undos(action))
         may_queue = action in ("create_note", "write_file", "edit_note", "add_members")
-        answers_early = may_queue and chance.random() < (0.9 if self._focus == "queues" else 0.2)
+        is_likely = self._focus == "queues" or (self._focus, action) == ("impatient callers", "create_note")
+        answers_early = may_queue and chance.random() < (0.9 if is_likely else 0.2)
         uses_decorator = undo != "delete_by_name" and chance.random() < 0.5
         deferred = chance.choice([True, None] if answers_early else [False, False, None, None, True])
         if uses_decorator and deferred is None:
@@ -162,35 +173,51 @@ class Plan:
         """Some calls, perhaps their rollback, and then the writes that a stray undo would hit."""
         chance = self._chance
         conversation = chance.choice("aab")
-        for _ in range(chance.choice([1, 2, 2, 3])):
-            self._add_write(conversation if chance.random() < 0.85 else "c", outsider_share=0.15)
-        if chance.random() < 0.8:
-            step = self._add_step(chance.choice(["rollback", "rollback", "undo"]), conversation)
-            step.position = chance.choice([0, 0, 1])
-            step.patience_s = None if self.is_calm else chance.choice([None, 1, 3])
+        count = chance.choice([1, 2, 2, 3])
+        if self._focus != "no undo" and chance.random() < (0.7 if self._focus == "impatient callers" else 0.2):
+            self.steps.append(self._draw_transaction(conversation, count))
+        else:
+            for _ in range(count):
+                writer = conversation if chance.random() < 0.85 else "c"
+                self.steps.append(self._draw_write(writer, outsider_share=0.15))
+            kinds = chance.choice([[], ["rollback"], ["rollback"], ["undo"], ["undo"] * count])
+            self.steps += [self._draw_undo(kind, conversation) for kind in kinds]
         for _ in range(chance.choice([0, 1, 1, 2])):
-            self._add_write(chance.choice("abc"), outsider_share=0.6)
+            self.steps.append(self._draw_write(chance.choice("abc"), outsider_share=0.6))
 
-    def _add_step(self, kind, conversation):
+    def _draw_transaction(self, conversation, count):
+        step = self._draw_step("transaction", conversation)
+        actions = [action for action in _ACTIONS_BY_FOCUS[self._focus] if self.tools[action].undo]
+        step.calls = [self._draw_write(conversation, outsider_share=0, actions=actions) for _ in range(count)]
+        return step
+
+    def _draw_undo(self, kind, conversation):
+        step = self._draw_step(kind, conversation)
+        step.position = self._chance.choice([0, 0, 0, 1])
+        step.patience_s = None if self.is_calm else self._chance.choice([None, 1, 3])
+        return step
+
+    def _draw_step(self, kind, conversation):
         chance = self._chance
         pause_s = chance.choice([0, 0, 0, 0, 0.5, 0.5, 2, 5, 15, 200])
         overlaps = not self.is_calm and chance.random() < 0.25
-        self.steps.append(Step(kind, conversation, pause_s, chance.randrange(2), overlaps))
-        return self.steps[-1]
+        return Step(kind, conversation, pause_s, chance.randrange(2), overlaps)
 
-    def _add_write(self, conversation, outsider_share):
+    def _draw_write(self, conversation, outsider_share, actions=None):
         chance = self._chance
-        action = chance.choice(_ACTIONS_BY_FOCUS[self._focus])
+        action = chance.choice(actions or _ACTIONS_BY_FOCUS[self._focus])
         if action not in ("pay", "mail") and chance.random() < outsider_share:
-            step = self._add_step("outsider", "")
+            step = self._draw_step("outsider", "")
             action = chance.choice(_list_outside_actions(action))
         else:
-            step = self._add_step("call", conversation)
+            step = self._draw_step("call", conversation)
             step.fates = self._draw_fates(_FATES)
             step.undo_fates = self._draw_undo_fates(self.tools[action])
             step.repeats = chance.choice([0, 1, 2]) if action in ("pay", "mail") and not self.is_calm else 0
-        step.request = self._draw_request(action, f"step {len(self.steps) - 1}", step.kind)
+        step.request = self._draw_request(action, f"write {len(self.writes)}", step.kind)
         step.takes_new_note = action in ("edit_note", "delete_note") and chance.random() < 0.7
+        self.writes.append(step)
+        return step
 
     def _draw_fates(self, fates):
         drawn = []
@@ -221,22 +248,20 @@ class Plan:
             return Request(action, text, path)
         if action in ("edit_note", "delete_note"):
             note_id = chance.choice(OLD_NOTE_IDS[1:])
-            if action == "delete_note" and self.leaves_out(Limit.RESTORE_UNDER_REUSED_ID):
+            if action == "delete_note" and self.leaves_out(Limit.UNLOCKED_WRITE):
                 note_id = OLD_NOTE_IDS[1]  # an id is reused only if no higher one is left
             return Request(action, text, note_id)
         return Request(action, text)
 
     def __str__(self):
-        traits = {
-            name: value for name, value in vars(self).items() if name[0] != "_" and name not in ("tools", "steps")
-        }
-        steps = [f"step {number}: {step}" for number, step in enumerate(self.steps)]
-        return "\n".join(map(str, [traits, *self.tools.values(), *steps]))
+        listed = ("tools", "steps", "writes")
+        traits = {name: value for name, value in vars(self).items() if name[0] != "_" and name not in listed}
+        return "\n".join(map(str, [traits, *self.tools.values(), *self.steps]))
 
 
 def _list_undos(action):
     return {
-        "create_note": ["delete_note", "delete_note", "delete_by_id"],
+        "create_note": ["delete_note", "delete_by_id"],
         "create_file": ["restore_file", "delete_by_name"],
         "add_members": ["remove_added"],
         "pay": [None],

@@ -1,4 +1,4 @@
-"""Takes the steps of a plan on two replicas. A step whose process crashes is delivered again."""
+"""Takes the steps of a plan on two replicas. If its process crashes, any step but a transaction is repeated."""
 
 import asyncio
 from collections import defaultdict
@@ -11,7 +11,7 @@ from epochfence.calls import UnknownConversationError
 from epochfence.clients.attention import with_all_clear
 from epochfence.testing import MemoryCluster
 from tests.support.black_box.bystanders.choices import Choices
-from tests.support.black_box.bystanders.history import DONE, NOT_DONE, UNDER_WAY, Call, History
+from tests.support.black_box.bystanders.history import DONE, NOT_DONE, UNDER_WAY, Call, History, TakenStep
 from tests.support.black_box.bystanders.judge import Judge
 from tests.support.black_box.bystanders.network import Network, now_s
 from tests.support.black_box.bystanders.plan import Plan
@@ -20,8 +20,13 @@ from tests.support.black_box.bystanders.tools import build_tool, is_success
 from tests.support.black_box.fleet import FleetScenario, run_scenario
 from tests.support.replicas.machines import outside
 
-_PATIENCE_S = 5_000
+_PATIENCE_S = 10_000
 _REST_S = 600
+_TRANSACTION_TIMEOUT_S = 400
+
+
+class _BlockError(Exception):
+    """Ends a transaction's block."""
 
 
 def play_bystanders(seed, *, let_in=()):
@@ -34,7 +39,7 @@ class Bystanders(FleetScenario):
         asyncio.get_running_loop().set_exception_handler(lambda _, said: self._fault("error", repr(said)))
         self.store = Store(self.plan, now_s, self._note)
         self.network = Network(self.plan, self.store, self._note)
-        self.history = History()
+        self.history = History(self.plan)
         self._choices = Choices(self.plan, self.store, self.history)
         self._turns = defaultdict(asyncio.Lock)
         self._cluster = MemoryCluster(1)
@@ -78,6 +83,8 @@ class Bystanders(FleetScenario):
                 await self._write_outside(step)
             elif step.kind == "call":
                 await self._make_call(step)
+            elif step.kind == "transaction":
+                await self._on_replica(step.replica, partial(self._fail_transaction, step))
             else:
                 await self._request_undo(step)
 
@@ -92,23 +99,30 @@ class Bystanders(FleetScenario):
             with suppress(BackendError):
                 self.store.apply(taken.request, OUTSIDER)
 
-    async def _make_call(self, step):
+    async def _choose_call(self, step, *, is_in_transaction=False):
         await self.network.drain(lambda _: self.plan.is_calm)
         taken = self._choices.choose_call(step)
         self.history.workload.append(taken)
-        call = Call(step, self.plan.tools[step.request.action], taken.request)
+        call = Call(step, self.plan.tools[step.request.action], taken.request, is_in_transaction)
         self.history.calls[call.request.text] = call
-        for number in range(1 + step.repeats):
-            await self._deliver(step, partial(self._call, call, number))
+        return call
 
-    async def _call(self, call, number, replica):
+    async def _make_call(self, step):
+        call = await self._choose_call(step)
+        for number in range(1 + step.repeats):
+            await self._deliver(step, partial(self._call_in_step, call, number))
+
+    async def _call_in_step(self, call, number, replica):
+        with replica.fence.step(call.step.conversation, step=f"{call.request.text}.{number}", tool_call_id="a"):
+            await self._call(call, replica)
+
+    async def _call(self, call, replica):
         action, text, path, team, names = call.request
         self._note(f"{call.step.conversation} calls {call.request} on {replica.machine.name}")
-        with replica.fence.step(call.step.conversation, step=f"{text}.{number}", tool_call_id="a"):
-            try:
-                answer = await replica.tools[action](text, path, team, list(names))
-            except NotDone as error:
-                answer = error
+        try:
+            answer = await replica.tools[action](text, path, team, list(names))
+        except NotDone as error:
+            answer = error
         self._note(f"{text} gets {answer!r}")
         call.last_active_s = now_s()
         if isinstance(answer, NotDone):
@@ -120,6 +134,25 @@ class Bystanders(FleetScenario):
         if not is_success(answer):
             self._fault("an error passed as a success", f"{text}: {answer}")
 
+    async def _fail_transaction(self, step, replica):
+        name = step.calls[0].request.text
+        calls = []
+        try:
+            with replica.fence.step(step.conversation, step=name, tool_call_id="a"):
+                async with replica.fence.transaction(name, timeout=_TRANSACTION_TIMEOUT_S):
+                    for inner in step.calls:
+                        calls.append(await self._choose_call(inner, is_in_transaction=True))
+                        await self._call(calls[-1], replica)
+                    self.history.note_undo_request(TakenStep(step, undone=tuple(calls), meets_queue=True), now_s())
+                    raise _BlockError
+        except _BlockError as error:
+            outcome = error.__notes__[0]
+        self._note(f"{step.conversation} reads: {outcome}")
+        if "are being undone" in outcome:
+            self.history.abandoned_waits.append(now_s())
+        if "have been undone" in outcome:
+            self.history.note_report([call.ids[-1] for call in calls if call.ids], len(self.store.journal))
+
     async def _request_undo(self, step):
         taken = self._choices.choose_undo(step)
         if taken is None or not taken.meets_queue:
@@ -127,10 +160,7 @@ class Bystanders(FleetScenario):
         self._choices.pending_undos = [one for one in self._choices.pending_undos if one is not step]
         if taken is None:
             return
-        self.history.workload.append(taken)
-        for call in taken.undone:
-            if call.undo_requested_s is None:
-                call.undo_requested_s = now_s()
+        self.history.note_undo_request(taken, now_s())
         await self._deliver(step, partial(self._undo, taken))
 
     async def _undo(self, taken, replica):
@@ -149,7 +179,4 @@ class Bystanders(FleetScenario):
         except UnknownConversationError:  # none of its calls has got its resource
             return
         self._note(f"{step.conversation} gets {report}")
-        for undone in report.undone:
-            if (call := self.history.find_call(undone.call_id)) is not None:
-                call.is_reported_undone |= undone.call_id == call.ids[-1]
-                self.history.reports.append((call, undone.call_id, len(self.store.journal)))
+        self.history.note_report([undone.call_id for undone in report.undone], len(self.store.journal))

@@ -4,6 +4,7 @@ import inspect
 from functools import partial
 
 from epochfence import agents
+from tests.support.black_box.bystanders.network import now_s
 from tests.support.black_box.bystanders.plan import KINDS, TIMEOUT_S
 from tests.support.black_box.bystanders.store import BackendError, Request
 
@@ -18,7 +19,10 @@ def build_tool(tool, plan, machine, network, history):
     async def function(text: str, path: str | int | None, team: str | None, names: list[str]):
         run = agents.this_call()
         call = history.note_run(text, run.call_id)
-        write = partial(network.write, call, run.call_id, run.uuid)
+        if not tool.has_before:
+            call.started_s = now_s()
+        uuid = run.uuid if KINDS[tool.action] in ("create", "idempotent") else None  # the fence notices a read
+        write = partial(network.write, call, run.call_id, uuid)
         return await _catch(machine.request("write", write), tool.error_form)
 
     async def undo(undo):
@@ -30,6 +34,7 @@ def build_tool(tool, plan, machine, network, history):
         return None
 
     async def before(args):
+        history.calls[args["text"]].started_s = now_s()
         return await machine.request("read", partial(network.read, Request(tool.action, **args)))
 
     options = {"timeout": TIMEOUT_S}
