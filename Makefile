@@ -173,6 +173,7 @@ explore: setup ## Model-check with larger bounds than `make test-all`: about an 
 	done
 	@$(BIN)/python -m tests.support.black_box
 	@$(BIN)/python -m tests.support.black_box --reused-ids
+	@$(BIN)/python -m tests.support.black_box --bystanders
 	@$(BIN)/python -m tests.support.black_box --obedient
 	@$(BIN)/python -m tests.support.black_box --operator --seeds 1000
 

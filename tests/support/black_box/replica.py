@@ -7,6 +7,7 @@ from functools import partial
 import httpx
 
 from epochfence.agents import NotDone, fenced, is_error_result, this_call
+from tests.support.black_box.hardships import ACCEPTED
 from tests.support.black_box.plan import MAX_TIMEOUT_S, SETTLE_S, TIMEOUT_S
 from tests.support.replicas.machines import outside
 
@@ -85,6 +86,7 @@ class Replica:
         return fenced(
             timeout=TIMEOUT_S,
             settle=SETTLE_S,
+            deferred=ACCEPTED in self._plan.hardships if options.undo else None,
             max_attempts=self._plan.max_attempts,
             in_doubt=options.in_doubt,
             idempotent=options.idempotent,

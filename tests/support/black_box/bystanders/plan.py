@@ -41,8 +41,8 @@ _UNDO_FATES = ["request lost", "answer lost", "late request", "slow", "409", "50
 @dataclass
 class Tool:
     action: str
-    uses_decorator: bool
-    """Whether it has the decorator of its kind. Otherwise it has `fenced`."""
+    decorator: str
+    """The name of `fenced`, or of the decorator for its kind."""
     deferred: bool | None
     sets_settle: bool
     answers_early: bool
@@ -153,7 +153,7 @@ class Plan:
         forms = [None, "text", "mapping", *["detail", "False"] * (undo is None)]
         tool = Tool(
             action,
-            uses_decorator,
+            f"fenced_{KINDS[action]}" if uses_decorator else "fenced",
             deferred=deferred if undo else None,
             sets_settle=bool(answers_early or deferred) or chance.random() < 0.8,
             answers_early=answers_early,
@@ -230,7 +230,7 @@ class Plan:
         if fates == ["409"] and self._chance.random() < 0.3:
             fates *= 8  # enough for an escalation
         if tool.undo_returns and not tool.has_failed and self.leaves_out(Limit.UNDO_ERROR_WITHOUT_FAILED):
-            fates = [fate for fate in fates if fate != "409"]
+            fates = [fate for fate in fates if fate not in ("409", "503 not found")]
         if tool.action == "create_note" and self.leaves_out(Limit.LATE_DELETE_BY_ID):
             fates = [fate for fate in fates if fate != "late request"]
         return fates

@@ -56,8 +56,10 @@ class Bystanders(FleetScenario):
             self._end()
 
     async def _live(self, slot, machine):
-        build = partial(build_tool, plan=self.plan, machine=machine, network=self.network, history=self.history)
-        tools = {action: build(tool) for action, tool in self.plan.tools.items()}
+        tools = {
+            action: build_tool(tool, self.plan, machine, self.network, self.history, self._note)
+            for action, tool in self.plan.tools.items()
+        }
         options = {
             "on_attention": with_all_clear(self._open_alert, self._close_alert),
             "wait_timeout_ms": self.plan.wait_timeout_s * 1000,

@@ -15,7 +15,7 @@ _OPTIONS_OF_KINDS = {
 }
 
 
-def build_tool(tool, plan, machine, network, history):
+def build_tool(tool, plan, machine, network, history, trace):
     async def function(text: str, path: str | int | None, team: str | None, names: list[str]):
         run = agents.this_call()
         call = history.note_run(text, run.call_id)
@@ -23,15 +23,19 @@ def build_tool(tool, plan, machine, network, history):
             call.started_s = now_s()
         uuid = run.uuid if KINDS[tool.action] in ("create", "idempotent") else None  # the fence notices a read
         write = partial(network.write, call, run.call_id, uuid)
-        return await _catch(machine.request("write", write), tool.error_form)
+        result = await _catch(machine.request("write", write), tool.error_form)
+        trace(f"{text}: the tool returns {result!r}")
+        return result
 
     async def undo(undo):
         call = history.note_run(undo.args["text"], undo.run.call_id)
         request = machine.request("undo", partial(network.undo, call, undo))
-        if tool.undo_returns:
-            return await _catch(request, tool.error_form if tool.error_form == "mapping" else "text")
-        await request
-        return None
+        if not tool.undo_returns:
+            await request
+            return None
+        result = await _catch(request, "mapping" if tool.error_form == "mapping" else "text")
+        trace(f"{call.request.text}: the undo returns {result!r}")
+        return result
 
     async def before(args):
         history.calls[args["text"]].started_s = now_s()
@@ -52,8 +56,8 @@ def build_tool(tool, plan, machine, network, history):
 def _choose_decorator(tool):
     """The decorator of a kind gets only the options that differ from its defaults."""
     kind = KINDS[tool.action]
-    decorator = getattr(agents, f"fenced_{kind}", None)
-    if tool.uses_decorator and decorator is not None:
+    decorator = getattr(agents, tool.decorator, agents.fenced)
+    if decorator is not agents.fenced:
         options = {"deferred": True} if tool.deferred else {}
         return partial(decorator, **options, **({} if tool.has_failed else {"failed": None}))
     options = dict(_OPTIONS_OF_KINDS.get(kind, {}))
