@@ -92,7 +92,9 @@ CASES = {
     "an answer precedes its effect": lands_after_its_answer,
     "an undo cancels a queued job": lambda run: run.plan.is_calm and run.network.cancelled,
     "a late result follows a ghost write": lands_between_deadline_and_result,
-    "a rollback outlasts its caller's wait": lambda run: has_line("stops waiting")(run) and is_undone_after_the_wait(run),
+    "a rollback outlasts its caller's wait": lambda run: (
+        has_line("stops waiting")(run) and is_undone_after_the_wait(run)
+    ),
     "a transaction's wait is cut off": lambda run: has_line("are being undone")(run) and is_undone_after_the_wait(run),
     "a tool returns a text as its error": has_line("the tool returns 'Error"),
     "a tool returns a mapping as its error": has_line("the tool returns {'error'"),
@@ -163,7 +165,7 @@ MUTANTS = {
 }
 HARMS = [
     ("always deferred", "a reused id is deleted", has_fault("an undo harms", "'notes'", "new=None"), 0),
-    ("always deferred", "a record comes back", has_fault("brings back"), 0),
+    ("always deferred", "a record comes back", has_fault("brings back", "'origin': 'write"), 0),
     ("always deferred", "a later edit is lost", has_fault("harms a bystander", "'files'", "new={"), 0),
     ("always deferred", "the runs differ", has_fault("differs from the unfenced run"), 0),
     ("always deferred", "an undo runs twice", has_fault("does not run once"), 0),
@@ -203,9 +205,7 @@ LIMITS = [
 ]
 
 
-@pytest.mark.parametrize(
-    ("limit", "shows_harm", "first_seed"), [pytest.param(*row, id=row[0].name) for row in LIMITS]
-)
+@pytest.mark.parametrize(("limit", "shows_harm", "first_seed"), [pytest.param(*row, id=row[0].name) for row in LIMITS])
 def test_a_limit_fails_if_it_is_let_in(limit, shows_harm, first_seed):
     run = find_run(first_seed, shows_harm, let_in=[limit])
     assert play(run.plan.seed).faults == []

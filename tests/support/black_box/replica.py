@@ -86,7 +86,7 @@ class Replica:
         return fenced(
             timeout=TIMEOUT_S,
             settle=SETTLE_S,
-            deferred=ACCEPTED in self._plan.hardships if options.undo else None,
+            deferred=ACCEPTED in self._plan.hardships,
             max_attempts=self._plan.max_attempts,
             in_doubt=options.in_doubt,
             idempotent=options.idempotent,

@@ -159,7 +159,9 @@ class ReusedIds:
 
         lookup = find if self._has_lookup else None
 
-        @fenced(undo=undo, lookup=lookup, timeout=3, settle=2, no_effect=PermissionError, **self._options)
+        @fenced(
+            undo=undo, lookup=lookup, timeout=3, settle=2, deferred=False, no_effect=PermissionError, **self._options
+        )
         async def paint(order: int, text: str | HiddenText) -> str:
             text = text.value if self._hides_text else text
             call = this_call()

@@ -35,7 +35,7 @@ _ACTIONS_BY_FOCUS = {
     "all": list(KINDS),
 }
 _FATES = ["request lost", "answer lost", "late request", "late result", "late result", "503", "503 after the write"]
-_UNDO_FATES = ["request lost", "answer lost", "late request", "slow", "409", "503", "503 not found"]
+_UNDO_FATES = ["request lost", "answer lost", "late request", "slow", "409", "409", "503", "503 not found"]
 
 
 @dataclass
@@ -102,10 +102,10 @@ class Plan:
         self._focus = chance.choice(list(_ACTIONS_BY_FOCUS))
         is_impatient = self._focus == "impatient callers"
         self.is_calm = not is_impatient and chance.random() < 0.35
-        self._fault_rate = 0 if self.is_calm else chance.choice([0, 0.25, 0.5])
+        self._fault_rate = 0 if self.is_calm else chance.choice([0, 0, 0.25] if is_impatient else [0, 0.25, 0.5])
         self.crashes = [[self._draw_crash()] if chance.random() < self._fault_rate / 2 else [] for _ in range(2)]
         self.has_faults = self._fault_rate > 0
-        self.settle_s = chance.choice([SHORT_SETTLE_S, SHORT_SETTLE_S, LONG_SETTLE_S])
+        self.settle_s = LONG_SETTLE_S if is_impatient or chance.random() < 0.35 else SHORT_SETTLE_S
         self.wait_timeout_s = 2 if is_impatient or (not self.is_calm and chance.random() < 0.5) else 1_000
         self._conflict = chance.choice([(409, "already exists"), (422, "already exists"), (409, "Conflict")])
         self.tools = {action: self._draw_tool(action) for action in dict.fromkeys(_ACTIONS_BY_FOCUS[self._focus])}
@@ -150,7 +150,7 @@ class Plan:
         if uses_decorator and deferred is None:
             deferred = answers_early
         has_failed = chance.random() < 0.7
-        forms = [None, "text", "mapping", *["detail", "False"] * (undo is None)]
+        forms = [None, "text", "mapping", "detail", "False"]
         tool = Tool(
             action,
             f"fenced_{KINDS[action]}" if uses_decorator else "fenced",
@@ -167,6 +167,8 @@ class Plan:
             tool.deferred = True
         if undo == "delete_by_id" and (tool.is_deferred or self.has_faults) and self.leaves_out(Limit.UNCHECKED_ID):
             tool.undo = "delete_note"
+        if (undo, tool.error_form) == ("delete_by_name", "False") and self.leaves_out(Limit.NAME_WITHOUT_BEFORE):
+            tool.error_form = "text"
         return tool
 
     def _draw_episode(self):
@@ -174,7 +176,10 @@ class Plan:
         chance = self._chance
         conversation = chance.choice("aab")
         count = chance.choice([1, 2, 2, 3])
-        if self._focus != "no undo" and chance.random() < (0.7 if self._focus == "impatient callers" else 0.2):
+        if self._focus == "impatient callers" and chance.random() < 0.7:
+            self.steps.append(self._draw_transaction(conversation, count + 1))
+            self.steps.append(self._draw_write(conversation, outsider_share=0.8, actions=["write_file"]))
+        elif self._focus != "no undo" and chance.random() < 0.2:
             self.steps.append(self._draw_transaction(conversation, count))
         else:
             for _ in range(count):

@@ -33,7 +33,7 @@ def build_tool(tool, plan, machine, network, history, trace):
         if not tool.undo_returns:
             await request
             return None
-        result = await _catch(request, "mapping" if tool.error_form == "mapping" else "text")
+        result = await _catch(request, tool.error_form if tool.error_form in ("mapping", "detail") else "text")
         trace(f"{call.request.text}: the undo returns {result!r}")
         return result
 
