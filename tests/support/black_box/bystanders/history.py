@@ -61,7 +61,7 @@ class History:
         self.calls = {}
         """By the text of their requests."""
         self.reports = []
-        """For each call that a caller was told is undone: the call, its call_id, and the length of the store's journal."""
+        """For each call that was reported as undone: the call, its call_id, and the length of the store's journal."""
         self.abandoned_waits = []
         """The times at which a caller stopped waiting for a rollback, an undo or a failed transaction."""
         self.workload = []

@@ -163,8 +163,8 @@ class Plan:
             error_form=chance.choice(forms) if has_failed else None,
             undo_returns=chance.random() < 0.5,
         )
-        if answers_early and not tool.is_deferred and self.leaves_out(Limit.UNDECLARED_202):
-            tool.deferred = True
+        if answers_early and tool.has_before:
+            tool.deferred = True if self.leaves_out(Limit.UNDECLARED_202) else None
         if undo == "delete_by_id" and (tool.is_deferred or self.has_faults) and self.leaves_out(Limit.UNCHECKED_ID):
             tool.undo = "delete_note"
         if (undo, tool.error_form) == ("delete_by_name", "False") and self.leaves_out(Limit.NAME_WITHOUT_BEFORE):
