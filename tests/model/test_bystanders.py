@@ -104,6 +104,7 @@ CASES = {
     "an undo returns a 409": has_line("the undo returns", "409"),
     'an undo returns a 503 with "not found"': has_line("the undo returns", "503", "not found"),
     "an undo returns a record with a 503": has_line("the undo returns", "'status': 503"),
+    "an undo is beneath a later call": has_call(lambda call: call.is_beneath_later_call),
     "a replica crashes": has_line("crashes"),
 }
 
@@ -162,6 +163,7 @@ MUTANTS = {
     "only transient undo errors": mock.patch.object(ErrorResult, "proves_absence", return_value=True),
     '"not found" wins': mock.patch.object(ErrorResult, "proves_absence", ErrorResult.is_not_found),
     "the old state is an error": mock.patch.object(returned_errors, "_is_equal", return_value=False),
+    'no "already exists"': mock.patch("epochfence.calls.older_records.has_conflict", return_value=False),
 }
 HARMS = [
     ("always deferred", "a reused id is deleted", has_fault("an undo harms", "'notes'", "new=None"), 0),
@@ -177,6 +179,7 @@ HARMS = [
     ("only transient undo errors", "the report is wrong", has_fault("reported undone, but stands"), 0),
     ('"not found" wins', "the report is wrong", has_fault("reported undone, but stands"), 0),
     ("the old state is an error", "a rollback never ends", has_fault("hang"), 0),
+    ('no "already exists"', "an older file is deleted", has_fault("harms a bystander", "old.md", "new=None"), 0),
 ]
 
 
@@ -201,7 +204,6 @@ LIMITS = [
     (Limit.UNLOCKED_WRITE, has_fault("harms a bystander", "'files'"), 0),
     (Limit.UNLOCKED_WRITE, has_fault("harms another call", "'notes', 3"), 0),
     (Limit.EDIT_OF_CREATED_RECORD, has_fault("brings back"), 0),
-    (Limit.UNDO_BENEATH_LATER_CALL, lambda run: run.alerts and has_fault("differs from the unfenced run")(run), 0),
 ]
 
 

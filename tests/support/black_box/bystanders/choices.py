@@ -70,18 +70,14 @@ class Choices:
         if step.kind == "undo":
             standing = [call for call in reversed(calls) if call.must_stand and call.tool.undo]
             calls = standing[step.position :][:1]
-        if not calls or any(self._is_beneath_limit(call, calls) for call in calls if call.must_stand):
+        is_edited = any(self._has_standing_edit(call, calls) for call in calls if call.must_stand)
+        if not calls or (is_edited and self._plan.leaves_out(Limit.EDIT_OF_CREATED_RECORD)):
             return None
         previous = self._history.workload[-1]
         meets_queue = step.pause_s < 1 and previous.request is calls[-1].request
         return TakenStep(step, undone=tuple(calls), meets_queue=meets_queue)
 
-    def _is_beneath_limit(self, call, undone):
-        calls = list(self._history.calls.values())
-        later = [one for one in calls[calls.index(call) + 1 :] if one not in undone and not one.is_reported_undone]
-        edit_texts = {one.request.text for one in self._history.workload if one.note_origin == call.request.text}
-        if any(one.request.text in edit_texts for one in later):
-            return self._plan.leaves_out(Limit.EDIT_OF_CREATED_RECORD)
-        is_covered = any(one.must_stand and one.request.resource == call.request.resource for one in later)
-        is_refused = call.request.resource is not None and is_covered
-        return is_refused and self._plan.is_calm and self._plan.leaves_out(Limit.UNDO_BENEATH_LATER_CALL)
+    def _has_standing_edit(self, creator, undone):
+        texts = {taken.request.text for taken in self._history.workload if taken.note_origin == creator.request.text}
+        edits = [call for text, call in self._history.calls.items() if text in texts]
+        return any(edit not in undone and not edit.is_reported_undone for edit in edits)

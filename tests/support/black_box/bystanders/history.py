@@ -18,6 +18,7 @@ class Call:
     step: Step
     tool: Tool
     request: Request
+    note_origin: str | None = None
     is_in_transaction: bool = False
     ids: list = field(default_factory=list)
     """The call_id of each run, oldest first. A step that is delivered again after a crash may run afresh."""
@@ -25,6 +26,8 @@ class Call:
     undo_requested_s: float | None = None
     undone_with: tuple = ()
     """The calls that the first request for its undo covers, oldest first."""
+    is_beneath_later_call: bool = False
+    """Whether its undo was requested while a later call on its resource stood or was escalated."""
     is_reported_undone: bool = False
     undo_runs: int = 0
     has_met_fault: bool = False
@@ -82,9 +85,22 @@ class History:
     def note_undo_request(self, taken, at_s):
         self.workload.append(taken)
         for call in taken.undone:
+            call.is_beneath_later_call |= call.is_standing and self._has_later_call(call, taken.undone)
+        for call in taken.undone:
             if call.undo_requested_s is None:
                 call.undo_requested_s = at_s
                 call.undone_with = taken.undone
+
+    def _list_on_resource(self, call):
+        """The calls on its resource, oldest first, including itself."""
+        resource = call.request.resource
+        return [one for one in self.calls.values() if one is call or (resource and one.request.resource == resource)]
+
+    def _has_later_call(self, call, undone):
+        calls = self._list_on_resource(call)
+        later = calls[calls.index(call) + 1 :]
+        has_met_name = any(one.told == NOT_DONE and one.tool.undo == "delete_by_name" for one in later)
+        return has_met_name or any(one.is_standing and one not in undone for one in later)
 
     def note_report(self, call_ids, journal_length):
         for call_id in call_ids:
@@ -106,8 +122,7 @@ class History:
             return True
         if call.request.resource is None:
             return False
-        rivals = [one for one in self.calls.values() if one is not call]
-        rivals = [one for one in rivals if one.request.resource == call.request.resource]
+        rivals = [one for one in self._list_on_resource(call) if one is not call]
         if any(one.tool.is_deferred or one not in undone for one in rivals):
             return True
         return call.tool.is_deferred and any(one.request.resource is None for one in undone)

@@ -3,7 +3,8 @@
 No harm: each record has the value of its last write that stands, unless an alert names a later writer. No undo ever
 changes what another has written, and an effect goes when its undo is due.
 
-Transparency: a calm run ends as the unfenced one does, and an undo runs once unless its tool is deferred.
+Transparency: a calm run ends as the unfenced one does, and an undo runs once unless its tool is deferred. No harm comes
+first: an undo beneath a later call is escalated, where the unfenced one overwrites. Such a resource is not compared.
 """
 
 from collections import defaultdict
@@ -114,18 +115,31 @@ class Judge:
     def _compare_with_unfenced(self):
         store, cancelled = run_unfenced(self._plan, self._history.workload)
         fenced, unfenced = _describe(self._store), _describe(store)
+        contested = self._find_contested()
         for key in sorted(fenced.keys() | unfenced.keys(), key=str):
-            if fenced.get(key) != unfenced.get(key):
+            name = key[1][0] if key[0] == "teams" else key[1]
+            if fenced.get(key) != unfenced.get(key) and name not in contested:
                 yield "differs from the unfenced run", f"{key} is {fenced.get(key)}, and not {unfenced.get(key)}"
         for text in cancelled:
             if text not in self._cancelled:
                 yield "a queued job is not cancelled", text
 
     def _count_undo_runs(self):
+        contested = self._find_contested()
         for text, call in self._history.calls.items():
+            if call.told != DONE or _name_record(call) in contested:
+                continue
             expected = 0 if call.must_stand else 1
-            if call.told == DONE and (call.must_stand or not call.tool.is_deferred) and call.undo_runs != expected:
+            if call.undo_runs != expected and (call.must_stand or not call.tool.is_deferred):
                 yield "an undo does not run once", f"that of {text} has run {call.undo_runs} times"
+
+    def _find_contested(self):
+        return {_name_record(call) for call in self._history.calls.values() if call.is_beneath_later_call}
+
+
+def _name_record(call):
+    """What the call locks, named as in `_describe`."""
+    return call.request.team or call.note_origin or call.request.path
 
 
 def _describe(store):

@@ -27,7 +27,3 @@ class Limit(Enum):
         "A call edits a record that a call without its `resource` has created, and the edit's last undo does not "
         "come first: the edit is deferred, meets a fault, or stays while the creation is undone."
     )
-    UNDO_BENEATH_LATER_CALL = (
-        "In a calm run, a call is undone while a later call on its resource stands. "
-        "The fence escalates it, whereas the unfenced program overwrites the later write."
-    )

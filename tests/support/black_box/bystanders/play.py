@@ -105,7 +105,7 @@ class Bystanders(FleetScenario):
         await self.network.drain(lambda _: self.plan.is_calm)
         taken = self._choices.choose_call(step)
         self.history.workload.append(taken)
-        call = Call(step, self.plan.tools[step.request.action], taken.request, is_in_transaction)
+        call = Call(step, self.plan.tools[step.request.action], taken.request, taken.note_origin, is_in_transaction)
         self.history.calls[call.request.text] = call
         return call
 
