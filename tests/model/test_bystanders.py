@@ -17,6 +17,7 @@ from tests.support.black_box.bystanders.limits import Limit
 from tests.support.black_box.bystanders.plan import KINDS, TIMEOUT_S
 from tests.support.black_box.bystanders.play import play_bystanders
 from tests.support.black_box.bystanders.store import OUTSIDER
+from tests.support.black_box.bystanders.undos import list_undo_names
 
 SHARE = range(150)
 SEARCH_LENGTH = 1_000
@@ -114,7 +115,7 @@ def test_the_share_draws(case):
     assert any(CASES[case](play(seed)) for seed in SHARE)
 
 
-@pytest.mark.parametrize("undo", ["delete_note", "restore_file", "remove_added", "delete_by_id", "delete_by_name"])
+@pytest.mark.parametrize("undo", list_undo_names())
 def test_the_share_runs_each_undo(undo):
     assert any(has_call(lambda call: call.tool.undo == undo and call.undo_runs)(play(seed)) for seed in SHARE)
 

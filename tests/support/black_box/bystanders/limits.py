@@ -18,7 +18,7 @@ class Limit(Enum):
         'An undo of a tool without `failed` returns an error that is not transient, or a 5xx that says "not found".'
     )
     ERROR_AS_OLD_STATE = "`before` returns a record that looks like a transient error, and `failed` covers it."
-    STALE_BEFORE = "`before` reads a record while an earlier call's accepted write to it is still queued."
+    STALE_BEFORE = "A call begins while the accepted write of an earlier call on its resource is still queued."
     UNLOCKED_WRITE = (
         "A writer that does not hold the resource changes a record between a call's `before` and its last undo: "
         "the outsider, or a creation that gets the id of the deleted record."

@@ -41,12 +41,16 @@ class Network:
         while tasks := [task for request, task in self._queue.values() if is_awaited(request) and not task.done()]:
             await asyncio.wait(tasks)
 
-    async def read(self, request):
-        if self._plan.leaves_out(Limit.STALE_BEFORE):
+    async def _wait_for_earlier_writes(self, request):
+        if request.resource is not None and self._plan.leaves_out(Limit.STALE_BEFORE):
             await self.drain(lambda queued: queued.resource == request.resource)
+
+    async def read(self, request):
+        await self._wait_for_earlier_writes(request)
         return self._store.read(request)
 
     async def write(self, call, call_id, uuid):
+        await self._wait_for_earlier_writes(call.request)
         fate = self._choose_fate(call)
         self._trace(f"request of {call_id}: {fate}")
         call.has_met_fault |= fate != "healthy"

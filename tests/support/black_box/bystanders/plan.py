@@ -266,12 +266,16 @@ class Plan:
 
 def _list_undos(action):
     return {
-        "create_note": ["delete_note", "delete_by_id"],
-        "create_file": ["restore_file", "delete_by_name"],
+        "create_note": ["delete_note", "delete_ticket", "delete_by_id", "delete_by_id"],
+        "create_file": ["restore_file", "restore_page", "delete_by_name", "delete_by_name"],
+        "write_file": ["restore_file", "restore_page"],
+        "delete_file": ["restore_file", "restore_page"],
+        "edit_note": ["restore_file"],
+        "delete_note": ["restore_file"],
         "add_members": ["remove_added"],
         "pay": [None],
         "mail": [None],
-    }.get(action, ["restore_file"])
+    }[action]
 
 
 def _list_outside_actions(action):
