@@ -108,9 +108,9 @@ class Plan:
         self.settle_s = LONG_SETTLE_S if is_impatient or chance.random() < 0.35 else SHORT_SETTLE_S
         self.wait_timeout_s = 2 if is_impatient or (not self.is_calm and chance.random() < 0.5) else 1_000
         self._conflict = chance.choice([(409, "already exists"), (422, "already exists"), (409, "Conflict")])
-        self.tools = {action: self._draw_tool(action) for action in dict.fromkeys(_ACTIONS_BY_FOCUS[self._focus])}
-        self.has_error_as_data = chance.random() < 0.5 and self._may_have_error_as_data()
+        self.has_error_as_data = chance.random() < 0.2
         """Whether the old file has `"status": 503`."""
+        self.tools = {action: self._draw_tool(action) for action in dict.fromkeys(_ACTIONS_BY_FOCUS[self._focus])}
         self.steps = []
         self.writes = []
         """The steps that have a request, also those in transactions."""
@@ -130,10 +130,6 @@ class Plan:
     def settle_s_of(self, tool):
         """At most the tool's `settle`."""
         return self.settle_s if tool.sets_settle else SHORT_SETTLE_S
-
-    def _may_have_error_as_data(self):
-        readers = [tool for tool in self.tools.values() if tool.action.endswith("_file") and tool.has_before]
-        return not any(tool.has_failed for tool in readers) or not self.leaves_out(Limit.ERROR_AS_OLD_STATE)
 
     def _draw_crash(self):
         down_s = self._chance.choice([0.5, 4, MAX_DOWN_S])
@@ -169,6 +165,9 @@ class Plan:
             tool.undo = "delete_note"
         if (undo, tool.error_form) == ("delete_by_name", "False") and self.leaves_out(Limit.NAME_WITHOUT_BEFORE):
             tool.error_form = "text"
+        reads_error = self.has_error_as_data and action.endswith("_file") and tool.has_before
+        if reads_error and self.leaves_out(Limit.ERROR_AS_OLD_STATE):
+            tool.has_failed, tool.error_form = False, None
         return tool
 
     def _draw_episode(self):
@@ -179,6 +178,10 @@ class Plan:
         if self._focus == "impatient callers" and chance.random() < 0.7:
             self.steps.append(self._draw_transaction(conversation, count + 1))
             self.steps.append(self._draw_write(conversation, outsider_share=0.8, actions=["write_file"]))
+        elif self._focus == "notes" and chance.random() < 0.4:
+            for action in ("create_note", "edit_note"):
+                self.steps.append(self._draw_write(conversation, outsider_share=0, actions=[action]))
+            self.steps += [self._draw_undo("undo", conversation) for _ in range(2)]
         elif self._focus != "no undo" and chance.random() < 0.2:
             self.steps.append(self._draw_transaction(conversation, count))
         else:
@@ -236,8 +239,10 @@ class Plan:
             fates *= 8  # enough for an escalation
         if tool.undo_returns and not tool.has_failed and self.leaves_out(Limit.UNDO_ERROR_WITHOUT_FAILED):
             fates = [fate for fate in fates if fate not in ("409", "503 not found")]
-        if tool.action == "create_note" and self.leaves_out(Limit.LATE_DELETE_BY_ID):
+        if tool.action == "create_note":
             fates = [fate for fate in fates if fate != "late request"]
+            if self.has_faults and not self.leaves_out(Limit.LATE_DELETE_BY_ID):
+                fates.insert(0, "late request")
         return fates
 
     def _draw_request(self, action, text, kind):
