@@ -74,7 +74,7 @@ class Choices:
         if not calls or (is_edited and self._plan.leaves_out(Limit.EDIT_OF_CREATED_RECORD)):
             return None
         previous = self._history.workload[-1]
-        meets_queue = step.pause_s < 1 and previous.request is calls[-1].request
+        meets_queue = previous.request is calls[-1].request and now_s() < calls[-1].last_active_s + 1
         return TakenStep(step, undone=tuple(calls), meets_queue=meets_queue)
 
     def _has_standing_edit(self, creator, undone):
