@@ -167,20 +167,20 @@ MUTANTS = {
     'no "already exists"': mock.patch("epochfence.calls.older_records.has_conflict", return_value=False),
 }
 HARMS = [
-    ("always deferred", "a reused id is deleted", has_fault("an undo harms", "'notes'", "new=None"), 0),
-    ("always deferred", "a record comes back", has_fault("brings back", "'origin': 'write"), 0),
-    ("always deferred", "a later edit is lost", has_fault("harms a bystander", "'files'", "new={"), 0),
-    ("always deferred", "the runs differ", has_fault("differs from the unfenced run"), 0),
-    ("always deferred", "an undo runs twice", has_fault("does not run once"), 0),
-    ("never deferred", "a queued write stays", has_fault("wrong in the end"), 0),
-    ("one undo that waits", "a later write is lost", overwrites_after_the_wait, 0),
-    ("one undo that waits", "a ghost write stands", has_fault("a ghost write outlasts its result"), 0),
-    ("one undo that waits", "a job is not cancelled", has_fault("a queued job is not cancelled"), 0),
-    ("undo errors ignored", "the report is wrong", has_fault("reported undone, but stands"), 0),
-    ("only transient undo errors", "the report is wrong", has_fault("reported undone, but stands"), 0),
-    ('"not found" wins', "the report is wrong", has_fault("reported undone, but stands"), 0),
-    ("the old state is an error", "a rollback never ends", has_fault("hang"), 0),
-    ('no "already exists"', "an older file is deleted", has_fault("harms a bystander", "old.md", "new=None"), 0),
+    ("always deferred", "a reused id is deleted", has_fault("an undo harms", "'notes'", "new=None"), 58),
+    ("always deferred", "a record comes back", has_fault("brings back", "'origin': 'write"), 33),
+    ("always deferred", "a later edit is lost", has_fault("harms a bystander", "'files'", "new={"), 41),
+    ("always deferred", "the runs differ", has_fault("differs from the unfenced run"), 33),
+    ("always deferred", "an undo runs twice", has_fault("does not run once"), 11),
+    ("never deferred", "a queued write stays", has_fault("wrong in the end"), 4),
+    ("one undo that waits", "a later write is lost", overwrites_after_the_wait, 527),
+    ("one undo that waits", "a ghost write stands", has_fault("a ghost write outlasts its result"), 200),
+    ("one undo that waits", "a job is not cancelled", has_fault("a queued job is not cancelled"), 80),
+    ("undo errors ignored", "the report is wrong", has_fault("reported undone, but stands"), 44),
+    ("only transient undo errors", "the report is wrong", has_fault("reported undone, but stands"), 44),
+    ('"not found" wins', "the report is wrong", has_fault("reported undone, but stands"), 240),
+    ("the old state is an error", "a rollback never ends", has_fault("hang"), 106),
+    ('no "already exists"', "an older file is deleted", has_fault("harms a bystander", "old.md", "new=None"), 14),
 ]
 
 
@@ -195,16 +195,16 @@ def test_each_rule_is_needed(mutant, shows_harm, first_seed):
 
 
 LIMITS = [
-    (Limit.UNDECLARED_202, has_fault("wrong in the end"), 0),
-    (Limit.UNCHECKED_ID, has_fault("an undo harms", "'notes'", "new=None"), 0),
-    (Limit.LATE_DELETE_BY_ID, has_fault("an undo harms", "'notes'", "new=None"), 0),
-    (Limit.NAME_WITHOUT_BEFORE, has_fault("harms a bystander", "old.md", "new=None"), 0),
-    (Limit.UNDO_ERROR_WITHOUT_FAILED, has_fault("reported undone, but stands"), 0),
-    (Limit.ERROR_AS_OLD_STATE, has_fault("differs from the unfenced run"), 0),
-    (Limit.STALE_BEFORE, has_fault("harms another call"), 0),
-    (Limit.UNLOCKED_WRITE, has_fault("harms a bystander", "'files'"), 0),
-    (Limit.UNLOCKED_WRITE, has_fault("harms another call", "'notes', 3"), 0),
-    (Limit.EDIT_OF_CREATED_RECORD, has_fault("brings back"), 0),
+    (Limit.UNDECLARED_202, has_fault("wrong in the end"), 20),
+    (Limit.UNCHECKED_ID, has_fault("an undo harms", "'notes'", "new=None"), 76),
+    (Limit.LATE_DELETE_BY_ID, has_fault("an undo harms", "'notes'", "new=None"), 17),
+    (Limit.NAME_WITHOUT_BEFORE, has_fault("harms a bystander", "old.md", "new=None"), 92),
+    (Limit.UNDO_ERROR_WITHOUT_FAILED, has_fault("reported undone, but stands"), 180),
+    (Limit.ERROR_AS_OLD_STATE, has_fault("differs from the unfenced run"), 4),
+    (Limit.STALE_BEFORE, has_fault("harms another call"), 68),
+    (Limit.UNLOCKED_WRITE, has_fault("harms a bystander", "'files'"), 8),
+    (Limit.UNLOCKED_WRITE, has_fault("harms another call", "'notes', 3"), 196),
+    (Limit.EDIT_OF_CREATED_RECORD, has_fault("brings back"), 3),
 ]
 
 
