@@ -9,6 +9,21 @@ from tests.support.processes.verbs import ROOT
 from tests.support.servers.planned_http import answer
 from tests.support.servers.planned_http import serve as serve
 
+# The page describes this tool in words.
+READS_FIRST = """
+class NotSentError(Exception):
+    pass
+
+
+@fenced_irreversible(key=None, no_effect=(is_refusal, NotSentError))
+def collect_from(customer: int) -> dict:
+    try:
+        address = client.get(f"/customers/{customer}").raise_for_status().json()["address"]
+    except httpx.HTTPError as error:
+        raise NotSentError("the address could not be read") from error
+    return client.post("/pickups", json={"address": address}).raise_for_status().json()
+"""
+
 
 @pytest.fixture
 def call(serve, monkeypatch, tmp_path):
@@ -17,12 +32,13 @@ def call(serve, monkeypatch, tmp_path):
         monkeypatch.setenv(name, value)
     page = {"__name__": "page"}
     exec("\n".join(blocks((ROOT / "docs/guides/choosing.md").read_text("utf-8"), "python")), page)
+    exec(READS_FIRST, page)
 
     def in_step(conversation, name, *args):
         with fence.step(conversation, step=1, tool_call_id="a"):
             return page[name](*args)
 
-    tools = [page[name] for name in ("report", "print_labels", "collect_from", "import_parcels")]
+    tools = [page[name] for name in ("report", "print_labels", "collect_from")]
     try:
         with page["client"], Fence.start(tools, connection=f"file:{tmp_path}/log") as fence:
             yield in_step
@@ -63,8 +79,3 @@ def test_a_rate_limit_on_the_first_read_has_no_effect_and_a_lost_write_is_in_dou
     assert raised.typename == "NotSentError"
     with pytest.raises(NotDone):
         call("lost", "collect_from", 1)
-
-
-def test_the_long_running_import_completes(serve, call):
-    serve(answer(201, {}))
-    assert call("import", "import_parcels", ["box 1", "box 2"]) == 2

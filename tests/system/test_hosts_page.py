@@ -1,4 +1,4 @@
-"""The programs of docs/guides/hosts.md and docs/guides/changing-a-tool.md run in their real hosts.
+"""What docs/guides/hosts.md and docs/guides/changing-a-tool.md show or describe runs in its real host.
 
 The backend is a folder.
 """
@@ -18,6 +18,64 @@ CELERY = """
 broker_url = "filesystem://"
 broker_transport_options = {"data_folder_in": "queue", "data_folder_out": "queue", "control_folder": "control"}
 worker_enable_remote_control = False
+"""
+POOL = """
+from concurrent.futures import ThreadPoolExecutor
+
+from tools import ship
+
+from epochfence.agents import Fence, carry
+
+with Fence.start([ship]) as fence:
+    with fence.transaction("order 5"), ThreadPoolExecutor() as pool:
+        list(pool.map(carry(ship), ["box 1", "box 2"]))
+        raise RuntimeError("the card was declined")  # both boxes are called back
+"""
+JOB = """
+import sys
+
+from tools import ship
+
+from epochfence.agents import Fence
+
+day, *parcels = sys.argv[1:]
+with Fence.start([ship]) as fence, fence.step(f"dispatch {day}", step=1, tool_call_id="job"):
+    for parcel in parcels:
+        print(ship(parcel))
+"""
+RENAMED_TOOL = """
+import warehouse
+
+from epochfence.agents import fenced_create, this_call
+
+
+def call_back(undo):
+    warehouse.cancel(undo.uuid, depot=undo.args.get("depot", "north"))  # earlier calls all went north
+
+
+@fenced_create(undo=call_back, was="ship")
+def dispatch(parcel: str, depot: str = "south") -> str:
+    warehouse.send(this_call().uuid, parcel, depot=depot)
+    return f"{parcel} is on its way"
+"""
+CELLS = """
+from epochfence.agents import Fence, fenced_create, this_call
+
+greeted = {}
+
+
+# %%
+@fenced_create(undo=lambda undo: greeted.pop(undo.uuid, None))
+async def greet(name: str) -> str:
+    greeted[this_call().uuid] = name
+    return f"hello {name}"
+
+
+# %%
+fence = Fence.start([greet])
+# %%
+with fence.step("notebook", step=len(greeted), tool_call_id="a"):
+    print(await greet("kim"))
 """
 NOTEBOOK = """
 from IPython.core.interactiveshell import InteractiveShell
@@ -85,19 +143,20 @@ def test_a_celery_worker_removes_a_late_effect_before_its_process_ends(host, rec
 
 
 def test_a_thread_pool(host):
-    said = host.run("pool.py").stderr
+    said = host.run("-c", POOL).stderr
     assert "The calls of the transaction order 5 have been undone. They are: ship" in said
     assert (host.shipped, (host.folder / "cancelled").exists()) == ([], True)
 
 
 def test_a_notebook_whose_cell_is_edited(host):
+    host.write({"notebook.py": CELLS})
     ran = host.run("-c", NOTEBOOK)
     assert (ran.returncode, ran.stdout.splitlines()) == (0, ["hello kim", "welcome kim"])
 
 
 def test_a_short_job_and_then_a_change_of_its_tool(host):
     for parcels in (["box 1"], ["box 1", "box 2"]):
-        assert host.run("job.py", "monday", *parcels).returncode == 0
+        assert host.run("-c", JOB, "monday", *parcels).returncode == 0
     assert host.shipped == ["box 1", "box 2"]
 
     page = programs_of("guides/changing-a-tool.md")
@@ -109,7 +168,7 @@ def test_a_short_job_and_then_a_change_of_its_tool(host):
     host.write({"tools.py": (host.folder / "tools.py").read_text().replace("parcel", "box")})
     assert "problem: ship: the call had 'parcel', and the tool has no such parameter now" in host.run(*check).stderr
 
-    host.write({"tools.py": page["tools.py"]})
+    host.write({"tools.py": RENAMED_TOOL})
     rollback = "import epochfence, tools; print(epochfence.Fence.start([tools.dispatch]).rollback_blocking(%r))"
     assert host.run("-c", rollback % "dispatch monday").stdout.count("was undone") == 2
     assert host.shipped == []

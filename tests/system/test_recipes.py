@@ -74,7 +74,7 @@ def test_the_page_shows_the_programs_as_they_are():
     programs = {path.name: path.read_text("utf-8") for path in RECIPES.glob("*.py")}
     shown = blocks((ROOT / "docs/guides/recipes.md").read_text("utf-8"), "python")
     sources = [next((name for name, text in programs.items() if block in text), block) for block in shown]
-    assert set(sources) == set(programs) - {"rest_api.py"}  # which the page only links
+    assert set(sources) == {"stripe_payment.py", "postgres_rows.py"}  # the page only links the others
 
 
 def test_the_program_runs(backend, tmp_path, monkeypatch):
