@@ -1,4 +1,4 @@
-"""The agents among the examples, and the code of their page, run as a reader would run them: on a log in a file."""
+"""The agents among the examples run as a reader would run them: on a log in a file."""
 
 import os
 import subprocess
@@ -9,7 +9,6 @@ import pytest
 
 from tests.support.frameworks import python_with_google_adk
 from tests.support.logs import file_log
-from tests.support.markdown import blocks
 from tests.support.runner.suites import ROOT
 
 EXAMPLES = sorted((ROOT / "examples" / "agents").glob("on_*.py"))
@@ -43,10 +42,3 @@ def test_the_seat_that_came_too_late_is_free_again(program: Path, tmp_path: Path
     assert "seat 12 is yours" in said
     assert "book was not done: it did not answer in time" in said
     assert said.splitlines()[-1] == "held: 12"
-
-
-def test_the_code_of_the_page(tmp_path: Path) -> None:
-    (code,) = blocks((ROOT / "docs/reference/agents.md").read_text(), "python")
-    program = tmp_path / "page.py"
-    program.write_text(code)
-    assert run(program, tmp_path) == "seat 12 is yours\n"

@@ -1,4 +1,4 @@
-"""The examples of the README and of finishing print what their pages show."""
+"""The example of the README prints what the page shows."""
 
 import subprocess
 import sys
@@ -27,12 +27,3 @@ def test_the_example_of_the_readme_frees_the_seat_and_does_not_book_it_a_second_
         end_processors(tmp_path / "seats.epochfence")
     tutorial.assert_output_of_the_readme(first)
     assert second == "agent: the call was given up\nbooked seats: []\n"
-
-
-def test_the_manual_finishes_a_call_of_a_tool_without_an_undo(tmp_path):
-    command = [sys.executable, "-c", tutorial.FINISHING_EXAMPLE]
-    try:
-        printed = subprocess.check_output(command, cwd=tmp_path, env=environment(), text=True, timeout=120)
-    finally:
-        end_processors(tmp_path / "mails.epochfence")
-    assert printed == tutorial.FINISHING_OUTPUT

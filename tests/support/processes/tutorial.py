@@ -17,9 +17,6 @@ def with_prefix(program, prefix):
 README_ON_KAFKA = section(README, "On Kafka")
 README_EXAMPLE = blocks(README, "python")[0]
 README_OUTPUT = blocks(README, "text")[0]
-_FINISHING = section((ROOT / "docs/reference/late-effects.md").read_text("utf-8"), "Finishing")
-FINISHING_EXAMPLE = blocks(_FINISHING, "python")[0]
-FINISHING_OUTPUT = blocks(_FINISHING, "text")[0]
 
 
 def assert_output_of_the_readme(printed):
