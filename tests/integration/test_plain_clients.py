@@ -30,6 +30,23 @@ from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
 
+PLAIN_PRODUCER = """
+from confluent_kafka import Producer
+from confluent_kafka.serialization import MessageField, SerializationContext
+
+from epochfence.clients.confluent import EventSerializer, Partitioner, producer_config
+
+producer = Producer(producer_config())
+serialize = EventSerializer(source="shop")
+partition_of = Partitioner()
+
+topic = "epochfence.tool-calls"
+call = {"call_id": "order-7", "tool": "ship", "arguments": {"order": 7}, "timeout_ms": 30_000}
+value = serialize(call, SerializationContext(topic, MessageField.VALUE))
+producer.produce(topic, value, key="order-7", partition=partition_of("order-7"))
+producer.flush()
+"""
+
 
 @pytest.fixture(scope="module")
 def log(cluster, tmp_path_factory):
@@ -42,11 +59,11 @@ def programs_of(page, log):
     return [tutorial.with_prefix(program, log.sandbox.prefix) for program in blocks(text, "python")]
 
 
-def test_the_page_produces_an_event_and_consumes_its_decision(log, monkeypatch):
+def test_the_page_consumes_the_decision_about_a_plain_producers_event(log, monkeypatch):
     for name, value in log.variables.items():
         monkeypatch.setenv(name, value)
     page = {}
-    for program in programs_of("confluent-kafka.md", log):
+    for program in (tutorial.with_prefix(PLAIN_PRODUCER, log.sandbox.prefix), *programs_of("confluent-kafka.md", log)):
         exec(program, page)
 
     def handle(decision):

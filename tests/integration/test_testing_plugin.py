@@ -116,13 +116,13 @@ def test_both_fixtures_run_a_planners_contract(cluster: Cluster, tmp_path: Path)
     assert "6 passed" in ran.stdout, ran.stdout + ran.stderr
 
 
-def test_the_code_of_the_page_runs(cluster: Cluster, tmp_path: Path) -> None:
-    blocks = markdown.blocks(PAGE.read_text("utf-8"), "python")
-    assert blocks[0] == CONFTEST
-    (tmp_path / "conftest.py").write_text(blocks[0])
-    for number, block in enumerate(blocks[1:]):
-        (tmp_path / f"test_{number}.py").write_text(block)
-    ran = pytest_of_a_user(tmp_path, **given(cluster))
+def test_the_quickstarts_test_runs_in_memory_as_the_page_says(tmp_path: Path) -> None:
+    assert markdown.blocks(PAGE.read_text("utf-8"), "python") == [CONFTEST]
+    quickstart = (ROOT / "docs/guides/kafka-quickstart.md").read_text("utf-8")
+    test = markdown.named_programs(quickstart)["test_booking.py"]
+    test = test.replace("epochfence_cluster", "memory_cluster").replace("asyncio.run(", "run(")
+    write(tmp_path, f"from epochfence.testing import run\n{test}")
+    ran = pytest_of_a_user(tmp_path)
     assert "1 passed" in ran.stdout, ran.stdout + ran.stderr
 
 

@@ -20,7 +20,6 @@ from epochfence.operations.diagnostics import doctor
 from epochfence.settings import Settings
 from tests.support.logs.file_clock import FastLog
 from tests.support.logs.file_log import address, end_processors
-from tests.support.markdown import blocks
 from tests.support.processes.verbs import command_line, environment, run_verb, start_verb
 from tests.support.waiting import until
 
@@ -29,6 +28,32 @@ LATE = '{"type":"timeout","call_id":"7","epoch":1}\n'
 ANSWER = (
     '{"type":"result","call_id":"7","epoch":1,"incarnation":0,"outcome":"SUCCESS","payload":"seat 12","event_id":"r"}\n'
 )
+LATE_TOOL = """
+import asyncio
+
+from epochfence.clients import Compensator, FileJournal, Planner, connect
+
+
+async def reserve(run):  # a tool that answers too late
+    await asyncio.sleep(2)
+    return b"seat 12"
+
+
+async def release(undo):  # undoes a call of `reserve`
+    print("released", undo.arguments)
+
+
+async def main():
+    async with connect("file:agent.epochfence") as log:
+        async with (
+            Compensator(log, {"reserve": release}, journal=FileJournal("agent.journal")),
+            Planner(log) as planner,
+        ):
+            print(await planner.run(reserve, b"seat 12", timeout_ms=1_000))  # Compensating(…)
+
+
+asyncio.run(main())
+"""
 
 
 def verb(folder: Path, *words: str, stdin: str = "", code: int = 0) -> str:
@@ -125,10 +150,8 @@ def test_where_no_log_is_named_it_is_a_file_in_the_users_data_folder(folder: Pat
     end_processors(path)
 
 
-def test_the_example_of_the_page_needs_nothing_else(folder: Path) -> None:
-    page = (Path(__file__).parents[2] / "docs/guides/file-log.md").read_text("utf-8")
-    program = blocks(page, "python")[0]
-    command = [sys.executable, "-c", program]
+def test_a_planner_and_a_compensator_need_only_a_file(folder: Path) -> None:
+    command = [sys.executable, "-c", LATE_TOOL]
     ran = subprocess.run(command, env=environment(), cwd=folder, capture_output=True, text=True, check=True)
     assert "released b'seat 12'" in ran.stdout
     assert "Compensat" in ran.stdout
