@@ -115,13 +115,13 @@ def pytest_on_the_page(folder, page, *options):
 
 
 def test_the_tests_of_the_page_pass_also_if_the_whole_suite_is_unfenced(tmp_path):
-    assert "= 3 passed" in pytest_on_the_page(tmp_path, PAGE, "-o", "usefixtures=unfenced_tools")
+    assert "= 2 passed" in pytest_on_the_page(tmp_path, PAGE, "-o", "usefixtures=unfenced_tools")
 
 
 def test_pytest_prints_the_finding_that_the_page_shows(tmp_path):
     wrong = PAGE.replace('call = ?", [undo.uuid]', 'seat = ?", [undo.args["seat"]]')
     printed = pytest_on_the_page(tmp_path, wrong)
-    assert "1 failed, 2 passed" in printed
+    assert "1 failed, 1 passed" in printed
     for line in blocks(PAGE, "text")[0].splitlines():
         assert line in printed
 
