@@ -41,7 +41,6 @@ from epochfence.clients.ledgers import EntryTooLargeError
 from epochfence.clients.outcomes import Committed, Failed
 from epochfence.clients.round_trip import CallRefusedError
 from epochfence.clients.tool_errors.classification import classify
-from epochfence.clients.tool_errors.conflicts import mark_as_judged
 from epochfence.clients.tool_errors.messages import is_withheld, safe_str
 from epochfence.clients.tool_errors.returned_errors import ToolReportedError
 from epochfence.errors import MisplacedError
@@ -156,9 +155,9 @@ class CallErrors:
         """
         cause = error.__cause__
         if error.is_without_effect and cause is not None and cause is self._declared_error:
-            mark_as_judged(cause)
+            self._record_for_outer_calls(cause)
             return cause
-        mark_as_judged(error)
+        self._record_for_outer_calls(error)
         if in_database_transaction and cause is not None and cause is self._invocation.error:
             error.__cause__ = MisplacedError(f"{self._tool.name} {_WORKER_THREAD_WARNING}")
             error.__cause__.__cause__ = cause
@@ -169,6 +168,12 @@ class CallErrors:
                 "that in @fenced. Extending it takes both max_timeout= and regular calls of this_call().heartbeat()."
             )
         return error
+
+    def _record_for_outer_calls(self, error: BaseException) -> None:
+        scope = self._invocation.scope
+        if scope is not None and scope.parent_execution is not None:
+            for outer in scope.parent_execution.chain:
+                outer.nested_errors.append(error)
 
 
 def is_in_database_transaction(tool: FencedTool) -> bool:

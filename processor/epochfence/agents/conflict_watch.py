@@ -5,6 +5,7 @@ by name if the tool has no `before`, and has read neither its UUID nor its idemp
 """
 
 from collections.abc import Awaitable, Callable
+from dataclasses import fields
 from typing import Any
 
 from epochfence.agents.tool_invocation import ToolInvocation
@@ -32,6 +33,10 @@ class _WatchedCall(ExecutionContext):
             self.run.has_read_key = True
         return object.__getattribute__(self, name)
 
+    def __repr__(self) -> str:
+        """Printing the call does not count as reading its key."""
+        return repr(ExecutionContext(*(object.__getattribute__(self, field.name) for field in fields(self))))
+
 
 def may_undo_by_name(tool: FencedTool) -> bool:
     return tool.undo is not None and tool.before is None
@@ -46,7 +51,7 @@ async def run_and_watch(
     except NoEffect:
         raise
     except Exception as error:
-        if not call.run.has_read_key and is_conflict_error(error, call.arguments):
+        if not call.run.has_read_key and is_conflict_error(error, call.arguments, ignored=call.run.nested_errors):
             await older_records.record_conflict(call_log, call.run)
         raise
     if not call.run.has_read_key and is_conflict_result(invocation.return_value, call.arguments):

@@ -13,6 +13,7 @@ from typing import Any
 from epochfence.agents.conflict_watch import may_follow_conflict
 from epochfence.agents.fence_hints import warn_if_deferred_is_assumed
 from epochfence.agents.scope.call_sites import IS_IN_UNDO
+from epochfence.agents.tool_errors.returned_values import hide_excluded_fields
 from epochfence.agents.tool_options import FencedTool, Undo
 from epochfence.agents.undo_signature import warn_if_undo_returned_function
 from epochfence.agents.values.answers import RETURNED_FAILURE, TOO_LARGE_PAYLOAD, serialize_lookup_result
@@ -108,6 +109,7 @@ def _check_result(check: Callable[[Any, bytes], None], result: Any, tool: Fenced
     try:
         check(result, effect.arguments)
     except Exception as error:
+        hide_excluded_fields(error, tool.parameters.codecs["return"].annotation)
         _withhold_if_sensitive(error, tool, effect)
         raise
 

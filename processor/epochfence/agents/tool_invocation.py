@@ -26,6 +26,7 @@ from epochfence.agents.event_loop_bridge import RuntimeBridge
 from epochfence.agents.fence_hints import warn_of_failed_callback
 from epochfence.agents.scope.call_sites import CallScope, create_tool_scope, enter_scope
 from epochfence.agents.tool_errors.masking import Mask, collect_secret_fragments, is_client
+from epochfence.agents.tool_errors.returned_values import hide_excluded_fields
 from epochfence.agents.tool_errors.stored_errors import serialize_error
 from epochfence.agents.tool_options import UNSET, FencedTool, FenceInterface
 from epochfence.agents.values.answers import (
@@ -199,6 +200,7 @@ class ToolInvocation:
                 raise build_reported_error(value)
             self.tool.declared_results.check_tool_result(value)
         except Exception as error:
+            hide_excluded_fields(error, self.result_codec.annotation)
             self.return_value = UNSET
             self.error = error
             raise

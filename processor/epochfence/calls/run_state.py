@@ -159,6 +159,8 @@ class ToolExecution:
         """Set before a nested call opens, so it also covers a ToolCall that is still in transit."""
         self.failed_nested_ids: set[str] = set()
         """Nested calls that failed permanently: retrying this tool would get the same failure."""
+        self.nested_errors: list[BaseException] = []
+        """What nested calls have raised, which says nothing of this tool's own effect."""
 
         # Set when the caller leaves.
         self.cancel_task: asyncio.Task[Any] | None = None

@@ -12,6 +12,7 @@ from uuid import UUID
 import pytest
 import sqlalchemy
 from django.utils.functional import SimpleLazyObject
+from pydantic import BaseModel, Field
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 from structlog.testing import capture_logs
 
@@ -34,6 +35,10 @@ class User:
 class Dependencies:
     user: Any
     database: Any
+
+
+class Context(BaseModel):
+    user: Any = Field(exclude=True)
 
 
 class Base(DeclarativeBase):
@@ -72,6 +77,7 @@ def draw_user_factory(draw):
             lambda user: {"user": user, "database": object()},
             lambda user: [user],
             lambda user: Dependencies(user, object()),
+            lambda user: Context(user=user),
         ]
     )
 
@@ -114,7 +120,8 @@ async def test_only_the_same_user_gets_the_result(shop, seed):
     with capture_logs() as lines:
         assert await ask(fence, add(pay, make_user(0)), ORDER, "a", "1") == "receipt 1"
         assert await ask(fence, add(pay, make_user(0)), ORDER, "b", "2") == "receipt 1"
-    assert not any("parameters" in line for line in lines)
+    is_held = not any(hasattr(make_user(0), name) for name in ("id", "pk", "uuid"))
+    assert any("parameters" in line for line in lines) == is_held  # what stands beside it is not compared
     assert "differ: user" in await ask(fence, add(pay, make_user(1)), ORDER, "c", "3")
     assert len(paid) == 1
 
@@ -150,6 +157,8 @@ async def test_a_row_of_sqlalchemy_is_compared_without_a_query(shop, state):
         (User(1), User(None), "b", "refusal"),
         (User(1), None, "b", "refusal"),
         (User(None), User(None), "b", "warning"),
+        (Dependencies("alice", User(1)), Dependencies("bob", User(1)), "b", "warning"),
+        (Context(user=User(None)), Context(user=User(None)), "b", "warning"),
         (User(None), User(1), "b", "warning"),  # the tool may have saved it
     ],
 )

@@ -2,7 +2,7 @@
 
 import dataclasses
 import hashlib
-from typing import Annotated, Any, Generic, NamedTuple, TypeVar
+from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
 
 import pydantic
 import pytest
@@ -103,6 +103,51 @@ async def test_it_is_in_neither_a_default_nor_an_error(shop):
     with pytest.raises(DeclinedError):
         await shop.ask(await shop.open(save), save)
     assert ("4711" in read_log(shop), PIN in read_log(shop)) == (True, False)
+
+
+@dataclasses.dataclass
+class Rejection:
+    pin: Pin
+    error: str = "visible: HTTP 503"
+
+
+@pytest.mark.parametrize("returned_by", ["tool", "undo"])
+@scene
+async def test_it_is_not_in_the_text_of_a_returned_error(shop, returned_by):
+    errors = {"tool": [], "undo": []} | {returned_by: [Rejection(PIN)]}
+
+    @fenced(undo=lambda undo: errors["undo"] and errors["undo"].pop(), failed=bool)
+    async def save():
+        return errors["tool"] and errors["tool"].pop()
+
+    texts = []
+    append = shop.cluster.append
+    shop.cluster.append = lambda event: texts.append(repr(event)) or append(event)
+    fence = await shop.open(save)
+    texts.append(str(await shop.ask(fence, save)))
+    await fence.rollback("trip")
+    assert ("visible" in str(texts), PIN in str(texts)) == (True, False)
+
+
+class SecretSetting(TypedDict):
+    kind: Literal["secret"]
+    value: Pin
+
+
+class PlainSetting(TypedDict):
+    kind: Literal["plain"]
+    value: str
+
+
+@pytest.mark.parametrize("kind", ["secret", "plain"])
+@scene
+async def test_a_tag_chooses_the_member_of_a_union(shop, kind):
+    @fenced(undo=None)
+    async def save(setting: SecretSetting | PlainSetting) -> None:
+        pass
+
+    await shop.ask(await shop.open(save), save, {"kind": kind, "value": PIN})
+    assert (PIN in read_log(shop)) == (kind == "plain")
 
 
 @pytest.mark.parametrize("ask", [on_loop, on_pydantic_ai])

@@ -132,10 +132,11 @@ async def test_a_tool_that_has_read_its_uuid_is_undone(shop, read):
     assert shop.for_a_person() == []
 
 
+@pytest.mark.parametrize("use", [lambda call: call.heartbeat(), repr], ids=["heartbeat", "repr"])
 @scene
-async def test_a_heartbeat_does_not_count_as_reading_the_uuid(shop):
+async def test_another_use_of_the_call_does_not_count_as_reading_the_uuid(shop, use):
     files = Files()
-    create = files.tool(lambda: this_call().heartbeat(), max_timeout=9)
+    create = files.tool(lambda: use(this_call()), max_timeout=9)
     await shop.ask(await shop.open(create), create, "plan.md")
     await asyncio.sleep(LONG_S)
     assert files.contents == OLDER
@@ -172,6 +173,14 @@ async def test_a_declared_refusal_needs_neither_an_undo_nor_an_operator(shop):
     assert await shop.ask(await shop.open(create), create, "plan.md") == RETURNED
     await asyncio.sleep(LONG_S)
     assert (files.contents, shop.for_a_person()) == (OLDER, [])
+
+
+@scene
+async def test_a_declared_error_reaches_its_caller_unchanged(shop):
+    create = Files(FileExistsError).tool(no_effect=FileExistsError)
+    with pytest.raises(FileExistsError) as raised:
+        await shop.ask(await shop.open(create), create, "plan.md")
+    assert vars(raised.value) == {}
 
 
 @scene

@@ -121,7 +121,9 @@ def _find_generated_differences(arguments: CallArguments, logged: StoredArgument
         return names
     parts = arguments.request_parts
     objects = dict.fromkeys([*parts.added_opaque_names, *parts.object_ids])  # a connection, or the user
-    names = names + [name for name in objects if not (logged.request.objects and name in parts.object_ids)]
+    # An id says nothing of what stands beside its object, such as a `user_id` beside the row of a tenant.
+    identified = {found.path for ids in parts.object_ids.values() for found in ids} if logged.request.objects else ()
+    names = names + [name for name in objects if name not in identified]
     if names or parts.has_generated_hidden_values:
         arguments.tool.warn_once(
             "a call got the result of another conversation's call with its key, although some values may differ",

@@ -33,7 +33,7 @@ from epochfence.agents.values.exclusions import NO_EXCLUSIONS, Exclusions, find_
 from epochfence.agents.values.redaction import MIN_SECRET_LENGTH, iter_secrets, redact_secrets
 from epochfence.agents.values.request_parts import RequestParts
 from epochfence.agents.values.serialization import ValueChangedError, pack_value
-from epochfence.agents.values.set_order import reorder_sets, to_unordered_text
+from epochfence.agents.values.set_order import reorder_sets
 from epochfence.agents.values.shapes import get_snapshot
 from epochfence.agents.values.stored_arguments import (
     EXCLUDING_FORMAT,
@@ -189,7 +189,7 @@ class CallArguments:
         with suppress(NoBodyError, ValueChangedError):
             # This also serves a value that the log cannot rebuild.
             as_json = self.serialized.explicit[name]
-            has_same_shape = to_unordered_text(stored.shape) == to_unordered_text(self.serialized.shapes.get(name))
+            has_same_shape = stored.shape == self.serialized.shapes.get(name)
             if has_same_shape and reorder_sets(stored.as_json, as_json, value, NO_EXCLUSIONS) == as_json:
                 return True
             if logged.signature == parameters.digest:

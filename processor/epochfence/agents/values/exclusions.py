@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from functools import lru_cache
 from types import UnionType
-from typing import Annotated, Any, NamedTuple, TypeVar, Union, get_args, get_origin
+from typing import Annotated, Any, Literal, NamedTuple, TypeVar, Union, get_args, get_origin
 
 from epochfence.agents.values.classes import (
     JSON_SCALARS,
@@ -130,7 +130,7 @@ def _iter_children(value: Any, types: list[Any]) -> Iterator[tuple[Any, Any, lis
             yield name, child, [declared[name]] if name in declared else []
     elif isinstance(value, Mapping):
         records = [member for member in types if _is_typed_dict(get_origin(member) or member)]
-        fitting = [member for member in records if _has_required_keys(value, get_origin(member) or member)]
+        fitting = [member for member in records if _fits(value, get_origin(member) or member)]
         candidates = [_bind(member) for member in fitting or records]
         items = [_Declaration(get_args(member)[-1]) for member in types if _is_generic(member, Mapping)]
         for name, child in value.items():
@@ -163,9 +163,13 @@ def _is_typed_dict(cls: Any) -> bool:
     return isinstance(cls, type) and hasattr(cls, "__required_keys__")
 
 
-def _has_required_keys(value: Mapping[Any, Any], cls: Any) -> bool:
-    # With postponed annotations, `__required_keys__` also has the keys that are NotRequired.
+def _fits(value: Mapping[Any, Any], cls: Any) -> bool:
+    """Whether a dict has the tags and the required keys of a TypedDict."""
     hints = resolve_hints(cls)
+    tags = {name: get_args(hint) for name, hint in hints.items() if get_origin(hint) is Literal and name in value}
+    if any(value[name] not in allowed for name, allowed in tags.items()):
+        return False
+    # With postponed annotations, `__required_keys__` also has the keys that are NotRequired.
     return all(name in value or "NotRequired[" in repr(hints.get(name)) for name in cls.__required_keys__)
 
 

@@ -63,10 +63,11 @@ class RequestParts:
         copied = copier.copy_hidden(value) if is_unlogged else copier.copy(value)
         if added_hidden := copier.generated_secrets + (copier.hidden if is_added else []):
             self.added_hidden[name] = added_hidden
-        if is_added and copied is OPAQUE:
+        has_key = self._tool.key is not None
+        if is_added and (copied is OPAQUE or (has_key and copier.hidden_objects)):
             self.added_opaque_names.append(name)
-        if copied is OPAQUE and self._tool.key is not None:
-            self._add_object_ids(name, value)
+        if has_key and (copied is OPAQUE or copier.hidden_objects):
+            self._add_object_ids(name, value if copied is OPAQUE else copier.hidden_objects)
         if is_added and is_unlogged and not self._has_aliases:
             return  # an access token may change with each attempt
         self._values[name] = copied

@@ -43,6 +43,8 @@ class ValueCopier:
         self._exclusions = exclusions
         self._is_from_model = is_from_model
         self.hidden: list[Any] = []
+        self.hidden_objects: list[Any] = []
+        """The hidden values that could not be copied."""
         self.generated_secrets: list[Any] = []
         self.fixed_defaults: list[Any] = []
         self.has_hidden_fields = False
@@ -64,10 +66,13 @@ class ValueCopier:
     def copy_hidden(self, value: Any, path: _Path = ()) -> Any:
         """Copy a value that the log omits. A client with a connection inside is ignored whole: its state may change."""
         self.has_hidden_fields = True
+        inner = ValueCopier(is_from_model=self._is_from_model)
         try:
-            copied = ValueCopier(is_from_model=self._is_from_model)._copy(value, path)
+            copied = inner._copy(value, path)
+            self.hidden_objects += inner.hidden_objects
         except (_OpaqueError, RecursionError):
             copied = OPAQUE
+            self.hidden_objects.append(value)
             self.is_incomplete = True
         if copied is not None and copied is not OPAQUE:
             self.hidden.append(copied)

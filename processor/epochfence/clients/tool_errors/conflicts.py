@@ -3,7 +3,7 @@
 Only words are read, so a match never proves anything. It only keeps an undo from deleting an older record.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from subprocess import CalledProcessError
 from typing import Any
@@ -14,18 +14,15 @@ from epochfence.clients.tool_errors.messages import safe_str
 from epochfence.clients.tool_errors.responses import extract_http_response
 from epochfence.clients.tool_errors.returned_errors import ToolReportedError, parse_arguments
 
-_JUDGED_ATTR = "__raised_by_a_fenced_call__"
 
+def is_conflict_error(error: BaseException, arguments: bytes | None, ignored: Sequence[BaseException] = ()) -> bool:
+    """Read the class name, the message, and the response body or a command's output, of each error in the chain.
 
-def mark_as_judged(error: BaseException) -> None:
-    """Mark the error of a fenced call, so that it says nothing of the effect of a tool that made this call."""
-    vars(error)[_JUDGED_ATTR] = True
-
-
-def is_conflict_error(error: BaseException, arguments: bytes | None) -> bool:
-    """Read the class name, the message, and the response body or a command's output, of each error in the chain."""
+    The chain ends at an `ignored` error.
+    """
     echoed = parse_arguments(arguments)
-    return any(reports_conflict(text, echoed) for linked in _walk_links(error) for text in _list_texts(linked))
+    texts = (text for linked in _walk_links(error, ignored) for text in _list_texts(linked))
+    return any(reports_conflict(text, echoed) for text in texts)
 
 
 def is_conflict_result(result: Any, arguments: bytes | None) -> bool:
@@ -34,12 +31,12 @@ def is_conflict_result(result: Any, arguments: bytes | None) -> bool:
     return error is not None and reports_conflict(error.reason or "", parse_arguments(arguments))
 
 
-def _walk_links(error: BaseException) -> Iterator[BaseException]:
-    seen = set[int]()
+def _walk_links(error: BaseException, ignored: Sequence[BaseException]) -> Iterator[BaseException]:
+    seen = set(map(id, ignored))
     pending: list[BaseException | None] = [error]
     while pending:
         current = pending.pop()
-        if current is None or id(current) in seen or _JUDGED_ATTR in vars(current):
+        if current is None or id(current) in seen:
             continue
         seen.add(id(current))
         yield current
