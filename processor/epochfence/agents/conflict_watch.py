@@ -10,7 +10,7 @@ from typing import Any
 
 from epochfence.agents.tool_invocation import ToolInvocation
 from epochfence.agents.tool_options import FencedTool
-from epochfence.agents.values.answers import NOT_STORED
+from epochfence.agents.values.answers import NOT_STORED, extract_result_json
 from epochfence.calls import older_records
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.run_state import ExecutionContext
@@ -65,4 +65,7 @@ def may_follow_conflict(tool: FencedTool, effect: Effect) -> bool:
         return False
     if effect.answer is None or tool.lookup is not None:  # a lookup by name finds the older record
         return True
-    return NOT_STORED in parse_json_object(effect.answer) or reports_conflict(effect.answer.decode(errors="replace"))
+    stored = parse_json_object(effect.answer)
+    if NOT_STORED in stored or is_conflict_result(extract_result_json(stored), effect.arguments):
+        return True
+    return reports_conflict(effect.answer.decode(errors="replace"))  # its JSON may not look like an error

@@ -108,9 +108,14 @@ async def test_another_process_knows_it_too(shop, in_doubt):
 @pytest.mark.parametrize(
     "options", [{"failed": None}, {"lookup": lambda call: "found"}], ids=["not declared", "found by name"]
 )
+@pytest.mark.parametrize(
+    "error",
+    [RETURNED, (False, RETURNED), {"body": "x" * 5_000, "error": "it already exists", "trace": "x" * 5_000}],
+    ids=["text", "pair", "long"],
+)
 @scene
-async def test_a_rollback_spares_the_older_record_that_a_success_stands_for(shop, options):
-    files = Files()
+async def test_a_rollback_spares_the_older_record_that_a_success_stands_for(shop, options, error):
+    files = Files(lambda: error)
     create = files.tool(**options)
     fence = await shop.open(create)
     assert not isinstance(await shop.ask(fence, create, "plan.md"), NotDone)

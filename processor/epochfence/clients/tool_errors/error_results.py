@@ -75,7 +75,7 @@ class ErrorResult(NamedTuple):
     def is_not_found(self, arguments: Any = None) -> bool:
         return self.status in (404, 410) or reports_not_found(self.reason or "", arguments)
 
-    def proves_absence(self, arguments: Any = None) -> bool:
+    def reports_absence(self, arguments: Any = None) -> bool:
         """Whether it says "not found", and names no transient cause beside that."""
         if self.is_transient(arguments):
             return False

@@ -112,7 +112,7 @@ class ResultDeclaration:
                 call_id=call_id,
                 what_to_do="let the undo raise if the effect may remain, and return None if it is gone",
             )
-        elif not error.proves_absence(echoed):
+        elif not error.reports_absence(echoed):
             raise build_reported_error(result)
 
     def check_lookup_result(self, result: Any, arguments: bytes | None) -> None:
