@@ -161,8 +161,8 @@ MUTANTS = {
     "never deferred": mock.patch("epochfence.clients.deferred_effects.is_deferred", return_value=False),
     "one undo that waits": mock.patch.object(rules, "schedule_stages", schedule_one_late_undo),
     "undo errors ignored": mock.patch.object(ResultDeclaration, "check_undo_result"),
-    "only transient undo errors": mock.patch.object(ErrorResult, "proves_absence", return_value=True),
-    '"not found" wins': mock.patch.object(ErrorResult, "proves_absence", ErrorResult.is_not_found),
+    "only transient undo errors": mock.patch.object(ErrorResult, "reports_absence", return_value=True),
+    '"not found" wins': mock.patch.object(ErrorResult, "reports_absence", ErrorResult.is_not_found),
     "the old state is an error": mock.patch.object(returned_errors, "_is_equal", return_value=False),
     'no "already exists"': mock.patch("epochfence.calls.older_records.has_conflict", return_value=False),
 }
