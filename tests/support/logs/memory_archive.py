@@ -38,14 +38,15 @@ NAMES = tuple(PREFIX + topic for topic in INPUT_TOPICS)
 DECISIONS = PREFIX + "decisions"
 TABLE = PREFIX + "epoch-table"
 SCHEMAS = PREFIX + "schemas"
-STEP_MS = 10
-"""Broker time between two records."""
 
 
 class MemoryArchive:
     """An Archive of one partition, the first where there are more. Each `say` appends an event and decides it, in one
     transaction.
     """
+
+    step_ms = 10
+    """Broker time between two records."""
 
     def __init__(
         self, parameters: Parameters | None = None, lookup: SchemaLookup | None = None, partition_count: int = 1
@@ -153,7 +154,7 @@ class MemoryArchive:
         records.append(LogRecord(records[-1].offset + 1 if records else 0, self.now_ms, key, value))
 
     def _append(self, topic: str, key: bytes, value: bytes) -> LogRecord:
-        self.now_ms += STEP_MS
+        self.now_ms += self.step_ms
         records = self.topics[topic]
         record = LogRecord(records[-1].offset + 1 if records else 0, self.now_ms, key, value)
         records.append(record)
