@@ -54,6 +54,13 @@ def publish(
             help="State file. --decisions adds FILE.decisions. Default: a file in ~/.local/state/epochfence/publish.",
         ),
     ] = None,
+    archive: Annotated[
+        Path | None,
+        typer.Option(metavar="DIR", help="For outcomes, read archived decisions that the state file lacks from here."),
+    ] = None,
+    republish: Annotated[
+        bool, typer.Option("--republish", help="Write the outcome of every call in the state file again.")
+    ] = False,
     once: Annotated[bool, typer.Option("--once", help="Exit after catching up with the log.")] = False,
     metrics_address: Annotated[
         str | None,
@@ -76,6 +83,10 @@ def publish(
         raise UsageError("--no-outcomes leaves nothing to publish: add --decisions")
     if no_outcomes and answers:
         raise UsageError("--answers is for outcomes, so it does not work with --no-outcomes. Use --bodies")
+    if no_outcomes and (archive or republish):
+        raise UsageError("--archive and --republish are for outcomes, so they do not work with --no-outcomes")
+    if archive is not None and not archive.is_dir():
+        raise UsageError(f"{archive} is not a directory: --archive takes the one that `epochfence archive` writes")
     configure_logs()
     reduce_gc_frequency()
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix, metrics_address=metrics_address)
@@ -96,6 +107,8 @@ def publish(
         outcomes=not no_outcomes,
         decisions=decisions,
         with_bodies=bodies,
+        archive=archive,
+        republish=republish,
     )
     counts_by_topic = publisher.publish_topics(settings, find_cluster(settings), options, StopFlag())
     has_several_topics = len(counts_by_topic) > 1

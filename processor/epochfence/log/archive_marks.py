@@ -66,11 +66,16 @@ def read_cut_checkpoints(
         if not (key or b"").startswith(_NOOP_CALL_ID_PREFIX.encode()):
             continue
         event = decode_timeout(key, value)
-        if event is not None and event.event_id.startswith(_CUT_EVENT_ID_PREFIX):
-            with suppress(DecodeError, ValueError):
-                cut = output_decoder.decode_checkpoint(bytes.fromhex(event.event_id.removeprefix(_CUT_EVENT_ID_PREFIX)))
-                if cut.topic_ids(decisions_topic)[decisions_topic] == layout.decisions_topic_id:
-                    yield cut
+        cut = None if event is None else parse_cut_checkpoint(event.event_id, output_decoder)
+        if cut is not None and cut.topic_ids(decisions_topic)[decisions_topic] == layout.decisions_topic_id:
+            yield cut
+
+
+def parse_cut_checkpoint(event_id: str, decoder: OutputDecoder) -> Checkpoint | None:
+    if event_id.startswith(_CUT_EVENT_ID_PREFIX):
+        with suppress(DecodeError, ValueError):
+            return decoder.decode_checkpoint(bytes.fromhex(event_id.removeprefix(_CUT_EVENT_ID_PREFIX)))
+    return None
 
 
 def needs_only_newest_entry(ledger_key: str) -> bool:

@@ -114,7 +114,7 @@ class PublisherCluster:
         monkeypatch.setattr(gapless_writer, "Producer", partial(_Producer, self))
         monkeypatch.setattr(election, "Consumer", partial(_Member, self))
         monkeypatch.setattr(election, "close_member", _Member.close)
-        monkeypatch.setattr(outcome_publisher, "wall_clock_ms", lambda: int(self.now_s * 1000))
+        monkeypatch.setattr("epochfence.system.clock.time", SimpleNamespace(time_ns=lambda: int(self.now_s * 1e9)))
         monkeypatch.setattr(target, "Registry", partial(_Registry, self))
         monkeypatch.setattr(topic_metadata, "PartitionCountResolver", self._pinned_count)
         monkeypatch.setattr(published_topic, "ensure_topic", lambda _, spec, *__: self._provide(spec.name))

@@ -168,7 +168,7 @@ class Calls:
         self._events.clear()
 
     def archive(self, partition, published_until):
-        """Cut a partition as `epochfence archive` may: before every call that is in the table, or that an undo needs."""
+        """Cut a partition as `epochfence archive` may: before each call that is in the table or has an open undo."""
         limit_ms = self._now_ms - LOG_RETENTION_MS - self._random.choice((0, 10_000, 40_000))
         for one in (one for uses in self.by_id.values() for one in uses if not self._has_expired(one)):
             is_closed_itself = one.undo_opened_at_ms is not None and one.is_resolved

@@ -52,7 +52,7 @@ class Process(greenlet):
         error = None
         try:
             publisher.publish_topics(self.settings, BOOTSTRAP, self.options, lambda: self.is_stopping)
-        except (Killed, Exception) as raised:
+        except (Killed, Exception) as raised:  # noqa: BLE001 - the scenario judges it
             error = raised
         self._on_exit(self, error)
 
@@ -129,7 +129,8 @@ class SimulatedCluster(PublisherCluster):
         if process.dead:
             return
         if process.frozen_until_s > self.now_s:
-            return self.schedule(process.frozen_until_s - self.now_s, partial(self.resume, process))
+            self.schedule(process.frozen_until_s - self.now_s, partial(self.resume, process))
+            return
         if process.silent_since_s is not None:
             self.expel_silent_members()
             process.silent_since_s = None

@@ -10,6 +10,7 @@ import fastavro
 import pytest
 
 from epochfence.errors import StoreError, UsageError
+from epochfence.operations.publishing.choice import NoRecord
 from epochfence.operations.publishing.records import OutcomeRecordEncoder
 from epochfence.operations.publishing.store import OutcomeStore
 from epochfence.protocol.conventions.relations import to_undo_id
@@ -28,7 +29,7 @@ def decided(*events):
 def due(store):
     found = store.load_due(100)
     store.mark_published(found)
-    return {call_id: story.state for call_id, story in found.items() if story is not None}
+    return {call_id: story.state for call_id, story in found.items() if story is not NoRecord.NOT_ENDED}
 
 
 def test_an_undo_that_is_read_before_its_call_counts_when_the_call_comes(tmp_path):

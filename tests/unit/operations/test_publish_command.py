@@ -11,6 +11,7 @@ from typer.testing import CliRunner
 
 from epochfence.cli import publish as command
 from epochfence.errors import AccessError, ClusterError, UsageError
+from epochfence.log.kafka.topic_metadata import NO_TOPIC_ID
 from epochfence.log.topics import OUTCOMES, PUBLISHED_DECISIONS
 from epochfence.operations.publishing.options import PublisherOptions
 from tests.support.logs.builders import call, result
@@ -176,10 +177,22 @@ def test_the_state_file_of_release_0_6_0_continues_and_keeps_its_purpose(kafka):
 @each_topic
 def test_a_log_that_began_without_topic_ids_continues_when_it_gains_them(kafka, topic, options):
     kafka.began_without_ids = True
+    kafka.create(topic)
+    kafka.topics[topic].topic_id = NO_TOPIC_ID
     kafka.cancel("a")
     kafka.publish(**options)
     for changed in kafka.topics.values():
         changed.topic_id += "-new"
+    kafka.publish(**options)
+    assert kafka.keys(topic) == ["a"]
+
+
+@each_topic
+def test_such_a_log_fills_a_topic_that_was_recreated_while_the_publisher_was_stopped(kafka, topic, options):
+    kafka.began_without_ids = True
+    kafka.cancel("a")
+    kafka.publish(**options)
+    kafka.create(topic)
     kafka.publish(**options)
     assert kafka.keys(topic) == ["a"]
 

@@ -97,11 +97,12 @@ def test_the_cluster_may_be_silent_for_thirty_seconds(status, clock, after_s, go
     assert (status.ready().ok, lag(status)[0]) == (good, 4 if good else None)
 
 
-def test_lag_is_never_negative_and_does_not_grow_by_reading_again(status):
+def test_lag_is_never_negative_and_grows_when_records_must_be_written_again(status):
     status.record_published({0: 9})
-    status.record_published({0: 2})
     status.record_end_offsets({0: 8})
     assert lag(status) == (0, 0)
+    status.record_published({0: 2})
+    assert lag(status) == (6, 0)
 
 
 def test_lag_grows_while_one_partition_is_stuck(status, clock):

@@ -104,10 +104,10 @@ class Election:
     def _on_revoke(self, _consumer: Consumer, removed: list[TopicPartition]) -> None:
         self._is_revoked |= any(tp.partition == 0 for tp in removed)
 
-    def commit_progress(self, progress: Mapping[int, Progress]) -> None:
-        """Raises ClusterError if the group has removed this member, which is how a frozen one finds out."""
+    def commit_progress(self, progress: Mapping[int, Progress]) -> bool:
+        """Return False during a rebalance. Raises ClusterError if the group has removed this member after a freeze."""
         if self._consumer is None:
-            return
+            return True
         topic = topic_name(self._prefix, DECISIONS)
         offsets = [TopicPartition(topic, partition, *entry) for partition, entry in progress.items()]
         try:
@@ -115,6 +115,8 @@ class Election:
         except KafkaException as error:
             if error.args[0].code() not in _REBALANCE_CODES:
                 raise translate_kafka_error(f"commit to the group {self._group}", error.args[0], self._acl) from None
+            return False
+        return True
 
     def fetch_progress(self, partitions: Iterable[int]) -> dict[int, Progress]:
         """Return what an active publisher has last committed."""

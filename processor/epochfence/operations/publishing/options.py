@@ -15,6 +15,8 @@ class PublisherOptions(NamedTuple):
     outcomes: bool = True
     decisions: bool = False
     with_bodies: bool = False  # include tool arguments and results in `published-decisions`
+    archive: Path | None = None  # where `outcomes` finds the decisions that have left the log
+    republish: bool = False  # write every outcome in the state file again
 
     def get_state_path(self, prefix: str, decisions_topic_id: str) -> Path:
         name = f"{prefix}{hashlib.sha256(decisions_topic_id.encode()).hexdigest()[:12]}.db"

@@ -5,41 +5,37 @@ cleared once the summary is published, so a crash causes only repeats. A publish
 
 1. Read the backlog. Then join the election (election.py), and keep reading while another publisher is active.
 2. Take over the transactional id. From here on, Kafka refuses every write of an earlier publisher.
-3. Ask for the end of `decisions`, and read up to it. The store now knows all that any earlier publisher knew.
-4. Write the due calls, in transactions. After any error, return to step 1.
+3. Tell the group what kind of records follow (outcome_progress.py). If the last ones differed, all calls are due.
+4. Ask for the end of `decisions`, and read up to it. The store now knows all that any earlier publisher knew.
+5. Write the due calls, in transactions. After any error, return to step 1.
 
-Step 3 must follow step 2. Then even an aborted record is true and in order, so readers may use any isolation level.
+Step 4 must follow step 2. Then even an aborted record is true and in order, so readers may use any isolation level.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack, closing
+from pathlib import Path
 
-from epochfence.audit.summaries import fetch_input_events
-from epochfence.errors import AccessError, LogError, UsageError
-from epochfence.log.committed_decision import decode_committed
-from epochfence.log.gap_watch import lost_decisions_error
-from epochfence.log.interface import Bounds, CommittedRecord, get_lookback_offset
+from epochfence.errors import AccessError, UsageError
 from epochfence.log.kafka.first_connection import open_admin
-from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.reader import Stopped, fetch_high_watermarks
 from epochfence.log.kafka.reconnect import close_admin
 from epochfence.log.topics import OUTCOMES, PUBLISHED_DECISIONS, publisher_id
 from epochfence.logger import Logger
 from epochfence.operations.publishing import target
-from epochfence.operations.publishing.election import Election, Progress, Role
+from epochfence.operations.publishing.choice import NoRecord
+from epochfence.operations.publishing.election import Election, Role
 from epochfence.operations.publishing.gapless_writer import GaplessWriter
 from epochfence.operations.publishing.options import PublisherOptions
+from epochfence.operations.publishing.outcome_progress import OutcomeProgress, parse_progress
 from epochfence.operations.publishing.published_topic import PublishedTopic
 from epochfence.operations.publishing.records import OutcomeRecordEncoder
 from epochfence.operations.publishing.source_log import SourceLog
-from epochfence.operations.publishing.source_reader import SourceReader
 from epochfence.operations.publishing.status import PublisherStatus
 from epochfence.operations.publishing.store import OutcomeStore
-from epochfence.protocol.decisions import Decision
-from epochfence.protocol.events import Event
+from epochfence.operations.publishing.store_updater import StoreUpdater
 from epochfence.settings import Settings
 from epochfence.system.clock import wall_clock_ms
-from epochfence.wire.codec import OutputDecoder
 from epochfence.wire.data_files import read_outcome_schema
 from epochfence.wire.routing import partition_for_key
 
@@ -47,6 +43,7 @@ log = Logger()
 
 _BATCH_SIZE = 2_000
 _BATCH_SIZE_WITH_RESULTS = 200  # each may have 1 MB
+_ARCHIVE_ADVICE = "delete the state file and start with --archive DIR, or copy the file of an older replica"
 
 
 class OutcomePublisher:
@@ -83,8 +80,11 @@ class OutcomePublisher:
             schema_id=self._schema_id,
             prefix=prefix,
             retention_ms=settings.outcomes_retention_ms,
+            log_partition_count=self._topic.log.partition_count,
         )
         self._store = stack.enter_context(store)
+        if options.republish:
+            self._store.repeat_all()
         self._stored_ids = self._topic.described_ids
         self._election = Election(settings, bootstrap, status)
         self._is_retry = False
@@ -96,139 +96,131 @@ class OutcomePublisher:
             self._topic.refresh()
         self._is_retry = True
         if self._topic.described_ids != self._stored_ids:
-            self._store.switch_topics(" ".join(self._topic.ids))
+            self._store.switch_topics(" ".join(self._topic.ids), self._topic.log.partition_count)
             self._stored_ids = self._topic.described_ids
-        self._log = SourceLog(self._settings, self._bootstrap, self._admin, self._topic.log, self._should_stop)
-        self._decoder = OutputDecoder(self._log.lookup)
-        with closing(self._log), closing(self._open_reader()) as reader, closing(self._election):
-            while not reader.is_caught_up:
-                self._read(reader)
-                self._topic.check_if_due()
-            if self._stand_by(reader):
-                self._topic.run_within_limit(lambda: self._publish(reader))
+        source = SourceLog(self._settings, self._bootstrap, self._admin, self._topic.log, self._should_stop)
+        with closing(source), closing(self._election):
+            if self._store.lacks_results:
+                self._add_results(source)
+            updater = self._open_updater(self._store, source)
+            with closing(updater.reader):
+                self._warn_of_missing_history()
+                while not updater.reader.is_caught_up:
+                    updater.update()
+                    self._topic.check_if_due()
+                if self._stand_by(updater):
+                    self._topic.run_within_limit(lambda: self._publish(updater))
 
     # ---- reading ----------------------------------------------------------------------------------------------------
 
-    def _open_reader(self) -> SourceReader:
-        topic = self._topic.source
-        bounds = {partition: self._log.partition(partition).bounds(topic) for partition in self._log.partitions}
-        positions = self._load_positions(topic, bounds)
-        self._seqs = self._store.load_seqs()
-        reader = SourceReader(
-            reader_config(self._settings, self._bootstrap),
-            topic,
-            self._decoder,
-            self._status,
-            positions=positions,
-            read_from={number: get_lookback_offset(positions[number], first) for number, (first, _) in bounds.items()},
-            follow=self._options.follow,
-        )
-        reader.set_goal({partition: end for partition, (_, end) in bounds.items()})
-        return reader
+    def _open_updater(self, store: OutcomeStore, source: SourceLog) -> StoreUpdater:
+        archive, follow = self._options.archive, self._options.follow
+        return StoreUpdater(store, source, self._status, self._should_stop, archive=archive, follow=follow)
 
-    def _load_positions(self, topic: str, bounds: dict[int, Bounds]) -> dict[int, int]:
-        """Return each partition's saved offset, else its earliest. Raises LogError if one is out of bounds."""
-        saved = self._store.load_positions()
-        positions = {partition: saved.get(partition, first) for partition, (first, _) in bounds.items()}
-        for partition, (first, end) in bounds.items():
-            if not first <= positions[partition] <= end:
-                raise LogError(
-                    f"{topic}[{partition}]@{positions[partition]}, the next decision to publish, was archived or "
-                    "deleted"
-                )
-        if truncated := [partition for partition, (first, _) in bounds.items() if partition not in saved and first > 0]:
+    def _add_results(self, source: SourceLog) -> None:
+        """Read the log again, into a second file. The first may know calls and labels that the log has lost."""
+        path = Path(f"{self.state_path}.answers")
+        log.info("reading the log again for the results", state=str(path))
+        leftovers = path, Path(f"{path}-journal")
+        with ExitStack() as stack:
+            for leftover in leftovers:
+                leftover.unlink(missing_ok=True)
+                stack.callback(leftover.unlink, missing_ok=True)
+            second = stack.enter_context(OutcomeStore(path, " ".join(self._topic.ids), stores_results=True))
+            self._open_updater(second, source).read_until(self._store.load_positions())
+            self._store.add_results(second.iter_summaries_with_results())
+            if second.missing_starts:
+                log.warning("archived or deleted calls are published without their results")
+
+    def _warn_of_missing_history(self) -> None:
+        if self._store.missing_starts:
             log.warning(
                 "earlier decisions are archived or deleted, so their calls are left out",
-                partitions=",".join(map(str, truncated)),
-                what_to_do="`epochfence audit` also reads the archive",
+                partitions=",".join(map(str, sorted(self._store.missing_starts))),
+                what_to_do=_ARCHIVE_ADVICE,
             )
-        return positions
-
-    def _read(self, reader: SourceReader) -> None:
-        """Apply one fetch to the store. Raises Stopped."""
-        if self._should_stop():
-            raise Stopped
-        batch = reader.fetch()
-        if batch.resume_offsets:
-            decisions = list(self._pair_with_events(batch.records))
-            self._store.apply_decisions(decisions, batch.resume_offsets, self._seqs)
-
-    def _pair_with_events(self, records: list[CommittedRecord]) -> Iterator[tuple[Decision, Event | None]]:
-        """Yield each decision about a call together with its input event, if available."""
-        decisions_by_partition: dict[int, list[Decision]] = {}
-        for record in records:
-            decision, partition, _, _ = decode_committed(self._topic.source, record, self._decoder)
-            # The seal misses a gap at the saved position if the checkpoint before it is lost too.
-            if partition in self._seqs and decision.seq > self._seqs[partition] + 1:
-                raise lost_decisions_error(self._topic.source, partition, self._seqs[partition] + 1)
-            self._seqs[partition] = decision.seq
-            if decision.checkpoint is not None:
-                self._store.log_retention_ms = decision.checkpoint.retention_ms
-            if decision.status is not None:  # None: it concerns no existing call
-                decisions_by_partition.setdefault(partition, []).append(decision)
-        for partition, decisions in decisions_by_partition.items():
-            yield from fetch_input_events(self._log, partition, decisions)
 
     # ---- standing by ------------------------------------------------------------------------------------------------
 
-    def _stand_by(self, reader: SourceReader) -> bool:
+    def _stand_by(self, updater: StoreUpdater) -> bool:
         """Keep the store current until this publisher is active. Return False if another has done what `--once` asks.
 
-        The calls that were due at some offsets are published once the active publisher has passed those offsets.
+        The calls that were due at some positions are published once the active publisher has passed those positions.
         """
-        offsets, due_mark = dict(reader.offsets), self._store.load_due_mark()
+        positions, due_mark = self._store.load_positions(), self._store.load_due_mark()
         while (role := self._election.poll()) is not Role.ACTIVE:
-            self._read(reader)
+            updater.update()
             if role is Role.JOINING or not self._topic.check_if_due():
                 continue
-            progress = self._election.fetch_progress(offsets)
-            self._status.record_published({partition: entry.offset for partition, entry in progress.items()})
-            has_passed = all(number in progress and progress[number].offset >= end for number, end in offsets.items())
-            is_equivalent = all(entry.metadata.startswith(f"{self._store.purpose} ") for entry in progress.values())
-            if has_passed and not self._options.follow:
-                if not is_equivalent:
+            progress = self._fetch_progress()
+            self._status.record_published(dict.fromkeys(positions, 0) if progress is None else progress.offsets)
+            if progress is None or progress.whole_since_ms is None or not progress.has_passed(positions):
+                continue
+            is_equivalent = progress.purpose == self._store.purpose
+            if not self._options.follow:
+                if self._options.republish or not is_equivalent:
                     raise UsageError(f"another publisher writes {self._topic.name} with other options: stop it first")
                 return False
-            if has_passed and is_equivalent:
-                self._store.mark_published_until(due_mark)
+            if is_equivalent:
+                self._store.mark_published_until(due_mark, progress.whole_since_ms)
                 self._store.apply_retention(wall_clock_ms())
-                offsets, due_mark = dict(reader.offsets), self._store.load_due_mark()
+                positions, due_mark = self._store.load_positions(), self._store.load_due_mark()
         return True
+
+    def _fetch_progress(self) -> OutcomeProgress | None:
+        partitions = range(self._topic.log.partition_count)
+        committed = self._election.fetch_progress(partitions)
+        return parse_progress(committed, partitions, " ".join(self._topic.ids), self._topic.described_ids.target)
 
     # ---- writing ----------------------------------------------------------------------------------------------------
 
-    def _publish(self, reader: SourceReader) -> None:
-        partition_count = self._pin_partition_count()
-        metadata = f"{self._store.purpose} {partition_count}"
+    def _publish(self, updater: StoreUpdater) -> None:
+        reader = updater.reader
         encoder = OutcomeRecordEncoder(self._topic.max_bytes, self._schema_id)
+        self._status.record_failure("it is taking over")
         with closing(self._open_writer()) as writer:
-            self._set_goal_to_end(reader)
+            partition_count = self._take_over(updater)
+            ends = fetch_high_watermarks(self._admin, [self._topic.source], list(reader.offsets))
+            reader.set_goal({partition: end for (_, partition), end in ends.items()})
+            has_more_to_review = True
             while True:
                 self._election.poll()
                 is_time_to_save = self._topic.check_if_due() or not self._options.follow
                 if reader.is_caught_up:
-                    has_more_to_review = is_time_to_save and self._store.apply_retention(wall_clock_ms())
+                    if is_time_to_save or has_more_to_review:
+                        has_more_to_review = self._store.apply_retention(wall_clock_ms())
                     self._write_due_calls(writer, encoder, partition_count)
-                    self._status.record_published(reader.offsets)
+                    self._status.record_published(reader.offsets, is_caught_up=not has_more_to_review)
                     if is_time_to_save:
-                        progress = {number: Progress(offset, metadata) for number, offset in reader.offsets.items()}
-                        self._election.commit_progress(progress)
+                        progress = self._build_progress(reader.offsets, partition_count)
+                        self._election.commit_progress(progress.to_group_offsets())
                     if not self._options.follow and not has_more_to_review:
                         return self._topic.check_unchanged()
-                self._read(reader)
+                updater.update()
 
-    def _set_goal_to_end(self, reader: SourceReader) -> None:
-        ends = fetch_high_watermarks(self._admin, [self._topic.source], list(reader.offsets))
-        reader.set_goal({partition: end for (_, partition), end in ends.items()})
+    def _take_over(self, updater: StoreUpdater) -> int:
+        """Do step 3, and return the count that routes keys. It stays the predecessor's if partitions were added.
 
-    def _pin_partition_count(self) -> int:
-        """Return the count that routes keys. A successor keeps its predecessor's, in case partitions were added."""
-        ids = self._topic.ids
-        for _, metadata in self._election.fetch_progress([0]).values():
-            count = metadata.rpartition(" ")[2]
-            if metadata.startswith(f"{ids.source} {ids.target} ") and count.isdecimal():
-                self._store.pin_partition_count(ids.target, int(count))
-        return self._store.pin_partition_count(ids.target, self._topic.partition_count)
+        The commit is needed even if it changes nothing. It fails for a publisher that was replaced before step 2.
+        """
+        progress = self._fetch_progress()
+        counts = [self._topic.partition_count] + ([] if progress is None else [progress.partition_count])
+        partition_count = self._store.pin_partition_count(self._topic.ids.target, min(counts))
+        nothing = self._build_progress(dict.fromkeys(updater.reader.offsets, 0), partition_count)
+        if progress is None:
+            progress = nothing
+        elif progress.purpose != self._store.purpose or progress.whole_since_ms is None:
+            self._store.mark_all_due()
+            progress = nothing._replace(whole_since_ms=None)
+        self._status.record_published(progress.offsets, is_caught_up=False)
+        while not self._election.commit_progress(progress.to_group_offsets()):
+            updater.update()
+            self._election.poll()
+        return partition_count
+
+    def _build_progress(self, offsets: Mapping[int, int], partition_count: int) -> OutcomeProgress:
+        topic_id, whole_since_ms = self._topic.described_ids.target, self._store.missing_history.whole_since_ms
+        return OutcomeProgress(offsets, self._store.purpose, topic_id, whole_since_ms, partition_count)
 
     def _open_writer(self) -> GaplessWriter:
         """Fence all earlier publishers, unless the ACLs have never allowed it, like those before release 0.8.0."""
@@ -253,11 +245,21 @@ class OutcomePublisher:
             if self._should_stop():
                 raise Stopped
             self._election.poll()
-            # A summary is None if only the call's undo has been read. The call becomes due again later.
-            summaries = [summary for summary in due.values() if summary is not None]
+            summaries = [summary for summary in due.values() if not isinstance(summary, NoRecord)]
             for summary in summaries:
                 key = target.replace_nul(summary.call_id).encode()
                 writer.write(partition_for_key(key, partition_count), key, encoder.encode(summary), [])
             writer.flush()
+            self._report_unknown([call_id for call_id, summary in due.items() if summary is NoRecord.UNKNOWN])
             self._store.mark_published(due)
             self._status.written += len(summaries)
+
+    def _report_unknown(self, call_ids: list[str]) -> None:
+        if call_ids:
+            self._status.unknown_outcomes += len(call_ids)
+            log.warning(
+                "outcomes are unknown, because a part of their history is archived or deleted. Their records stay",
+                calls=len(call_ids),
+                first_call_id=call_ids[0],
+                what_to_do=_ARCHIVE_ADVICE,
+            )

@@ -7,9 +7,6 @@ again after a third of the retention. So even a failover just before that moment
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from epochfence.protocol.conventions.relations import parse_undo_order
-from epochfence.protocol.vocabulary import Outcome
-from epochfence.stories import State
 from epochfence.stories.story import CallSummary
 
 _NEVER_MS = 2**63 - 1
@@ -35,18 +32,3 @@ def review_call(
     changed_at_ms = max((summary.changed_at_ms for summary in summaries), default=0)
     expires_at_ms = min(changed_at_ms + max(retention_ms, log_retention_ms), _NEVER_MS)
     return Review(is_unresolved=False, next_at_ms=expires_at_ms if expires_at_ms > now_ms else None)
-
-
-def summarize_expired_call(call_id: str, undo: CallSummary) -> CallSummary | None:
-    """Return what an undo tells about a call that has left the file. A rollback can come at any time."""
-    if undo.state is State.FAILED:  # it has changed nothing
-        return None
-    order = parse_undo_order(undo.labels)
-    success = CallSummary(
-        call_id,
-        incarnation=None if order is None else order.incarnation,
-        tool=undo.tool,
-        state=State.DONE,
-        tool_outcome=Outcome.SUCCESS,
-    )
-    return success.with_undo(undo)

@@ -48,7 +48,7 @@ class SourceLog:
         should_stop: Callable[[], bool],
     ) -> None:
         self._admin = admin
-        self._config = reader_config(settings, bootstrap)
+        self.reader_config = reader_config(settings, bootstrap)
         self._should_stop = should_stop
         self._readers: dict[str, CommittedReader] = {}
         self.prefix = settings.topic_prefix
@@ -57,7 +57,8 @@ class SourceLog:
         self.lookup = TopicSchemaLookup(settings, bootstrap, admin)
 
     def partition(self, number: int) -> PartitionHistory:
-        return _EventHistory(KafkaHistory(number, self._admin, self._config, self._should_stop, readers=self._readers))
+        history = KafkaHistory(number, self._admin, self.reader_config, self._should_stop, readers=self._readers)
+        return _EventHistory(history)
 
     def close(self) -> None:
         for reader in self._readers.values():

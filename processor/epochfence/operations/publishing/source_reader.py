@@ -12,6 +12,8 @@ from epochfence.log.sealed_records import SealedBatch, SealFilter
 from epochfence.operations.publishing.status import PublisherStatus
 from epochfence.wire.codec import OutputDecoder
 
+_BATCH_SIZE = 2_000
+
 
 class SourceReader:
     """Returns the decisions from `positions` on. Reading begins at `read_from`, early enough to see a checkpoint."""
@@ -28,7 +30,10 @@ class SourceReader:
         follow: bool,
     ) -> None:
         self.offsets = dict(positions)
-        """How far each partition is read. Unsealed records at its end count, because they may never be sealed."""
+        """How far each partition is read. Unsealed records at its end count, because they may never be sealed.
+
+        This lags behind the returned records for as long as each fetch ends within a transaction.
+        """
         self._topic = topic
         self._status = status
         self._follow = follow
@@ -47,10 +52,10 @@ class SourceReader:
     def is_caught_up(self) -> bool:
         return all(self.offsets[partition] >= end for partition, end in self._end_offsets.items())
 
-    def fetch(self) -> SealedBatch:
+    def fetch(self, max_records: int = _BATCH_SIZE) -> SealedBatch:
         if not self._follow:
             self._raise_if_cut_off()  # only now, so that the caller has handled the decisions before the gap
-        fetched = self._reader.fetch()
+        fetched = self._reader.fetch(max_records)
         batch = self._seal_filter.add_batch(fetched)
         self._at_end = fetched.at_end
         for partition, offset in batch.delivered_offsets.items():

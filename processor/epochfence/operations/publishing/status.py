@@ -45,6 +45,7 @@ class PublisherStatus(LoopHeartbeat, Collector):
         self.topic = topic
         self._metric_prefix = metric_prefix
         self.written = 0
+        self.unknown_outcomes = 0
         self.is_active = False
         self._gaps: dict[int, str] = {}
         self.topic_partitions: list[tuple[str, int]] = []
@@ -69,8 +70,7 @@ class PublisherStatus(LoopHeartbeat, Collector):
         with self._lock:
             if is_caught_up:
                 self._not_ready_reason = None
-            for partition, offset in offsets.items():
-                self._published_offsets[partition] = max(offset, self._published_offsets[partition])
+            self._published_offsets.update(offsets)
 
     def record_gaps(self, topic: str, missing_seqs: Mapping[int, int], advanced: Container[int]) -> None:
         """Record the partitions that are stuck behind a missing decision, until they are among the `advanced`."""
@@ -123,6 +123,9 @@ class PublisherStatus(LoopHeartbeat, Collector):
     def collect(self) -> Iterable[Metric]:
         prefix = self._metric_prefix
         yield CounterMetricFamily(f"{prefix}_records", f"Records published to {self.topic}.", self.written)
+        if self.topic == OUTCOMES:
+            help_text = "Calls that were left out, because a part of their history is archived or deleted."
+            yield CounterMetricFamily(f"{prefix}_unknown_outcomes", help_text, self.unknown_outcomes)
         yield GaugeMetricFamily(f"{prefix}_active", "1 if this replica writes the topic.", int(self.is_active))
         yield GaugeMetricFamily(f"{prefix}_gaps", "Partitions that are stuck behind a lost decision.", len(self._gaps))
         help_text = "Upper bound on how far publishing is behind the log. Keeps growing if Kafka is unreachable."

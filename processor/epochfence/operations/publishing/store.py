@@ -1,49 +1,47 @@
 """The outcome publisher's SQLite state file.
 
-It holds each call's summary, an outbox of the calls that are *due* for publishing, and the offsets read from
-`decisions`. One transaction updates all three. The file can be rebuilt from the log, so it needs no backup.
-
-A call id can be reused after it expires, but `outcomes` is keyed by id. The published record shows the newest call
-whose effect is in place, else the newest whose effect is in doubt, else simply the newest.
+It holds each call's summary, the offsets read from `decisions`, and an outbox. One transaction updates all three. The
+outbox has two parts. A call is *due* if it has changed, and a standby drops it once another publisher has written that
+change. A *repeat* is a record that no other publisher is known to write, so it stays until this one has written it.
 """
 
 import os
 import sqlite3
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from pydantic import TypeAdapter
-
-from epochfence.audit.summaries import merge_undos
 from epochfence.errors import StoreError, UsageError
 from epochfence.log.kafka.topic_metadata import NO_TOPIC_ID
 from epochfence.logger import Logger
-from epochfence.operations.publishing.retention import get_refresh_interval_ms, review_call, summarize_expired_call
+from epochfence.operations.publishing import summary_table
+from epochfence.operations.publishing.choice import NoRecord, choose_summary, is_publishable
+from epochfence.operations.publishing.missing_history import MissingHistory, MissingStart
+from epochfence.operations.publishing.retention import get_refresh_interval_ms, review_call
 from epochfence.operations.publishing.state_files import warn_state_reset
+from epochfence.operations.publishing.summary_table import Row, SummaryTable, parse_row
 from epochfence.protocol.conventions.relations import is_undo, to_undo_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event
-from epochfence.stories import State
 from epochfence.stories.story import CallSummary
 
 log = Logger()
 
 _APPLICATION_ID = 0x45465042  # "EFPB" in the SQLite header marks a publisher's file
-_SUMMARY_ADAPTER = TypeAdapter(CallSummary)
 _MAX_REVIEWS = 20_000  # in one transaction
-_TABLES = {
+_CACHE_KIB = 32_768
+_TABLES = summary_table.TABLES | {
     "purpose": "text TEXT",  # the `_StoreConfig`
     "topic_prefix": "text TEXT",
     "positions": "number INTEGER PRIMARY KEY, next_offset INTEGER",  # by partition number
-    "stories": "call_id BLOB PRIMARY KEY, story BLOB, answer BLOB",  # each call's summary and result
-    # The same for expired calls whose ids were reused.
-    "earlier_stories": "call_id BLOB, seq INTEGER, story BLOB, answer BLOB, PRIMARY KEY (call_id, seq)",
     "due": "call_id BLOB PRIMARY KEY",
+    "repeats": "call_id BLOB PRIMARY KEY",
     # The last seq read. It holds only at `next_offset`, because releases before 0.8.0 advance without it.
     "seqs": "number INTEGER PRIMARY KEY, next_offset INTEGER, seq INTEGER",
     "log_retention": "ms INTEGER",  # the processor's `retention_ms`
+    "missing_starts": "number INTEGER PRIMARY KEY, noticed_at_ms INTEGER, last_seq INTEGER, until_ms INTEGER",
+    "forgets": "flag INTEGER PRIMARY KEY",  # has a row if the file has ever had a retention
 }
 
 
@@ -68,8 +66,9 @@ class _StoreConfig(NamedTuple):
 class OutcomeStore:
     """The state file, locked to one process. Use it as a context manager.
 
-    `topic_ids` is "<source id> <target id>". Changing the source id, `prefix` or `stores_results` resets the file.
-    Changing the target id or `schema_id` makes all calls due again. `retention_ms` is explained in retention.py.
+    `topic_ids` is "<source id> <target id>". Only a change of the source id or of `prefix` resets the file. Changing
+    the target id or `schema_id`, or turning off `stores_results`, makes all calls due. After turning it on, the file
+    `lacks_results` until `add_results` is called. `retention_ms` is explained in retention.py.
 
     Raises UsageError if the file is in use or is not a state file, and StoreError if it cannot be read or written.
     """
@@ -83,10 +82,12 @@ class OutcomeStore:
         schema_id: int | None = None,
         prefix: str = "",
         retention_ms: int | None = None,
+        log_partition_count: int = 1,
     ) -> None:
         self._retention_ms = retention_ms
         self._prefix = prefix
-        self._path = path
+        self.path = path
+        self._log_partition_count = log_partition_count
         self._stores_results = stores_results
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -97,6 +98,7 @@ class OutcomeStore:
             self._database = sqlite3.connect(path, timeout=0)
         except (OSError, sqlite3.Error) as error:
             raise UsageError(f"cannot open {path}: {error}. Name another file with --state") from None
+        self._summaries = SummaryTable(self._database, stores_results=stores_results)
         try:
             self._initialize(_StoreConfig(topic_ids, str(schema_id), str(stores_results)))
         except BaseException:
@@ -114,47 +116,70 @@ class OutcomeStore:
         """Two publishers with the same purpose write the same records."""
         return " ".join(self._config)
 
-    def switch_topics(self, topic_ids: str) -> None:
+    @property
+    def missing_history(self) -> MissingHistory:
+        return MissingHistory(self.missing_starts, self._log_partition_count, self.log_retention_ms)
+
+    def switch_topics(self, topic_ids: str, log_partition_count: int) -> None:
         """Continue after a topic was recreated. In a log without topic ids, `topic_ids` does not show that."""
+        self._log_partition_count = log_partition_count
         self._initialize(self._config._replace(topic_ids=topic_ids), is_new_topic=True)
 
     def _initialize(self, config: _StoreConfig, *, is_new_topic: bool = False) -> None:
         self._config = config
         with self._transaction() as db:
-            db.execute("PRAGMA locking_mode = EXCLUSIVE")
-            is_publisher_file = db.execute("PRAGMA application_id").fetchone() == (_APPLICATION_ID,)
-            if not is_publisher_file and db.execute("SELECT 1 FROM sqlite_master").fetchone():
-                raise UsageError(
-                    f"{self._path} is not a state file of `epochfence publish`: specify another file with --state"
-                )
-            db.execute("BEGIN EXCLUSIVE")
-            db.execute(f"PRAGMA application_id = {_APPLICATION_ID}")
-            for name, columns in _TABLES.items():
-                db.execute(f"CREATE TABLE IF NOT EXISTS {name} ({columns})")
-            # Not in `_TABLES`, because it must survive the reset below.
-            db.execute("CREATE TABLE IF NOT EXISTS partition_counts (topic_id TEXT PRIMARY KEY, count INTEGER)")
+            self._lock_and_create_tables()
             row = db.execute("SELECT text FROM purpose").fetchone()
             previous = None if row is None else _StoreConfig.parse(row[0])
             if previous is not None and self._belongs_to_other_log(previous, config):
-                warn_state_reset(self._path)
+                warn_state_reset(self.path)
                 db.execute("DELETE FROM partition_counts WHERE topic_id = ?", (NO_TOPIC_ID,))  # not unique to one log
                 previous = None
-            if previous is None or previous.stores_results != config.stores_results:
+            if previous is None:
                 for name in _TABLES:
                     db.execute(f"DELETE FROM {name}")
-            if previous != config or is_new_topic:
-                log.info("every call will be published", state=str(self._path))
-                call_ids = (key.decode() for (key,) in db.execute("SELECT call_id FROM stories"))
-                db.executemany("REPLACE INTO due VALUES (?)", ((c.encode(),) for c in call_ids if not is_undo(c)))
+            had_results = self._stores_results if previous is None else previous.stores_results == "True"
+            self.lacks_results = self._stores_results and not had_results
+            if had_results and not self._stores_results:
+                self._summaries.delete_results()
+            contents = config._replace(stores_results=str(self._stores_results and had_results))
+            if previous != contents or is_new_topic:
+                self._queue_all("due")
             db.execute("DELETE FROM purpose")
-            db.execute("INSERT INTO purpose VALUES (?)", (" ".join(config),))
+            db.execute("INSERT INTO purpose VALUES (?)", (" ".join(contents),))
             db.execute("REPLACE INTO topic_prefix (rowid, text) VALUES (1, ?)", (self._prefix,))
+            self._load_missing_starts()
             self._initialize_reviews()
+
+    def _lock_and_create_tables(self) -> None:
+        db = self._database
+        db.execute("PRAGMA locking_mode = EXCLUSIVE")
+        is_publisher_file = db.execute("PRAGMA application_id").fetchone() == (_APPLICATION_ID,)
+        if not is_publisher_file and db.execute("SELECT 1 FROM sqlite_master").fetchone():
+            raise UsageError(
+                f"{self.path} is not a state file of `epochfence publish`: specify another file with --state"
+            )
+        db.execute(f"PRAGMA cache_size = -{_CACHE_KIB}")
+        db.execute("BEGIN EXCLUSIVE")
+        db.execute(f"PRAGMA application_id = {_APPLICATION_ID}")
+        for name, columns in _TABLES.items():
+            db.execute(f"CREATE TABLE IF NOT EXISTS {name} ({columns})")
+        # Not in `_TABLES`, because it must survive a reset.
+        db.execute("CREATE TABLE IF NOT EXISTS partition_counts (topic_id TEXT PRIMARY KEY, count INTEGER)")
+
+    def _load_missing_starts(self) -> None:
+        rows = self._database.execute("SELECT number, noticed_at_ms, last_seq, until_ms FROM missing_starts")
+        self.missing_starts = {number: MissingStart(*fields) for number, *fields in rows}
+        """The caller narrows them as it reads, and `apply_decisions` saves them."""
 
     def _initialize_reviews(self) -> None:
         """Schedule a review of every call that has none, or all of them if the retention has changed."""
         db = self._database
         self.log_retention_ms: int | None = db.execute("SELECT max(ms) FROM log_retention").fetchone()[0]
+        had_retention = db.execute("SELECT 1 FROM sqlite_master WHERE name = 'reviews'").fetchone()
+        if had_retention or self._retention_ms is not None:
+            db.execute("REPLACE INTO forgets VALUES (1)")
+        self._has_forgotten_calls = db.execute("SELECT 1 FROM forgets").fetchone() is not None
         if self._retention_ms is None:
             db.execute("DROP TABLE IF EXISTS reviews")
             return
@@ -185,16 +210,16 @@ class OutcomeStore:
         except sqlite3.Error as error:
             if error.sqlite_errorcode == sqlite3.SQLITE_BUSY:
                 raise UsageError(
-                    f"another `epochfence publish` uses {self._path}: stop it first, or use a separate --state for a "
+                    f"another `epochfence publish` uses {self.path}: stop it first, or use a separate --state for a "
                     "different log"
                 ) from None
             if error.sqlite_errorcode == sqlite3.SQLITE_NOTADB:
                 raise UsageError(
-                    f"{self._path} is not a state file of `epochfence publish`, or is damaged: specify another file "
+                    f"{self.path} is not a state file of `epochfence publish`, or is damaged: specify another file "
                     "with --state"
                 ) from None
             raise StoreError(
-                f"{self._path}: {error}. If it is damaged, delete it: it is rebuilt at the next start"
+                f"{self.path}: {error}. If it is damaged, delete it: it is rebuilt at the next start"
             ) from None
 
     def load_positions(self) -> dict[int, int]:
@@ -207,6 +232,17 @@ class OutcomeStore:
         with self._transaction() as db:
             return dict(db.execute("SELECT number, seq FROM seqs NATURAL JOIN positions"))
 
+    # ---- reading the log --------------------------------------------------------------------------------------------
+
+    def begin_partitions(self, offsets: Mapping[int, int], now_ms: int) -> None:
+        """Give each partition that has no position this one. Unless it is 0, the partition's start is missing."""
+        with self._transaction() as db:
+            for number, offset in offsets.items():
+                is_new = db.execute("INSERT OR IGNORE INTO positions VALUES (?, ?)", (number, offset)).rowcount
+                if is_new and offset > 0:
+                    db.execute("REPLACE INTO missing_starts VALUES (?, ?, NULL, NULL)", (number, now_ms))
+            self._load_missing_starts()
+
     def apply_decisions(
         self,
         decisions: Iterable[tuple[Decision, Event | None]],
@@ -214,99 +250,145 @@ class OutcomeStore:
         seqs: Mapping[int, int] | None = None,
     ) -> None:
         """Apply (decision, input event) pairs to the summaries, and save the offsets that follow them."""
-        summaries: dict[str, CallSummary] = {}
-        stored_states: dict[str, State | None] = {}
         with self._transaction() as db:
-            for decision, event in decisions:
-                summary = summaries.get(decision.call_id) or self._load_summary(decision.call_id)
-                stored_states.setdefault(decision.call_id, None if summary is None else summary.state)
-                if summary is not None and not summary.is_continued_by(decision):
-                    self._move_to_history(summary)
-                    summary = None
-                if summary is None:
-                    summary = CallSummary(decision.call_id)
-                summary.take(decision, event)
-                summaries[decision.call_id] = summary
-            for summary in summaries.values():
-                self._save_summary(summary, has_new_state=summary.state is not stored_states[summary.call_id])
+            self._update_summaries(list(decisions))
             db.executemany("REPLACE INTO positions VALUES (?, ?)", positions.items())
             rows = [(number, positions[number], seq) for number, seq in (seqs or {}).items() if number in positions]
             db.executemany("REPLACE INTO seqs VALUES (?, ?, ?)", rows)
             db.execute("REPLACE INTO log_retention (rowid, ms) VALUES (1, ?)", (self.log_retention_ms,))
+            starts = [(number, *start) for number, start in self.missing_starts.items()]
+            db.executemany("REPLACE INTO missing_starts VALUES (?, ?, ?, ?)", starts)
 
-    def _move_to_history(self, summary: CallSummary) -> None:
-        """Retain a call whose id was reused, because its undo may still be unread in another partition."""
-        self._save_summary(summary)
-        key = summary.call_id.encode()
-        statement = "REPLACE INTO earlier_stories SELECT call_id, ?, story, answer FROM stories WHERE call_id = ?"
-        self._database.execute(statement, (summary.seq, key))
-        self._database.execute("DELETE FROM stories WHERE call_id = ?", (key,))
+    def _update_summaries(self, decisions: list[tuple[Decision, Event | None]]) -> None:
+        stored = self._summaries.load_newest_rows({decision.call_id for decision, _ in decisions})
+        summaries: dict[str, CallSummary] = {}
+        replaced: list[CallSummary] = []
+        for decision, event in decisions:
+            call_id = decision.call_id
+            summary = summaries.get(call_id)
+            if summary is None and call_id in stored:
+                summary = parse_row(stored[call_id])
+            if summary is not None and not summary.is_continued_by(decision):
+                if summary.has_state:
+                    self._summaries.move_to_earlier(summary)
+                    replaced.append(summary)
+                summary = None
+            if summary is None:
+                summary = CallSummary(call_id)
+            summary.take(decision, event)
+            summaries[call_id] = summary
+        current = [summary for summary in summaries.values() if summary.has_state]
+        self._summaries.save(current)
+        self._note_changes([one for one in (*replaced, *current) if self._has_changed(one, stored.get(one.call_id))])
 
-    def _save_summary(self, summary: CallSummary, *, has_new_state: bool = False) -> None:
-        """Save the summary. If its published form changed, mark the call, or the call that it undoes, as due."""
-        if not summary.has_state:  # no decision has set its state yet
-            return
-        result = summary.answer if self._stores_results else None
-        encoded = _SUMMARY_ADAPTER.dump_json(summary, exclude={"arguments", "answer"}, exclude_defaults=True)
-        previous = None if has_new_state else self._load_summary(summary.call_id)
-        self._database.execute("REPLACE INTO stories VALUES (?, ?, ?)", (summary.call_id.encode(), encoded, result))
-        if previous is not None and (previous.to_json(), previous.answer) == (summary.to_json(), result):
-            return
-        if self._retention_ms is not None:
-            at_ms = summary.changed_at_ms + get_refresh_interval_ms(self._retention_ms)
-            self._schedule_review(summary.undoes or summary.call_id, at_ms)
-        if is_undo(summary.call_id):
-            self._mark_due(summary.undoes)
-        elif _is_publishable(summary):
-            self._mark_due(summary.call_id)
+    def _has_changed(self, summary: CallSummary, stored: Row | None) -> bool:
+        """Whether its published form differs from that of the stored row."""
+        if stored is None:
+            return True
+        previous = parse_row(stored)
+        if previous.state is not summary.state:
+            return True
+        return (previous.to_json(), previous.answer) != (summary.to_json(), self._summaries.to_row(summary)[1])
 
-    def _mark_due(self, call_id: str | None) -> None:
-        if call_id is not None:
-            self._database.execute("REPLACE INTO due VALUES (?)", (call_id.encode(),))
+    def _note_changes(self, summaries: list[CallSummary]) -> None:
+        """Mark each call, or the call that it undoes, as due."""
+        due: list[str] = []
+        for summary in summaries:
+            if not is_undo(summary.call_id):
+                due += [summary.call_id] if is_publishable(summary) else []
+            elif (target := summary.undoes) is not None:
+                due.append(target)
+            if self._retention_ms is not None:
+                at_ms = summary.changed_at_ms + get_refresh_interval_ms(self._retention_ms)
+                self._schedule_review(summary.undoes or summary.call_id, at_ms)
+        self._execute_for_each("REPLACE INTO due VALUES (?)", due)
 
-    def _load_summary(self, call_id: str) -> CallSummary | None:
-        statement = "SELECT story, answer FROM stories WHERE call_id = ?"
-        row = self._database.execute(statement, (call_id.encode(),)).fetchone()
-        return None if row is None else _parse_summary(*row)
+    def iter_summaries_with_results(self) -> Iterator[CallSummary]:
+        with self._transaction():
+            yield from self._summaries.iter_with_results()
 
-    def _load_all_summaries(self, call_id: str) -> list[CallSummary]:
-        """Return every call that has used this id, oldest first."""
-        statement = "SELECT story, answer FROM earlier_stories WHERE call_id = ? ORDER BY seq"
-        rows = self._database.execute(statement, (call_id.encode(),)).fetchall()
-        earlier = [_parse_summary(*row) for row in rows]
-        return earlier if (newest := self._load_summary(call_id)) is None else [*earlier, newest]
-
-    def load_due(self, limit: int) -> dict[str, CallSummary | None]:
-        """Return the due calls' summaries, merged with their undos, oldest change first.
-
-        A summary is None if only the undo has been read so far. That call becomes due again when it finishes.
-        """
+    def add_results(self, found: Iterable[CallSummary]) -> None:
+        """Take the results of these summaries, which were read up to this file's positions."""
         with self._transaction() as db:
-            rows = db.execute("SELECT call_id FROM due ORDER BY rowid LIMIT ?", (limit,)).fetchall()
-            return {key.decode(): self._load_publishable_summary(key.decode()) for (key,) in rows}
+            for summary in found:
+                if self._summaries.add_result(summary) and not is_undo(summary.call_id):
+                    self._execute_for_each("REPLACE INTO due VALUES (?)", [summary.call_id])
+            db.execute("UPDATE purpose SET text = ?", (self.purpose,))
+        self.lacks_results = False
 
-    def _load_publishable_summary(self, call_id: str) -> CallSummary | None:
-        merged = merge_undos([*self._load_all_summaries(call_id), *self._load_all_summaries(to_undo_id(call_id))])
-        candidates = [summary for summary in merged if summary.call_id == call_id and _is_publishable(summary)]
-        if self._retention_ms is not None and merged and all(is_undo(summary.call_id) for summary in merged):
-            return summarize_expired_call(call_id, merged[-1])
-        return max(candidates, key=_precedence, default=None)
+    # ---- the outbox -------------------------------------------------------------------------------------------------
 
-    def mark_published(self, call_ids: Iterable[str]) -> None:
+    def mark_all_due(self) -> None:
+        with self._transaction():
+            self._queue_all("due")
+
+    def repeat_all(self) -> None:
+        with self._transaction():
+            self._queue_all("repeats")
+
+    def _queue_all(self, table: str) -> None:
+        log.info("every call will be published", state=str(self.path))
+        call_ids = (self._get_target(call_id) for call_id in self._summaries.iter_ids())
+        self._execute_for_each(f"INSERT OR IGNORE INTO {table} VALUES (?)", call_ids)
+
+    def _get_target(self, call_id: str) -> str:
+        """Return the id of the call that an undo rolls back, if it is known, and otherwise `call_id`."""
+        row = self._summaries.load_newest_rows([call_id]).get(call_id) if is_undo(call_id) else None
+        return call_id if row is None else parse_row(row).undoes or call_id
+
+    def _execute_for_each(self, statement: str, call_ids: Iterable[str]) -> None:
+        self._database.executemany(statement, zip(map(str.encode, call_ids)))
+
+    def load_due(self, limit: int) -> dict[str, CallSummary | NoRecord]:
+        """Return what to publish for the due calls, oldest change first, or else for the repeats."""
+        with self._transaction():
+            call_ids = self._load_queue("due", limit) or self._load_queue("repeats", limit)
+            undo_ids = [to_undo_id(call_id) for call_id in call_ids]
+            summaries = self._summaries.load_all({*call_ids, *undo_ids})
+        missing, has_forgotten = self.missing_history, self._has_forgotten_calls
+        return {
+            call_id: NoRecord.NOT_ENDED  # an undo has no record of its own
+            if is_undo(call_id)
+            else choose_summary(
+                call_id,
+                summaries.get(call_id, ()),
+                summaries.get(undo_id, ()),
+                missing,
+                has_forgotten_calls=has_forgotten,
+            )
+            for call_id, undo_id in zip(call_ids, undo_ids, strict=True)
+        }
+
+    def _load_queue(self, table: str, limit: int) -> list[str]:
+        rows = self._database.execute(f"SELECT call_id FROM {table} ORDER BY rowid LIMIT ?", (limit,))
+        return [key.decode() for (key,) in rows]
+
+    def mark_published(self, call_ids: Collection[str]) -> None:
         with self._transaction() as db:
-            db.executemany("DELETE FROM due WHERE call_id = ?", [(call_id.encode(),) for call_id in call_ids])
+            self._execute_for_each("DELETE FROM due WHERE call_id = ?", call_ids)
+            if db.execute("SELECT 1 FROM repeats").fetchone():
+                self._execute_for_each("DELETE FROM repeats WHERE call_id = ?", call_ids)
 
     def load_due_mark(self) -> int:
         """Return a mark for `mark_published_until`. A call that becomes due later, also again, lies beyond it."""
         with self._transaction() as db:
             return int(db.execute("SELECT max(rowid) FROM due").fetchone()[0] or 0)
 
-    def mark_published_until(self, due_mark: int) -> None:
+    def mark_published_until(self, due_mark: int, whole_since_ms: int) -> None:
+        """Drop what another publisher has written. It may not know an id that was used before `whole_since_ms`."""
         with self._transaction() as db:
+            rows = db.execute("SELECT call_id FROM due WHERE rowid <= ?", (due_mark if whole_since_ms else 0,))
+            while call_ids := [key.decode() for (key,) in rows.fetchmany(_MAX_REVIEWS)]:
+                summaries = self._summaries.load_all(call_ids).items()
+                newer = {call_id for call_id, calls in summaries if (calls[0].opened_at_ms or 0) >= whole_since_ms}
+                older = [call_id for call_id in call_ids if call_id not in newer]
+                self._execute_for_each("INSERT OR IGNORE INTO repeats VALUES (?)", older)
             db.execute("DELETE FROM due WHERE rowid <= ?", (due_mark,))
 
+    # ---- retention --------------------------------------------------------------------------------------------------
+
     def apply_retention(self, now_ms: int) -> bool:
-        """Delete expired calls that are not due, and make unresolved ones due in time. Return whether more wait."""
+        """Delete expired calls that are not due, and repeat unresolved ones in time. Return whether more wait."""
         if self._retention_ms is None:
             return False
         statement = "SELECT call_id FROM reviews WHERE at_ms <= ? AND call_id NOT IN due LIMIT ?"
@@ -314,37 +396,20 @@ class OutcomeStore:
             rows = db.execute(statement, (now_ms, _MAX_REVIEWS)).fetchall()
             for (key,) in rows:
                 db.execute("DELETE FROM reviews WHERE call_id = ?", (key,))
-                self._review(key.decode(), now_ms, self._retention_ms)
+                self._review(self._get_target(key.decode()), now_ms, self._retention_ms)
         return len(rows) == _MAX_REVIEWS
 
     def _review(self, call_id: str, now_ms: int, retention_ms: int) -> None:
-        if is_undo(call_id) and (undo := self._load_summary(call_id)) is not None:
-            call_id = undo.undoes or call_id
         call_ids = (call_id, to_undo_id(call_id))
-        summaries = [summary for one in call_ids for summary in self._load_all_summaries(one)]
+        summaries = [summary for calls in self._summaries.load_all(call_ids).values() for summary in calls]
         review = review_call(summaries, now_ms, retention_ms, self.log_retention_ms)
-        if review.is_unresolved and not is_undo(call_id):
-            self._mark_due(call_id)
+        if review.is_unresolved:
+            self._execute_for_each("INSERT OR IGNORE INTO repeats VALUES (?)", [call_id])
         if review.next_at_ms is not None:
             self._schedule_review(call_id, review.next_at_ms)
         elif not self._database.execute("SELECT 1 FROM due WHERE call_id = ?", (call_id.encode(),)).fetchone():
-            for table in ("stories", "earlier_stories"):
-                self._database.execute(f"DELETE FROM {table} WHERE call_id IN (?, ?)", [*map(str.encode, call_ids)])
+            self._summaries.delete(call_ids)
+            self._execute_for_each("DELETE FROM repeats WHERE call_id = ?", [call_id])
 
     def _schedule_review(self, call_id: str, at_ms: int) -> None:
         self._database.execute("REPLACE INTO reviews VALUES (?, ?, ?)", (call_id.encode(), at_ms, self._retention_ms))
-
-
-def _parse_summary(summary_json: bytes, result: bytes | None) -> CallSummary:
-    summary = _SUMMARY_ADAPTER.validate_json(summary_json)
-    summary.answer = result
-    return summary
-
-
-def _precedence(summary: CallSummary) -> tuple[bool, bool, int]:
-    has_effect = summary.state in (State.DONE, State.KEPT)  # KEPT: aborted, but its effect stays
-    return has_effect, summary.state.is_open, summary.seq  # open: being undone or escalated, so in doubt
-
-
-def _is_publishable(summary: CallSummary) -> bool:
-    return summary.state is not State.RUNNING  # a call that is being retried or looked up is still RUNNING
