@@ -237,6 +237,14 @@ def publisher_config(settings: Settings, bootstrap: str, batch_bytes: int, trans
     Decisions resume from each partition's last record, so nothing may be written after a failed record. The caller must
     flush before queuing more than `batch_bytes`.
     """
+    config = sender_config(settings, bootstrap)
+    if not settings.kafka.keys() & {"compression.type", "compression.codec"}:
+        # Every client can read gzip, while KafkaJS and kafka-python need another package for lz4. Level 1 is fastest.
+        config |= {"compression.type": "gzip", "compression.level": settings.kafka.get("compression.level", 1)}
+    socket_timeout_ms = str(config["socket.timeout.ms"])
+    if transactional_id and socket_timeout_ms.isdecimal():
+        # librdkafka refuses a request timeout that outlasts the transaction.
+        config["socket.timeout.ms"] = min(int(socket_timeout_ms), settings.transaction_timeout_ms)
     transactions = {
         "transactional.id": transactional_id,
         "transaction.timeout.ms": settings.transaction_timeout_ms,
@@ -244,7 +252,7 @@ def publisher_config(settings: Settings, bootstrap: str, batch_bytes: int, trans
         "retry.backoff.ms": 2,
     }
     return {
-        **sender_config(settings, bootstrap),
+        **config,
         **(transactions if transactional_id else {"enable.gapless.guarantee": True}),
         # The gapless guarantee does not cover timeouts, so disable them. The caller enforces its own deadline.
         **dict.fromkeys(("delivery.timeout.ms", "message.timeout.ms"), 0),
