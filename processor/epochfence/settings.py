@@ -19,6 +19,7 @@ from epochfence.logger import Logger
 from epochfence.protocol.vocabulary import RULES_VERSION
 from epochfence.settings_advice import explain_errors, warn_of_suspect_values, warn_of_unknown_variables
 from epochfence.text.input import expand_home
+from epochfence.text.local_paths import disambiguate, explain_url, is_url
 from epochfence.text.setting_sources import ENV_PREFIX, find_env_variable, get_settings_path, read_settings_file
 from epochfence.text.setting_sources import SETTINGS_FILE as SETTINGS_FILE
 
@@ -119,6 +120,14 @@ class Settings(BaseSettings):
         location_override = InitSettingsSource(settings_cls, _unset_other_log_location(locations_by_source))
         return init_settings, location_override, metrics_override, env_settings, file_settings
 
+    # Pydantic runs these validators in reverse order, so this one gets the value without its quotes.
+    @field_validator("store_directory", mode="before")
+    @classmethod
+    def _refuse_url(cls, value: Any) -> Any:
+        if isinstance(value, str | Path) and is_url(value):
+            raise PydanticCustomError("url_as_path", "{advice}", {"advice": f"it {explain_url(value)}"})
+        return value
+
     @field_validator("*", mode="before")
     @classmethod
     def _normalize_value(cls, value: Any, info: ValidationInfo) -> Any:
@@ -155,7 +164,7 @@ class Settings(BaseSettings):
     @field_validator("store_directory")
     @classmethod
     def _expand_home(cls, value: Path | None) -> Path | None:
-        return None if value is None else expand_home(value)
+        return None if value is None else disambiguate(expand_home(value))
 
     @field_validator("kafka", mode="before")
     @classmethod

@@ -91,8 +91,8 @@ def _find_suspect_values(values: Mapping[str, Any]) -> Iterator[tuple[str, str]]
     """Yield (setting, problem)."""
     if (size := values.get("max_body_bytes")) and size < 1_000:
         yield "max_body_bytes", f"is in bytes, so bodies over {size} bytes are rejected. For {size} kB, write {size}000"
-    if re.match(r"\$|\w{2,}:/", str(values.get("store_directory"))):
-        yield "store_directory", "is used as a literal path: write a local directory, without a variable or URL scheme"
+    if str(values.get("store_directory")).startswith("$"):
+        yield "store_directory", "is used as a literal path: write a local directory, without a variable"
     for name, value in values.get("kafka", {}).items():
         if re.fullmatch(r"\$\{.+\}|\$[A-Z]+_[A-Z_]+", str(value)):
             yield "kafka", f'has an unexpanded variable in {name}: set EPOCHFENCE_KAFKA to {{"{name}": "VALUE"}}'
@@ -133,7 +133,9 @@ def _explain_error(detail: ErrorDetails, overrides: dict[str, Any], fields: _Fie
             return name, "keyword", _format_unknown_setting(name, "keyword", fields)
         return name, f"key in {get_settings_path()}", _format_unknown_setting(name, "file", fields)
     advice = _FORMAT_ADVICE.get(name) or detail["msg"].replace("Input should", "must").partition(", unable to")[0]
-    if name == "log" and "://" in str(detail["input"]):
+    if detail["type"] == "url_as_path":
+        advice = detail["msg"]
+    elif name == "log" and "://" in str(detail["input"]):
         advice = f"the log is a local file or Kafka, and cannot be a URL or a database server; {advice}"
     elif name == "log" and detail["input"] == "file:":
         advice = "the path is empty: write file:PATH, with no space after the colon"

@@ -246,6 +246,26 @@ def test_a_wrong_folder_or_age_is_refused(path, tmp_path):
         other.archive(tmp_path / "moved", 5)
 
 
+def test_a_url_is_refused_and_an_archive_under_its_name_can_be_kept(path, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    log = FastLog(path, 100)
+    log.ahead_ms -= 100 * DAY_MS
+    with log:
+        archive_more(log, tmp_path / "s3:/bucket/calls", "first")  # where 0.8.0 wrote
+        log.calls(["second"])
+    options = "--older-than=5d", "--apply", "--trust-clock", f"--log=file:{path}"
+
+    refused = run_verb("archive", "s3://bucket/calls", *options)
+    assert (refused.returncode, b"put ./ before the URL" in refused.stderr) == (2, True)
+    assert run_verb("archive", "./s3://bucket/calls", *options).returncode == 0
+    assert (tmp_path / "s3:/bucket/calls/000002").is_dir()
+
+    (tmp_path / "s3:/bucket/calls").rename(tmp_path / "volume")
+    assert run_verb("archive", "volume", *options).returncode == 0
+    assert_verified(whole(path))
+    assert b"first/0" in run_verb("audit", "find", "first/0", "--since=200d", f"--log=file:{path}").stdout
+
+
 def archive_more(log, folder, name, **options):
     log.calls([f"{name}/{number}" for number in range(8)])
     log.now_ms += 10 * DAY_MS

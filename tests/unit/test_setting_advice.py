@@ -57,7 +57,7 @@ def test_text_that_belongs_elsewhere(text, fix):
     ("key", "correct", "suspect", "warning"),
     [
         ("max_body_bytes", 1024, 256, "write 256000"),
-        ("store_directory", "C:/store", "s3://store", "literal path"),
+        ("store_directory", "C:/store", "$STORE", "literal path"),
         ("kafka.client.id", "$ConnectionString", "${NAME}", "unexpanded variable in client.id"),
     ],
 )

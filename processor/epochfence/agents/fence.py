@@ -74,7 +74,7 @@ from epochfence.clients.attention import AttentionFunction
 from epochfence.clients.blocking import event_loop
 from epochfence.clients.connections.interface import Connection, OwnerLoop
 from epochfence.clients.connections.opening import connect
-from epochfence.clients.journal.file import FileJournal
+from epochfence.clients.journal.file import FileJournal, require_local_journal
 from epochfence.clients.journal.interfaces import Journal
 from epochfence.clients.misuse import WrongArgumentError
 from epochfence.errors import EpochfenceError, UsageError, require_type
@@ -84,6 +84,7 @@ from epochfence.system.event_loops import find_running_loop
 from epochfence.system.lazy_types import lazy_type
 from epochfence.system.thread_pool import ThreadPool, close_at_exit, limit_wait_at_exit
 from epochfence.system.threads import run_in_thread
+from epochfence.text.local_paths import disambiguate
 
 if TYPE_CHECKING:
     from epochfence.settings import Settings
@@ -187,6 +188,8 @@ class Fence(LegacyRunMixin):
         warn_if_wrong_unit("Fence", close_timeout=close_timeout, wait_timeout_ms=wait_timeout_ms)
         if on_attention is not None:
             fence_hints.warn_if_wrong_on_attention(on_attention)
+        if isinstance(journal, str | os.PathLike):
+            require_local_journal(journal)  # before connecting, which may create a log
         fence_hints.warn_if_journal_is_url(journal)
         fence_hints.warn_if_not_flag("show_errors", show_errors)
         limit_wait_at_exit(None)  # clear a previous fence's timeout
@@ -196,7 +199,7 @@ class Fence(LegacyRunMixin):
         async with AsyncExitStack() as stack:
             log_connection = await _open_connection(connection, stack)
             if isinstance(journal, str | os.PathLike):
-                journal = stack.enter_context(await run_in_thread(FileJournal, Path(journal)))
+                journal = stack.enter_context(await run_in_thread(FileJournal, disambiguate(Path(journal))))
             options: dict[str, Any] = {"name": name or "agent", "agent": agent_prefix, "on_attention": on_attention}
             options["answer_timeout_ms"] = to_milliseconds("answer_timeout_ms", answer_timeout_ms)
             options["wait_timeout_ms"] = to_milliseconds("wait_timeout_ms", wait_timeout_ms)

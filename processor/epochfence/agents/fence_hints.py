@@ -116,7 +116,7 @@ def warn_if_wrong_on_attention(function: object) -> None:
 
 
 def warn_if_journal_is_url(journal: object) -> None:
-    if isinstance(journal, str) and (journal.startswith("file:") or "://" in journal):
+    if isinstance(journal, str) and journal.startswith("file:"):
         warn_of_argument(
             'journal= is read as a path, not a URL. Write journal="agent.sqlite", or journal=SqlJournal(engine) for '
             "a database. To choose the log, use connection="

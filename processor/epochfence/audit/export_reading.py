@@ -12,6 +12,7 @@ from epochfence.errors import LogError, UsageError
 from epochfence.log.file.paths import default_log_path, to_file_address
 from epochfence.logger import Logger
 from epochfence.settings import Settings, load_settings
+from epochfence.text.local_paths import to_local_path
 
 log = Logger()
 
@@ -62,6 +63,6 @@ def open_export(directory: Path | str) -> LogSource:
 
     Raises UsageError if this version cannot read the export, LogError if a file is incomplete.
     """
-    directory = Path(directory)
+    directory = to_local_path("directory", directory)
     is_archive = not (directory / MANIFEST_FILE_NAME).exists() and list_segments(directory)
     return SegmentedArchive(directory) if is_archive else ExportSource(directory)

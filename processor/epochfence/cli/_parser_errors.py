@@ -9,6 +9,7 @@ from typing import Any
 import typer
 from typer.core import TyperCommand
 
+from epochfence.cli._path_parameters import refuse_urls
 from epochfence.cli._streams import notify
 
 _ClickUsageError: Any = typer.BadParameter.__base__
@@ -42,28 +43,24 @@ def describe_unknown_command(name: str, context: Any) -> str:
 
 
 class CheckedCommand(TyperCommand):
-    """Warns of ignored and misread arguments before it runs."""
+    """Refuses a URL as a path, and warns of ignored arguments, before it runs."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         with report_parser_errors(ctx):
             # Only the parser's own result lists an option once for each time that it was given.
-            _, _, self._given = self.make_parser(ctx).parse_args(list(args))
+            self._typed_values, _, self._given = self.make_parser(ctx).parse_args(list(args))
             return super().parse_args(ctx, args)
 
     def invoke(self, ctx: Any) -> Any:
-        for warning in self._find_warnings(ctx):
+        refuse_urls(self, self._typed_values)
+        for warning in self._find_warnings():
             notify(warning)
         return super().invoke(ctx)
 
-    def _find_warnings(self, context: Any) -> Iterator[str]:
+    def _find_warnings(self) -> Iterator[str]:
         given = [name for parameter in self._given if not parameter.multiple for name in parameter.opts]
         if self.name == "undo" and "--wait" in given and "--apply" not in given:
             yield "--wait does nothing without --apply: add --apply, or remove --wait"
         for name in _FILTERS:
             if given.count(name) > 1:
                 yield f"only the last {name} is used: run the command once for each value"
-        for parameter in context.command.params:
-            is_url = re.match(r"[a-z][a-z0-9]+:/", str(context.params.get(parameter.name)))
-            if is_url and parameter.metavar in ("DIR", "FILE"):
-                name = parameter.opts[0] if parameter.param_type_name == "option" else parameter.metavar
-                yield f"{name} is read as a local path, not a URL: use a path, and copy the files"

@@ -28,6 +28,7 @@ from epochfence.cli._shared_options import HELP_OPTIONS, move_shared_options
 from epochfence.cli._streams import ReaderLeftError, flush_output, install_streams
 from epochfence.errors import EpochfenceError, SettingsError, UsageError, get_missing
 from epochfence.text.input import CONFIG_VARIABLE, expand_home
+from epochfence.text.local_paths import disambiguate
 from epochfence.text.printable import printable
 
 COMMAND_GROUPS = {
@@ -158,7 +159,7 @@ def _blame_options(error: SettingsError, arguments: dict[str, Any]) -> SettingsE
 def _expand_paths(value: object) -> object:
     if isinstance(value, list):
         return [_expand_paths(item) for item in value]
-    return expand_home(value) if isinstance(value, Path) else value
+    return disambiguate(expand_home(value)) if isinstance(value, Path) else value
 
 
 def _prepare_commands(sub_app: typer.Typer) -> None:

@@ -1,6 +1,5 @@
 """`epochfence publish`: republishes call outcomes and decisions to topics that any Kafka consumer can read."""
 
-import os
 from enum import StrEnum
 from pathlib import Path
 from typing import Annotated
@@ -17,6 +16,8 @@ from epochfence.operations.publishing.status import DEFAULT_ADDRESS
 from epochfence.settings import load_settings
 from epochfence.system.gc_tuning import reduce_gc_frequency
 from epochfence.text.formatting import pluralize
+from epochfence.text.input import expand_home
+from epochfence.text.local_paths import read_path_variable
 
 
 class RecordFormat(StrEnum):
@@ -96,7 +97,7 @@ def publish(
         metrics_address = settings.metrics_address
     elif once or not settings.metrics_address:
         metrics_address = ""
-    state_dir = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state") / "epochfence" / "publish"
+    state_dir = expand_home(read_path_variable("XDG_STATE_HOME", "~/.local/state")) / "epochfence" / "publish"
     options = publisher.PublisherOptions(
         is_avro=record_format is RecordFormat.AVRO,
         with_answers=answers,

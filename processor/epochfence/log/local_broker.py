@@ -18,6 +18,7 @@ from epochfence.errors import UsageError
 from epochfence.log.file.paths import get_data_directory
 from epochfence.system.files import replace_file
 from epochfence.text.input import expand_home
+from epochfence.text.local_paths import to_local_path
 
 if TYPE_CHECKING:
     from confluent_kafka.admin import AdminClient
@@ -66,12 +67,12 @@ class BrokerState:
 def default_directory() -> Path:
     """`$EPOCHFENCE_BROKER_DIR`, otherwise `epochfence/broker` in the XDG data home."""
     configured = os.environ.get(DIRECTORY_VARIABLE)
-    return Path(configured) if configured else get_data_directory() / "broker"
+    return to_local_path(DIRECTORY_VARIABLE, configured) if configured else get_data_directory() / "broker"
 
 
 class BrokerDirectory:
     def __init__(self, path: Path | None = None) -> None:
-        self.path = expand_home(path or default_directory()).resolve()
+        self.path = expand_home(to_local_path("directory", path or default_directory())).resolve()
         self.state_file = self.path / "broker.json"
 
     def status(self) -> RunningBroker | None:

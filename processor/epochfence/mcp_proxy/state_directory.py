@@ -19,6 +19,7 @@ from typing import NamedTuple
 from epochfence.errors import UsageError
 from epochfence.system.files import replace_file
 from epochfence.text.input import expand_home
+from epochfence.text.local_paths import read_path_variable
 
 _SOCKET_PATH_MAX_BYTES = 100
 """Unix socket paths have a length limit. A socket that would exceed it goes in a temporary directory instead."""
@@ -162,8 +163,8 @@ def get_generated_configs_directory() -> Path:
 
 
 def _get_state_root() -> Path:
-    state_home = os.environ.get("XDG_STATE_HOME") or "~/.local/state"
-    return expand_home(Path(state_home)) / "epochfence" / "mcp"
+    state_home = read_path_variable("XDG_STATE_HOME", "~/.local/state")
+    return expand_home(state_home) / "epochfence" / "mcp"
 
 
 # Names of earlier releases.

@@ -23,6 +23,7 @@ from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
 from epochfence.simulation.controls import Control, parse_control
 from epochfence.simulation.simulate import TraceResult, format_report, simulate
 from epochfence.simulation.traces import NamedTrace, from_chunks
+from epochfence.text.local_paths import to_local_path
 from epochfence.wire.jsonl import LineError, parse_event_line, to_json
 
 
@@ -171,11 +172,12 @@ class Trace:
     @classmethod
     def read(cls, path: Path, *, allow_undecodable: bool = False) -> "Trace":
         """Read a trace from a file, like `from_jsonl`. May also raise OSError."""
+        path = to_local_path("path", path)
         return cls.from_jsonl(path.name, path.read_bytes(), allow_undecodable=allow_undecodable)
 
     def write(self, path: Path) -> None:
-        """Write the trace to a file as JSON Lines. May raise OSError."""
-        path.write_bytes(self.to_jsonl())
+        """Write the trace to a file as JSON Lines. Raises UsageError for a URL, and may raise OSError."""
+        to_local_path("path", path).write_bytes(self.to_jsonl())
 
     def _with_outcome(
         self,

@@ -7,6 +7,7 @@ from typing import Any
 
 from epochfence.errors import UsageError
 from epochfence.text.input import CONFIG_VARIABLE, expand_home, read_file
+from epochfence.text.local_paths import to_local_path
 from epochfence.text.toml_text import explain_toml_error
 
 SETTINGS_FILE = Path("epochfence.toml")
@@ -29,7 +30,8 @@ def read_settings_file() -> dict[str, Any]:
 
 
 def get_settings_path() -> Path:
-    return expand_home(Path(os.environ.get(CONFIG_VARIABLE) or SETTINGS_FILE))
+    path = os.environ.get(CONFIG_VARIABLE) or SETTINGS_FILE
+    return expand_home(to_local_path(f"--config or {CONFIG_VARIABLE}", path))
 
 
 def find_env_variable(setting: str) -> str | None:

@@ -20,6 +20,7 @@ from epochfence.audit.report import Report
 from epochfence.audit.time_ranges import TimeRange
 from epochfence.audit.timeline import read_timelines
 from epochfence.errors import build_write_error
+from epochfence.text.local_paths import to_local_path
 from epochfence.wire.routing import partition_for_key
 
 MAX_CALLS_PER_LIST = 50
@@ -64,7 +65,8 @@ def write_pages(
 
     Raises UsageError if a file cannot be written, and the errors of `read_timeline`.
     """
-    directory = timelines or file.with_name(f"{file.stem}-timelines")
+    file = to_local_path("file", file)
+    directory = to_local_path("timelines", timelines or file.with_name(f"{file.stem}-timelines"))
     links = dict[str, str]()
     try:
         directory.mkdir(parents=True, exist_ok=True)

@@ -42,6 +42,7 @@ from epochfence.log.file.sqlite_side_files import (
 )
 from epochfence.logger import Logger
 from epochfence.system.locks import lock_directory
+from epochfence.text.local_paths import explain_url, is_url
 
 log = Logger()
 
@@ -88,6 +89,8 @@ class FileJournal:
     losses = in_doubt_before_ms = 0
 
     def __init__(self, path: Path | str) -> None:
+        if isinstance(path, str | os.PathLike):
+            require_local_journal(path)
         self._path = _resolve_path(str(path))
         self._pid = os.getpid()
         self._connection = _connections.get_or_create(self._path)
@@ -406,8 +409,13 @@ class _ConnectionRegistry:
 _connections = _ConnectionRegistry()
 
 
+def require_local_journal(path: str | os.PathLike[str]) -> None:
+    if is_url(path):
+        raise UsageError(f"a journal file {explain_url(path)}. For PostgreSQL, use SqlJournal(create_engine(url))")
+
+
 def _suggest_path_fix(path: str) -> str:
-    if "://" in path or path.startswith(("file:", "~")):
+    if path.startswith(("file:", "~")):
         return ". Pass a plain file path, without a scheme or `~`. For PostgreSQL, use SqlJournal(create_engine(url))"
     with suppress(OSError):
         directory = Path(path).absolute().parent

@@ -15,6 +15,7 @@ from pathlib import Path
 from epochfence.errors import UsageError, tag_not_found
 from epochfence.log.file.file_system_checks import unreachable_path_error
 from epochfence.text.input import expand_home
+from epochfence.text.local_paths import read_path_variable, to_local_path
 
 SCHEME = "file:"
 _PROC_FD_DIRECTORY = Path("/proc/self/fd")
@@ -39,7 +40,7 @@ def resolve_log_path(address: str) -> Path:
     raw_path = address.removeprefix(SCHEME).removeprefix("//") if is_file_address(address) else ""
     if not raw_path or "\0" in raw_path:
         raise UsageError(f"{address!r} names no file: write {SCHEME}agent.epochfence")
-    path = expand_home(Path(raw_path))
+    path = expand_home(to_local_path(f"a log's {SCHEME}PATH", raw_path))
     try:
         path = path.resolve()
         is_directory = path.is_dir()
@@ -54,8 +55,8 @@ def resolve_log_path(address: str) -> Path:
 
 
 def get_data_directory() -> Path:
-    data_home = os.environ.get("XDG_DATA_HOME") or "~/.local/share"
-    return expand_home(Path(data_home)) / "epochfence"
+    data_home = read_path_variable("XDG_DATA_HOME", "~/.local/share")
+    return expand_home(data_home) / "epochfence"
 
 
 def default_log_path() -> Path:

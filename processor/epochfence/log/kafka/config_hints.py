@@ -5,6 +5,7 @@ import re
 from collections.abc import Mapping
 
 from epochfence.settings import Settings
+from epochfence.text.local_paths import is_url
 from epochfence.text.setting_hints import find_similar_name
 
 _VALUE_BY_PROPERTY = {
@@ -64,6 +65,8 @@ def _check_path(name: str, value: str) -> str:
         return ""
     if "-----BEGIN" in value and (pem_name := name.replace(".location", ".pem")) in _VALUE_BY_PROPERTY:
         return f"The value is PEM text, which goes in {pem_name}. "
+    if is_url(value):
+        return "The value must be a local path, not a URL. "
     return "The file was not found (a relative path starts at the working directory, and $NAME is not expanded). "
 
 
