@@ -37,7 +37,7 @@ def test_a_person_who_has_undone_it_closes_the_call(fenced: Fenced) -> None:
     call_id = escalated_call(fenced)
     done = run_verb("resolve", call_id, "--done", *fenced.options)
     assert done.returncode == 0, done.stderr
-    assert b"Committed: the compensation of epoch 2" in done.stdout
+    assert b"Recorded: an operator says that no effect remains. This runs no undo" in done.stdout
     assert isinstance(standing(fenced, call_id), Compensated)
     again = run_verb("resolve", call_id, "--done", *fenced.options)
     assert again.returncode == 1

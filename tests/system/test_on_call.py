@@ -124,7 +124,9 @@ def test_resolve_takes_the_name_of_a_function_and_the_id_of_a_call_whose_undo_is
     advice = verb(folder, "resolve", "--tool", "mail")
     assert "--keep" in advice
     assert "--apply" not in advice
-    assert verb(folder, "resolve", shop.STUCK_UNDO, "--done").endswith("the call is undone\n")
+    recorded = verb(folder, "resolve", shop.STUCK_UNDO, "--done")
+    assert recorded.endswith("the call is undone\n")
+    assert ("This runs no undo" in recorded, "the compensation" in recorded) == (True, False)
     assert "it is COMMITTED (undone by its undo)" in verb(folder, "resolve", "silent", code=1)
 
 

@@ -162,6 +162,8 @@ async def _resolve_one(settings: Settings, request: ResolveRequest, id_or_uuid: 
     if not request.as_json:
         state = state_after(decision) or request.resolution.value
         message = "the call still needs a person" if state is State.NEEDS_A_PERSON else f"the call is {state}"
+        if request.resolution is ResolveAction.DONE and sys.stdout.isatty():  # a pipe has had the decision's sentence
+            message = f"recorded on your word, without an undo or a check: {message}"
         LinePrinter().print_text(message)
     if is_retry:
         log_options = format_current_options(request.bootstrap_servers, request.prefix)

@@ -98,6 +98,9 @@ _KEPT_TEMPLATES = {
     Closer.FENCE: "Kept: the fence has taken the late success as the answer. Epoch {live} closes the call.",
 }
 """By who chose to leave an aborted call's effect in place. Users know the agent library as "the fence"."""
+_RECORDED_AS_UNDONE_TEMPLATE = (
+    "Recorded: an operator says that no effect remains. This runs no undo and no check. Epoch {live} closes the call."
+)
 
 
 def explain_decision(decision: Decision) -> str:
@@ -110,6 +113,8 @@ def explain_decision(decision: Decision) -> str:
         template = "Rejected: a call with this call_id exists already. Its sender learns how that call stands."
     elif state_after(decision) is State.KEPT:
         template = _KEPT_TEMPLATES[parse_resolution(decision).closed_by]
+    elif _is_recorded_as_undone(decision):
+        template = _RECORDED_AS_UNDONE_TEMPLATE
     elif decision.verdict is Verdict.FENCE and prepares_manual_resolution(decision):
         return f"Fenced: epoch {decision.live_epoch} is live now, so that an operator can close the call. No undo runs."
     sentences = [
@@ -131,6 +136,11 @@ def explain_decision(decision: Decision) -> str:
     if decision.status is Status.ESCALATED and decision.verdict is not Verdict.ESCALATE:
         sentences.append("A person must still act.")
     return " ".join(sentences)
+
+
+def _is_recorded_as_undone(decision: Decision) -> bool:
+    is_first_ok = decision.verdict in (Verdict.COMMIT, Verdict.SETTLE) and decision.reason is Reason.NONE
+    return is_first_ok and parse_resolution(decision).closed_by is Closer.PERSON
 
 
 def format_dispatch(dispatch: Dispatch) -> str:
