@@ -19,6 +19,7 @@ from epochfence.log.kafka.topic_requirements import TopicRequirements
 from epochfence.log.kafka.topic_setup import apply_topics, compare_topics
 from epochfence.operations import topic_definitions
 from epochfence.operations.acls import (
+    Grant,
     apply_grants,
     build_grants,
     format_acl_commands,
@@ -26,6 +27,7 @@ from epochfence.operations.acls import (
     parse_principals,
     parse_roles,
 )
+from epochfence.operations.shared_cluster import derive_user_prefix, explain_overlap, explain_user_names
 from epochfence.settings import Settings, load_settings
 from epochfence.text.printable import printable
 
@@ -221,13 +223,22 @@ def acls(
     ] = False,
     prefix: Prefix = None,
     bootstrap_servers: BootstrapServers = None,
+    user_prefix: Annotated[
+        str | None,
+        typer.Option(
+            metavar="TEXT",
+            help="Put this before the role's name, for each role without --principal. Default: nothing, but with "
+            "--format strimzi a topic prefix other than `epochfence.`, so that each log has its own users.",
+        ),
+    ] = None,
 ) -> None:
     """Print the Kafka ACLs that each role needs, or create them with --apply.
 
     Never deletes an ACL. Connects to the cluster only with --apply.
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
-    grants = build_grants(parse_principals(parse_roles(role or ()), principal or ()), settings.topic_prefix)
+    prints_users = output_format is AclFormat.STRIMZI and not as_json and not apply
+    grants = _plan_grants(role or [], principal or [], settings.topic_prefix, user_prefix, prints_users=prints_users)
     _warn_of_unused_options("--format", output_format, strimzi_cluster, command_config)
     if apply and command_config:
         notify("--apply ignores --command-config: it logs in with [kafka] in the settings file")
@@ -252,6 +263,24 @@ def acls(
     else:
         for line in format_acl_commands(grants, settings.bootstrap_servers or "localhost:9092", command_config):
             typer.echo(line)
+
+
+def _plan_grants(
+    role_names: list[str], assignments: list[str], topic_prefix: str, user_prefix: str | None, *, prints_users: bool
+) -> list[Grant]:
+    """Also warns of whatever could collide with another log."""
+    roles = parse_roles(role_names)
+    principals = parse_principals(roles, assignments, user_prefix or "")
+    warnings = []
+    if prints_users and user_prefix is None:
+        user_prefix = derive_user_prefix(topic_prefix)
+        plain_principals = principals
+        principals = parse_principals(roles, assignments, user_prefix)
+        warnings = explain_user_names(principals, user_prefix, is_any_renamed=principals != plain_principals)
+    grants = build_grants(principals, topic_prefix)
+    for warning in (*warnings, *explain_overlap(grants, topic_prefix)):
+        notify(warning)
+    return grants
 
 
 def _warn_of_unused_options(format_option: str, tool: str, strimzi_cluster: str, command_config: str | None) -> None:

@@ -25,12 +25,15 @@ from epochfence.log.kafka.acls_by_role import GROUP, ROLES, TOPIC, TRANSACTIONAL
 from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, wait_for_response
 from epochfence.log.kafka.propagation import wait_until_propagated
 from epochfence.log.topics import Role
+from epochfence.operations.kubernetes_names import is_kubernetes_name
 
 # Each resource type's name in the admin API, kafka-acls and Strimzi.
 _ADMIN_TYPES = {TOPIC: ResourceType.TOPIC, GROUP: ResourceType.GROUP, TRANSACTIONAL_ID: ResourceType.TRANSACTIONAL_ID}
 _CLI_FLAGS = {TOPIC: "--topic", GROUP: "--group", TRANSACTIONAL_ID: "--transactional-id"}
 _STRIMZI_TYPES = {TOPIC: "topic", GROUP: "group", TRANSACTIONAL_ID: "transactionalId"}
-_STRIMZI_PRINCIPAL = re.compile(r"User:(?P<certificate>CN=)?(?P<name>[a-z0-9]([a-z0-9.-]{0,251}[a-z0-9])?)")
+_STRIMZI_PRINCIPAL = re.compile(r"User:(?P<certificate>CN=)?(?P<name>.*)")
+_MAX_COMMON_NAME_LENGTH = 64
+"""Strimzi accepts a longer name for a user with a certificate, but then fails to create the user."""
 
 
 class Grant(NamedTuple):
@@ -58,8 +61,8 @@ def parse_roles(names: Sequence[str]) -> list[Role]:
     return [role for role in ROLES if not names or role in names]
 
 
-def parse_principals(roles: Sequence[Role], assignments: Sequence[str]) -> dict[Role, list[str]]:
-    """Parse `ROLE=PRINCIPAL` options. A role without one defaults to `User:<role>`.
+def parse_principals(roles: Sequence[Role], assignments: Sequence[str], user_prefix: str = "") -> dict[Role, list[str]]:
+    """Parse `ROLE=PRINCIPAL` options. A role without one defaults to `User:<user_prefix><role>`.
 
     `ROLE=` is optional if there is only one role. Raises UsageError for invalid input.
     """
@@ -79,7 +82,7 @@ def parse_principals(roles: Sequence[Role], assignments: Sequence[str]) -> dict[
         if not principal.strip():
             raise UsageError(f"--principal {assignment!r} names no principal: write {role}=User:NAME")
         by_role[role].append(principal if ":" in principal else f"User:{principal}")
-    return {role: principals or [f"User:{role}"] for role, principals in by_role.items()}
+    return {role: principals or [f"User:{user_prefix}{role}"] for role, principals in by_role.items()}
 
 
 def build_grants(principals: Mapping[Role, Sequence[str]], prefix: str) -> list[Grant]:
@@ -126,15 +129,24 @@ def format_strimzi_users(grants: Sequence[Grant], cluster: str) -> str:
     """Return YAML KafkaUser resources in Strimzi's `v1` API (Strimzi 0.49 and newer)."""
     principals = dict.fromkeys(grant.principal for grant in grants)
     users = [_build_strimzi_user(principal, grants, cluster) for principal in principals]
-    return yaml.safe_dump_all(users, sort_keys=False, explicit_start=True)
+    names = [user["metadata"]["name"] for user in users]
+    for name in names:
+        if names.count(name) > 1:
+            raise UsageError(f"User:{name} and User:CN={name} would be the same KafkaUser: rename one of them")
+    comment = "# Applying a KafkaUser replaces all ACLs of the user with that name, also those for another log.\n"
+    return comment + yaml.safe_dump_all(users, sort_keys=False, explicit_start=True)
 
 
 def _build_strimzi_user(principal: str, grants: Sequence[Grant], cluster: str) -> dict[str, Any]:
     match = _STRIMZI_PRINCIPAL.fullmatch(principal)
-    if match is None:
+    if match is None or not is_kubernetes_name(match["name"]):
         raise UsageError(
             f"{principal!r} cannot be a KafkaUser: write User:name for a password or User:CN=name for a certificate. "
-            "The name may contain lowercase letters, digits, `-` and `.`"
+            "The name may contain lowercase letters, digits, `-` and `.`, and must be a valid DNS name"
+        )
+    if match["certificate"] and len(match["name"]) > _MAX_COMMON_NAME_LENGTH:
+        raise UsageError(
+            f"{principal!r} cannot be a KafkaUser: a common name has at most {_MAX_COMMON_NAME_LENGTH} characters"
         )
     rules = []
     for acl, operations in _group_by_resource(grant for grant in grants if grant.principal == principal).items():

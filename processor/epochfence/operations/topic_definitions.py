@@ -1,6 +1,5 @@
 """Render the topic definitions for kafka-topics, Strimzi or Terraform, so that another team can create them."""
 
-import hashlib
 import json
 import re
 import shlex
@@ -18,9 +17,8 @@ from epochfence.log.topics import (
     load_topic_specs,
     topic_name,
 )
+from epochfence.operations.kubernetes_names import is_kubernetes_name, to_hashed_name
 from epochfence.settings import Settings
-
-_KUBERNETES_NAME = re.compile(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?(\.[a-z0-9]([a-z0-9-]*[a-z0-9])?)*")
 
 
 class TopicDefinition(NamedTuple):
@@ -91,11 +89,7 @@ def format_strimzi_topics(topics: Sequence[TopicDefinition], cluster: str) -> st
 
 
 def _to_kubernetes_name(topic: str) -> str:
-    """Return a valid Kubernetes resource name. A sanitized name gets a hash suffix to stay unique."""
-    if _KUBERNETES_NAME.fullmatch(topic):
-        return topic
-    slug = re.sub("[^a-z0-9]+", "-", topic.lower()).strip("-")
-    return f"{slug}-{hashlib.sha256(topic.encode()).hexdigest()[:8]}"
+    return topic if is_kubernetes_name(topic) else to_hashed_name(topic)
 
 
 def format_terraform(topics: Sequence[TopicDefinition]) -> str:
