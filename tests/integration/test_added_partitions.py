@@ -70,12 +70,18 @@ def test_an_old_log_grows_unevenly_and_then_moves_to_more_partitions(cluster, pr
         line.replace("epochfence2.", f"{prefix}2.").replace("epochfence.", prefix)
         for line in re.findall(r"`epochfence (.*?)`", steps)
     ]
-    create, run, *drain = ([*shlex.split(line), "--bootstrap-servers", sandbox.bootstrap] for line in lines)
+    commands = ([*shlex.split(line), "--bootstrap-servers", sandbox.bootstrap] for line in lines)
+    grant, create, run, publish, archive, *drain = commands
+    assert f"--topic {prefix}2.decisions".encode() in run_verb(*(word for word in grant if word != "--apply")).stdout
     assert run_verb(*create).returncode == 0
     with start_verb(*run) as processor:
         try:
             assert processor.stdout.readline().endswith(b"partitions=0,1,2,3,4,5,6,7\n")
             pay_all(settings.model_copy(update={"topic_prefix": f"{prefix}2."}), paid)
+            published = run_verb(*publish, "--once", "--state", str(tmp_path / "state"))
+            assert published.stdout == b"published 24 records\n", published.stderr
+            archived = run_verb(*(str(tmp_path / word) if word == "old-calls-2" else word for word in archive))
+            assert archived.returncode == 0, archived.stderr
         finally:
             processor.terminate()
             processor.communicate()
