@@ -99,7 +99,7 @@ def _explain_missing_config(file: Path) -> str:
 
 
 def _explain_missing_server(file: Path, subcommands: Iterable[str]) -> str:
-    if file.parts[0] in ("http:", "https:"):
+    if "http:" in file.parts or "https:" in file.parts:  # `cli.main` has made it absolute
         return "put the URL before the options: epochfence mcp URL OPTIONS"
     if not file.suffix and len(file.parts) == 1:
         return _explain_unknown_word(file.name, subcommands)
