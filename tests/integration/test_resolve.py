@@ -10,7 +10,7 @@ from epochfence.clients.connections.opening import connect
 from epochfence.clients.outcomes import CallOutcome, Compensated, Compensating, Escalated, Permit
 from tests.support.contract.operator import escalated
 from tests.support.contract.planner import LONG_MS, planning
-from tests.support.processes.verbs import run_verb
+from tests.support.processes.verbs import on_a_terminal, run_verb
 from tests.support.servers.fenced import Fenced
 from tests.support.waiting import until
 
@@ -42,6 +42,11 @@ def test_a_person_who_has_undone_it_closes_the_call(fenced: Fenced) -> None:
     again = run_verb("resolve", call_id, "--done", *fenced.options)
     assert again.returncode == 1
     assert b"has nothing to resolve: it is COMMITTED" in again.stderr
+
+
+def test_a_terminal_says_that_done_runs_no_undo(fenced: Fenced) -> None:
+    shown = on_a_terminal(100, "resolve", escalated_call(fenced), "--done", *fenced.options)
+    assert "without an undo or a check: the call is undone" in shown
 
 
 def test_the_compensation_is_dispatched_again_and_shown_as_json(fenced: Fenced) -> None:
