@@ -177,8 +177,9 @@ explore: setup ## Model-check with larger bounds than `make test-all`: about an 
 	@$(BIN)/python -m tests.support.black_box --obedient
 	@$(BIN)/python -m tests.support.black_box --operator --seeds 1000
 
-seeds: setup ## Run the deterministic simulation with fault injection: 5,000 seeds in a few minutes (SEEDS=100)
+seeds: setup ## Simulate the processor and the publishers under faults: 7,000 seeds in ten minutes (SEEDS=100)
 	@$(BIN)/python -m tests.support.seeded --seeds $(or $(SEEDS),5000)
+	@$(BIN)/python -m tests.support.publishers --seeds $(or $(SEEDS),2000)
 
 coverage: setup ## List the branches of protocol/ that no quick test reaches: a minute
 	@$(BIN)/python -m tests.support.runner.branches

@@ -1,6 +1,6 @@
 """The regression guard: a short run whose ratios to the pass-through are held against those of bench/expected.json.
-Events with Confluent's framing are compared with those in the default framing instead, and the stall of a failover
-to a standby with that on a tenth of the table.
+Events with Confluent's framing are compared with those in the default framing instead, the publisher of `outcomes`
+with a worker, and the stall of a failover to a standby with that on a tenth of the table.
 
 It compares ratios of one run and the bytes of a closed call, never times. They are much the same on another machine,
 but the largest bodies have a second baseline for a CPU without SHA instructions. Rates and latencies feel every other
@@ -29,7 +29,7 @@ from bench.harness.contestants import ours, pass_through, with_registry
 from bench.harness.processes import ROOT, running
 from bench.harness.stage import Stage, broker, new_stage
 from bench.harness.workload import HUGE, LARGE, REGISTERED, SMALL, Mix
-from bench.processor import latency, rebalance
+from bench.processor import latency, outcomes, rebalance
 from bench.processor.throughput import Run, measure
 from bench.turns import counts
 
@@ -87,6 +87,8 @@ def attempts(bootstrap: str, directory: Path, *, few: bool = False) -> Iterator[
             subject = name_baseline(backlog.mix, sha_bytes_per_s)
             found |= _throughput_ratios(mine, peer, f"rate {subject}", f"cpu {subject}")
             if backlog.mix is SMALL:
+                if mine.cpu_us_per_event:
+                    found["cpu outcomes"] = outcomes.measure(backlog, directory).cpu_us / mine.cpu_us_per_event
                 found |= _framing_ratios(registered, mine, directory)
         if few or machine.was_quiet(busy):
             found |= _latency_ratios(bootstrap, directory, share)

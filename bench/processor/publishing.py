@@ -1,7 +1,8 @@
-"""The rate of `epochfence publish --decisions` beside that of one worker of the processor, on the same log.
+"""The rate of `epochfence publish` beside that of one worker of the processor, on the same log.
 
 The processor works off a backlog, and then the publisher copies its decisions to an empty topic. Both are measured from
 outside, in the second half of a run. The publisher's memory is measured in the middle of the log and at its end.
+outcomes.py measures the other topic.
 """
 
 import subprocess
@@ -18,7 +19,7 @@ from bench.harness.report import Cell, cell, count, figure, table
 from bench.harness.stage import broker, new_stage
 from bench.harness.watching import Look, second_half
 from bench.harness.workload import SMALL
-from bench.processor import throughput
+from bench.processor import outcomes, throughput
 from epochfence.log.kafka.propagation import wait_until_propagated
 from epochfence.log.kafka.reader import fetch_high_watermarks
 from epochfence.log.kafka.topic_requirements import TopicRequirements
@@ -26,7 +27,7 @@ from epochfence.log.kafka.topic_setup import ensure_topic
 from epochfence.log.topics import PUBLISHED_DECISIONS, load_published_decisions_spec
 
 EVENTS = 400_000
-PUBLISHERS = {"publisher": [], "publisher with `--bodies`": ["--bodies"]}
+PUBLISHERS = {"decisions": [], "decisions with `--bodies`": ["--bodies"]}
 _LOOK_S = 0.05
 _STUCK_S = 120.0
 
@@ -84,22 +85,28 @@ def section(rounds: int, few: bool) -> str:
     """For the page."""
     decided: list[throughput.Run] = []
     published: dict[str, list[Run]] = {name: [] for name in PUBLISHERS}
+    summarized: list[outcomes.Run] = []
     with broker() as (bootstrap, directory):
         backlog = fill(new_stage("publish", bootstrap), SMALL, EVENTS // (10 if few else 1))
         for _ in range(rounds):
             decided.append(throughput.measure(backlog, ours(1), directory))
             for name, options in PUBLISHERS.items():
                 published[name].append(measure(backlog, options, directory))
+            summarized.append(outcomes.measure(backlog, directory))
     rates = [run.events_per_s for run in decided]
+    per_s, cpu_us, peak_mb = zip(*summarized, strict=True)
     rows: list[list[Cell]] = [
         ["processor, 1 worker", figure(rates), figure(run.cpu_us_per_event for run in decided), None, None],
         *([name, *map(figure, zip(*runs, strict=True))] for name, runs in published.items()),
+        ["outcomes", *map(figure, (per_s, cpu_us)), None, figure(peak_mb)],
     ]
-    ratio = figure(run.per_s / rate for run, rate in zip(published["publisher"], rates, strict=True))
+    ratio = figure(run.per_s / rate for run, rate in zip(published["decisions"], rates, strict=True))
+    shares = [(worker.cpu_us_per_event or 0) / own for worker, own in zip(decided, cpu_us, strict=True)]
     busy = [run.busy_share for run in decided]
     notes = [f"{count(rounds, 'round')} of {backlog.events:,} events, published as JSON."]
+    notes.append(f"By CPU time, `outcomes` keeps up with {cell(figure(shares))} of a worker.")
     if machine.was_quiet(busy):
-        notes.append(f"The publisher has {cell(ratio)} times the worker's rate.")
+        notes.append(f"`published-decisions` has {cell(ratio)} times the worker's rate.")
     else:
         rows = [[name, None, *others] for name, _, *others in rows]
     head = ["program", "decisions/s", "CPU µs/decision", "MB in the middle", "MB at the end"]

@@ -151,6 +151,11 @@ SCENARIOS: dict[str, Entry] = {
         publisher_faults.publishers_and_the_archiver,
         nodes=NODES[:1],
     ),
+    "publisher-backlog": Entry(
+        "one broker; process: `kill -9` of the active publisher while the standby has a backlog",
+        publisher_faults.failovers_in_a_backlog,
+        nodes=NODES[:1],
+    ),
     "twice": Entry(
         "sender: sends its events again after a leader change", sender_faults.said_twice_through_a_leader_change
     ),

@@ -23,6 +23,8 @@ from tests.support.processes.verbs import ROOT, command_line, environment
 from tests.support.servers.cluster import free_port_pair
 
 _CALLS_PER_ROUND = 300
+_BACKLOG_ROUNDS = 3
+_CALLS_PER_BACKLOG = 20_000
 _RETENTION_MS = 10_000
 _ARCHIVED_TOPICS = (*INPUTS, "decisions")
 _ROUNDS = ((SIGKILL, None), (SIGSTOP, "verifying"), (SIGKILL, "deleting"), (SIGSTOP, "deleting"))
@@ -42,6 +44,18 @@ def publishers_and_the_archiver(stage: Stage) -> str:
         site.compare_outcomes()
         archived = site.compare_archive()
     return f"{len(site.call_ids):,} outcomes, none regressed; {repeats:,} decisions repeated; {archived:,} archived"
+
+
+def failovers_in_a_backlog(stage: Stage) -> str:
+    stage.keep(stage.processor())
+    with ExitStack() as stack:
+        site = _Site(stage, stack)
+        for number in range(_BACKLOG_ROUNDS):
+            site.fail_over_in_a_backlog(number)
+        site.copy_log()
+        repeats = site.compare_decisions()
+        site.compare_outcomes()
+    return f"{len(site.call_ids):,} outcomes, none lost in {_BACKLOG_ROUNDS} failovers; {repeats:,} decisions repeated"
 
 
 class _Site:
@@ -83,8 +97,7 @@ class _Site:
         def are_settled():
             if any(get(port, "/ready")[0] != 200 for port in self._publishers):
                 return False
-            gauges = {port: samples(port).get("epochfence_publisher_active", {}) for port in self._publishers}
-            active[:] = [port for port, gauge in gauges.items() if any(gauge.values())]
+            active[:] = filter(self._is_active, self._publishers)
             return len(active) == 1
 
         self._stage.until(are_settled, "one publisher is active, and one stands by")
@@ -96,17 +109,43 @@ class _Site:
         self._stage.sent += len(offsets)
         self._stage.until(lambda: self._stage.watch.count >= before + len(offsets), "the events are decided")
 
-    def run_round(self, number, signal, step):
-        """The active publisher is struck while calls are being undone, and returns when they are undone."""
-        port = self._wait_for_both()
-        call_ids = [f"order-{number}-{index}" for index in range(_CALLS_PER_ROUND)]
+    def _give_up_calls(self, number, count):
+        """Open calls and time them out. Return the events that end their undos."""
+        call_ids = [f"order-{number}-{index}" for index in range(count)]
         self.call_ids += call_ids
         calls = [builders.call(call_id=one, occurred_at_ms=wall_clock_ms(), timeout_ms=600_000) for one in call_ids]
         self._decide(calls)
         incarnations = {one.key.decode(): one.offset for part in self._sandbox.read("tool-calls") for one in part}
         self._decide([builders.timeout(1, call_id=one) for one in call_ids])
+        return [builders.compensation(2, call_id=one, incarnation=incarnations[one]) for one in call_ids]
+
+    def fail_over_in_a_backlog(self, number):
+        """The standby is frozen while the undos are decided, so its next look at the group falls in the backlog."""
+        active = self._wait_for_both()
+        (standby,) = self._publishers.keys() - {active}
+        compensations = self._give_up_calls(number, _CALLS_PER_BACKLOG)
+        self._stage.until(lambda: self._has_no_lag(standby), "the active publisher has reported its progress")
+        self._publishers[active].kill()
+        self._publishers[standby].send_signal(SIGSTOP)
+        self._decide(compensations)
+        self._publishers[standby].send_signal(SIGCONT)
+        self._stage.until(lambda: self._is_active(standby) and self._has_no_lag(standby), "the standby has caught up")
+        assert self._are_all_undone(), "the new publisher is ready and has no lag, but an outcome is stale"
+        self._publishers[active] = self._start_publisher(active)
+
+    def _is_active(self, port):
+        return any(samples(port).get("epochfence_publisher_active", {}).values())
+
+    def _has_no_lag(self, port):
+        lags = samples(port).get("epochfence_publisher_lag_records", {})
+        return bool(lags) and not any(lags.values()) and get(port, "/ready")[0] == 200
+
+    def run_round(self, number, signal, step):
+        """The active publisher is struck while calls are being undone, and returns when they are undone."""
+        port = self._wait_for_both()
+        compensations = self._give_up_calls(number, _CALLS_PER_ROUND)
         self._publishers[port].send_signal(signal)
-        self._decide([builders.compensation(2, call_id=one, incarnation=incarnations[one]) for one in call_ids])
+        self._decide(compensations)
         if step is not None:
             self._interrupt_archiver(signal, step)
         self._stage.until(self._are_all_undone, "the other publisher has taken over")

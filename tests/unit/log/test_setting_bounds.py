@@ -1,4 +1,4 @@
-"""librdkafka compares some of its options with each other, so it must see every config at the bounds of each setting."""
+"""librdkafka compares its options with each other, so it must see every config at the bounds of each setting."""
 
 import inspect
 import socket
@@ -58,8 +58,9 @@ def test_librdkafka_accepts_every_combination_of_bounds(build, bootstrap):
             assert_accepted(config)
 
 
-def test_the_publisher_accepts_a_socket_timeout_that_its_transactions_do_not_allow(bootstrap):
-    for config in build_all(options.publisher_config, bootstrap, kafka={"socket.timeout.ms": "60000"}):
+@pytest.mark.parametrize("name", ["socket.timeout.ms", "message.timeout.ms", "delivery.timeout.ms"])
+def test_the_publisher_accepts_a_timeout_that_its_transactions_do_not_allow(name, bootstrap):
+    for config in build_all(options.publisher_config, bootstrap, kafka={name: "60000"}):
         assert_accepted(config)
 
 

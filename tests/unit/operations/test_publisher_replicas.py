@@ -1,7 +1,7 @@
 """Several publishers of one topic: the election, the fence, and ACLs that allow neither."""
 
 import pytest
-from confluent_kafka import KafkaError
+from confluent_kafka import KafkaError, TopicPartition
 
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.topics import DECISIONS, OUTCOMES, PUBLISHED_DECISIONS
@@ -138,3 +138,41 @@ def test_a_replica_behind_a_gap_does_not_stand_for_election(kafka):
     kafka.partition(DECISIONS).records[3] = None
     kafka.follow(lambda: kafka.advance(60))
     assert (kafka.keys(OUTCOMES), kafka.requests["elect"]) == ([], 0)
+
+
+def test_a_standby_keeps_what_it_has_read_from_fetches_that_end_within_a_transaction(kafka):
+    def fall_behind():
+        for number in range(4):
+            kafka.cancel(f"{number}a", f"{number}b")
+        kafka.fetch_size = 3
+        kafka.before("fetch decisions", *[lambda: kafka.advance(2)] * 4)
+
+    kafka.cancel("a")
+    let_a_rival_publish(kafka)
+    kafka.follow(fall_behind, *take_over(kafka))
+    assert len(set(kafka.keys(OUTCOMES))) == 9
+
+
+def test_a_standby_does_not_rely_on_a_publisher_of_release_0_8_0(kafka):
+    kafka.cancel("a")
+    let_a_rival_publish(kafka)
+    for place in kafka.group_offsets["m.publisher.outcomes"].values():
+        words = place.metadata.split()
+        old = " ".join(words[:4] + words[6:])
+        kafka.group_offsets["m.publisher.outcomes"][place.partition] = TopicPartition(
+            place.topic, place.partition, place.offset, old
+        )
+    seen = []
+    kafka.follow(lambda: kafka.advance(2), lambda: seen.append(kafka.lag()), *take_over(kafka))
+    assert (seen, kafka.keys(OUTCOMES)) == ([[0, 0]], ["a", "a"])
+
+
+def test_republishing_waits_for_the_takeover_or_with_once_is_refused(kafka):
+    kafka.cancel("a")
+    kafka.publish()
+    kafka.has_rival = True
+    kafka.before("elect", lambda: kafka.advance(2))
+    with pytest.raises(UsageError, match="stop it first"):
+        kafka.publish(republish=True)
+    kafka.follow(*take_over(kafka), republish=True)
+    assert kafka.keys(OUTCOMES) == ["a", "a"]

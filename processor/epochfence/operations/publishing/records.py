@@ -9,6 +9,7 @@ import json
 from typing import Any
 
 import fastavro
+from pydantic_core import to_json
 
 from epochfence.operations.publishing.target import TRUNCATED_LENGTHS, replace_nul
 from epochfence.stories.bodies import get_call_result
@@ -29,6 +30,7 @@ class OutcomeRecordEncoder:
 
     def __init__(self, max_bytes: int, schema_id: int | None = None) -> None:
         self._max_bytes = max_bytes
+        self._max_clean_bytes = min(max_bytes, _MAX_TEXT_LENGTH)
         self._schema_id = schema_id
         schema = json.loads(read_outcome_schema())
         self._field_names = [field["name"] for field in schema["fields"]]
@@ -36,9 +38,16 @@ class OutcomeRecordEncoder:
 
     def encode(self, summary: CallSummary) -> bytes:
         """Return the record value. To fit the size limit, omit the tool's result, and then labels and long texts."""
-        data = summary.to_json() | {"answer": None, "answer_left_out": False}
-        fields = {name: _clean(data[name], _MAX_TEXT_LENGTH) for name in self._field_names}
+        data = summary.to_json()
+        data["answer"] = None
+        data["answer_left_out"] = False
+        fields = {name: data[name] for name in self._field_names}
         result = get_call_result(summary)
+        value = self._serialize(fields | {"answer": result})
+        # Cleaning costs more than encoding, and a short record without NUL needs none.
+        if len(value) <= self._max_clean_bytes and not self._has_nul(fields, value):
+            return value
+        fields = {name: _clean(field, _MAX_TEXT_LENGTH) for name, field in fields.items()}
         value = self._serialize(fields | {"answer": result})
         if len(value) > self._max_bytes:
             fields["answer_left_out"] = result is not None
@@ -50,8 +59,14 @@ class OutcomeRecordEncoder:
             value = self._serialize(shortened | {"call_id": fields["call_id"], "labels": _TRUNCATED_LABELS})
         return value
 
+    def _has_nul(self, fields: dict[str, Any], value: bytes) -> bool:
+        """May also be true for a text that spells out its escape."""
+        return b"\\u0000" in (value if self._schema_id is None else to_json(fields))
+
     def _serialize(self, fields: dict[str, Any]) -> bytes:
         result = fields["answer"]
+        if self._schema_id is None and result is None:
+            return to_json(fields)  # faster than `json`, but it writes floats differently
         if self._schema_id is None:
             return _dump_json(fields if _is_portable(result) else fields | {"answer": _dump_json(result)}).encode()
         buffer = io.BytesIO()

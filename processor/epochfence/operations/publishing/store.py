@@ -24,6 +24,7 @@ from epochfence.operations.publishing.summary_table import Row, SummaryTable, pa
 from epochfence.protocol.conventions.relations import is_undo, to_undo_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event
+from epochfence.stories import State
 from epochfence.stories.story import CallSummary
 
 log = Logger()
@@ -262,12 +263,14 @@ class OutcomeStore:
     def _update_summaries(self, decisions: list[tuple[Decision, Event | None]]) -> None:
         stored = self._summaries.load_newest_rows({decision.call_id for decision, _ in decisions})
         summaries: dict[str, CallSummary] = {}
+        stored_states: dict[str, State] = {}
         replaced: list[CallSummary] = []
         for decision, event in decisions:
             call_id = decision.call_id
             summary = summaries.get(call_id)
             if summary is None and call_id in stored:
                 summary = parse_row(stored[call_id])
+                stored_states[call_id] = summary.state
             if summary is not None and not summary.is_continued_by(decision):
                 if summary.has_state:
                     self._summaries.move_to_earlier(summary)
@@ -279,16 +282,19 @@ class OutcomeStore:
             summaries[call_id] = summary
         current = [summary for summary in summaries.values() if summary.has_state]
         self._summaries.save(current)
-        self._note_changes([one for one in (*replaced, *current) if self._has_changed(one, stored.get(one.call_id))])
+        changed = [
+            summary
+            for summary in (*replaced, *current)
+            if summary.state is not stored_states.get(summary.call_id)
+            or self._differs(summary, stored[summary.call_id])
+        ]
+        self._note_changes(changed)
 
-    def _has_changed(self, summary: CallSummary, stored: Row | None) -> bool:
+    def _differs(self, summary: CallSummary, stored: Row) -> bool:
         """Whether its published form differs from that of the stored row."""
-        if stored is None:
-            return True
         previous = parse_row(stored)
-        if previous.state is not summary.state:
-            return True
-        return (previous.to_json(), previous.answer) != (summary.to_json(), self._summaries.to_row(summary)[1])
+        result = summary.answer if self._stores_results else None
+        return (previous.to_json(), previous.answer) != (summary.to_json(), result)
 
     def _note_changes(self, summaries: list[CallSummary]) -> None:
         """Mark each call, or the call that it undoes, as due."""

@@ -61,7 +61,8 @@ class SummaryTable:
 
     def save(self, summaries: Iterable[CallSummary]) -> None:
         rows = [(summary.call_id.encode(), *self.to_row(summary)) for summary in summaries]
-        self._database.executemany("REPLACE INTO stories VALUES (?, ?, ?)", rows)
+        update = "ON CONFLICT (call_id) DO UPDATE SET story = excluded.story, answer = excluded.answer"
+        self._database.executemany(f"INSERT INTO stories VALUES (?, ?, ?) {update}", rows)
 
     def move_to_earlier(self, summary: CallSummary) -> None:
         """Retain a call whose id was reused, because its undo may still be unread in another partition."""

@@ -1,0 +1,60 @@
+"""A slice of the publishers' simulation. `python -m tests.support.publishers --show SEED` prints one scenario.
+
+A seed beside a mutant is the first that shows its fault. If a change moves that, the test searches on from there.
+"""
+
+from unittest import mock
+
+import pytest
+
+from epochfence.operations.publishing import choice, decision_publisher
+from epochfence.operations.publishing.missing_history import MissingHistory
+from epochfence.operations.publishing.outcome_progress import OutcomeProgress
+from epochfence.operations.publishing.outcome_publisher import OutcomePublisher
+from epochfence.operations.publishing.store import OutcomeStore
+from tests.support.publishers.scenario import play
+
+SEARCH_LENGTH = 600
+_mark_published_until = OutcomeStore.mark_published_until
+_save = decision_publisher.DecisionPublisher._save
+
+
+def trust_any_publisher(store, due_mark, whole_since_ms):
+    _mark_published_until(store, due_mark, 0)
+
+
+def drop_repeats_too(store, due_mark, whole_since_ms):
+    _mark_published_until(store, due_mark, whole_since_ms)
+    with store._transaction() as database:
+        database.execute("DELETE FROM repeats")
+
+
+def save_a_position_ahead(publisher, state, offsets):
+    ahead = {number: position._replace(seq=position.seq + 1) for number, position in state.positions.items()}
+    _save(publisher, state._replace(positions=ahead), offsets)
+
+
+MUTANTS = {
+    "a standby drops what it has read": (mock.patch.object(OutcomeProgress, "has_passed", return_value=True), 3),
+    "a standby trusts a newer file": (mock.patch.object(OutcomeStore, "mark_published_until", trust_any_publisher), 4),
+    "a standby drops repeats": (mock.patch.object(OutcomeStore, "mark_published_until", drop_repeats_too), 12),
+    "no undo is hidden": (mock.patch.object(MissingHistory, "may_hide_undo", return_value=False), 19),
+    "fragments count": (mock.patch.object(choice, "_is_old_fragment", return_value=False), 5),
+    "other options go unnoticed": (mock.patch.object(OutcomeStore, "mark_all_due"), 32),
+    "results are not read again": (mock.patch.object(OutcomePublisher, "_add_results"), 5),
+    "a position is ahead": (mock.patch.object(decision_publisher.DecisionPublisher, "_save", save_a_position_ahead), 0),
+}
+
+
+@pytest.mark.rotating
+@pytest.mark.parametrize("first", range(0, 400, 20))
+def test_the_topic_equals_the_log(first):
+    assert {seed: faults[0] for seed in range(first, first + 20) if (faults := play(seed).faults)} == {}
+
+
+@pytest.mark.parametrize(("mutant", "first_seed"), MUTANTS.values(), ids=MUTANTS)
+def test_each_rule_is_needed(mutant, first_seed):
+    with mutant:
+        seed = next((seed for seed in range(first_seed, first_seed + SEARCH_LENGTH) if play(seed).faults), None)
+    assert seed is not None
+    assert not play(seed).faults
