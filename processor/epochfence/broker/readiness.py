@@ -9,6 +9,7 @@ from confluent_kafka import KafkaException, Producer
 from confluent_kafka.admin import AdminClient
 
 from epochfence.errors import ClusterError
+from epochfence.log.kafka.exit_guard import guard_client
 from epochfence.log.kafka.group_requests import describe_group
 from epochfence.log.local_broker import LIBRDKAFKA_LOGGER
 
@@ -45,7 +46,7 @@ def wait_until_ready(
     poll_until(lambda: _can_connect(host, int(port)))
     config: dict[str, Any] = {"bootstrap.servers": bootstrap_servers, "reconnect.backoff.max.ms": 200}
     config.update(options or {})
-    admin = AdminClient(config, logger=LIBRDKAFKA_LOGGER)
+    admin = guard_client(lambda: AdminClient(config, logger=LIBRDKAFKA_LOGGER))
     producer = Producer({**config, "transactional.id": _PROBE_ID}, logger=LIBRDKAFKA_LOGGER)
     poll_until(lambda: bool(admin.list_topics(timeout=_REQUEST_TIMEOUT_S).brokers))
     # Each of these makes the broker create an internal topic and load the coordinator.

@@ -32,7 +32,9 @@ from epochfence.log.discovery import find_cluster
 from epochfence.log.gap_watch import lost_decisions_error
 from epochfence.log.interface import CommittedRecord, get_lookback_offset
 from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S
+from epochfence.log.kafka.exit_guard import guard_token_callback
 from epochfence.log.kafka.first_connection import open_admin
+from epochfence.log.kafka.fork_guard import ClientOwner
 from epochfence.log.kafka.options import sender_config, user_consumer_config
 from epochfence.log.kafka.reader import FetchedBatch, to_committed_record
 from epochfence.log.kafka.schemas import TopicSchemaLookup
@@ -275,7 +277,13 @@ def _complete_config(config: Mapping[str, Any], settings: Settings) -> dict[str,
         )
     if str(completed["isolation.level"]).lower() != "read_committed":
         raise UsageError("isolation.level must be read_committed, or aborted decisions would be returned: remove it")
-    return completed
+    return guard_token_callback(completed)
+
+
+class _HeldConsumer(ClientOwner):
+    def __init__(self, consumer: Consumer) -> None:
+        super().__init__()
+        self.consumer = consumer
 
 
 class SealedConsumer:
@@ -295,6 +303,7 @@ class SealedConsumer:
             consumer = Consumer(_complete_config(consumer, settings))
         require_attribute(consumer, "subscribe", "consumer", "consumer_config(group_id)")
         self._consumer = consumer
+        self._held = _HeldConsumer(consumer)
         self._topic = topic_name(settings.topic_prefix, DECISIONS)
         self._decoder = OutputDecoder(_LazySchemaLookup(settings))
         self._filters: dict[int, SealFilter] = {}
@@ -359,8 +368,9 @@ class SealedConsumer:
         self.close()
 
     def close(self) -> None:
-        """Close the consumer and leave its group, without a commit."""
-        self._consumer.close()
+        """Close the consumer and leave its group, without a commit. In a forked child, do nothing."""
+        if not self._held.is_inherited:
+            self._consumer.close()
 
     def consumer_group_metadata(self) -> Any:
         """Return the second argument of `Producer.send_offsets_to_transaction`."""

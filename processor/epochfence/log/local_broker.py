@@ -89,8 +89,11 @@ class BrokerDirectory:
     def open_admin(self) -> "AdminClient":
         from confluent_kafka.admin import AdminClient
 
+        from epochfence.log.kafka.exit_guard import guard_client
+
         bootstrap_servers, options = self.read_superuser_config()
-        return AdminClient({"bootstrap.servers": bootstrap_servers, **options}, logger=LIBRDKAFKA_LOGGER)
+        config = {"bootstrap.servers": bootstrap_servers, **options}
+        return guard_client(lambda: AdminClient(config, logger=LIBRDKAFKA_LOGGER))
 
     def read_superuser_config(self) -> tuple[str, dict[str, Any]]:
         """Return the bootstrap address and librdkafka options for a connection with all permissions."""

@@ -20,10 +20,15 @@ class ClientOwner:
 _owners: "weakref.WeakSet[ClientOwner]" = weakref.WeakSet()
 
 
+def keep_forever(holder: object) -> None:
+    """Keep Python from freeing an object, even at its exit."""
+    ctypes.pythonapi.Py_IncRef(ctypes.py_object(holder))
+
+
 def _leak_inherited_clients() -> None:
     for owner in list(_owners):
         owner.is_inherited = True
-        ctypes.pythonapi.Py_IncRef(ctypes.py_object(owner))  # otherwise Python frees it at its exit
+        keep_forever(owner)
 
 
 os.register_at_fork(after_in_child=_leak_inherited_clients)

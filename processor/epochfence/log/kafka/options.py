@@ -18,6 +18,7 @@ from confluent_kafka import KafkaError, KafkaException
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES, RECORD_OVERHEAD_BYTES
 from epochfence.log.kafka.config_hints import add_config_hint
+from epochfence.log.kafka.exit_guard import guard_client, guard_token_callback
 from epochfence.log.kafka.oauth_tokens import get_token_cache
 from epochfence.log.topics import required_message_bytes
 from epochfence.logger import EscapingFilter
@@ -320,7 +321,7 @@ def open_client(client_class: Callable[[dict[str, Any]], Client], config: dict[s
     comparable = [(name, str(value)) for name, value in config.items() if name != "logger" and not callable(value)]
     config_hash = hash(tuple(sorted(comparable)))
     try:
-        client = client_class(config)
+        client = guard_client(lambda: client_class(config))
     except KafkaException as error:
         reason = error.args[0]
         message = " ".join(reason.str().split())
@@ -435,4 +436,5 @@ def _merge_config(
     if "group.id" in fixed:
         # A consumer would log a warning about the producer-only compression options.
         user_config = {name: value for name, value in user_config.items() if not name.startswith("compression.")}
-    return {**tuned, **user_config, **fixed, "bootstrap.servers": bootstrap, "logger": LIBRDKAFKA_LOGGER}
+    config = {**tuned, **user_config, **fixed, "bootstrap.servers": bootstrap, "logger": LIBRDKAFKA_LOGGER}
+    return guard_token_callback(config)

@@ -19,6 +19,7 @@ from confluent_kafka.admin import AdminClient
 
 from epochfence.errors import ClusterError, translate_thread_start_error
 from epochfence.log.kafka.errors import NO_RESPONSE_CODES
+from epochfence.log.kafka.exit_guard import add_admin_owner, stop_if_exiting
 from epochfence.log.kafka.fork_guard import ClientOwner
 from epochfence.log.kafka.group_exit import close_member
 from epochfence.log.kafka.options import open_client
@@ -341,6 +342,7 @@ class _ReconnectingAdmin(ClientOwner):
         self._requests = _AdminRequests()
         self._clients = {} if initial_client is None else {self._requests: initial_client}
         """Clients by request tracker. Replacing `_requests` retires a client, which stays until its requests finish."""
+        add_admin_owner(self)
 
     def __getattr__(self, name: str) -> Callable[..., Any]:
         return partial(self._call, name)
@@ -351,6 +353,12 @@ class _ReconnectingAdmin(ClientOwner):
         with self._lock:
             self._requests = _AdminRequests()
             self._drop_retired_clients()
+
+    def destroy_clients(self, timeout_s: float) -> None:
+        """Drop all clients at exit, even those with pending requests."""
+        if self._lock.acquire(timeout=timeout_s):
+            self._clients.clear()
+            self._lock.release()
 
     def abandon(self, request: "Future[Any]") -> None:
         with self._lock:
@@ -364,6 +372,7 @@ class _ReconnectingAdmin(ClientOwner):
                 del self._clients[requests]
 
     def _call(self, name: str, *args: Any, **kwargs: Any) -> Any:
+        stop_if_exiting()
         # A placeholder request, so that no other thread drops the client during this call.
         in_use: Future[None] = Future()
         with self._lock:
@@ -376,8 +385,9 @@ class _ReconnectingAdmin(ClientOwner):
             if requests not in self._clients:
                 self._clients[requests] = open_client(AdminClient, self._config)
             requests.add(in_use)
+            client = self._clients[requests]
         try:
-            result = getattr(self._clients[requests], name)(*args, **kwargs)
+            result = getattr(client, name)(*args, **kwargs)
             for future in _iter_futures(result):
                 requests.add(future)
             return result
@@ -385,6 +395,7 @@ class _ReconnectingAdmin(ClientOwner):
             requests.record_error(error)
             raise
         finally:
+            del client  # a traceback would keep it alive
             in_use.set_result(None)
 
 
