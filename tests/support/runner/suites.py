@@ -25,7 +25,7 @@ import xml.etree.ElementTree as ET
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -104,7 +104,13 @@ TESTS_OF_COMPILED = [
     "tests/property/test_task_faults.py",
     "tests/replay",
     "tests/model/test_fold_agrees.py",
+    "tests/compiled",
 ]
+UNDER_DEBUG_ALLOCATOR = [
+    *(f"tests/unit/protocol/test_{name}.py" for name in ("fold_rows", "fold_vectors", "partition")),
+    *(f"tests/unit/engine/test_{name}.py" for name in ("closed_calls_in_memory", "recovery", "task")),
+]
+"""These run a second time with `PYTHONMALLOC=debug`, which aborts on a write outside an object."""
 
 
 @dataclass(frozen=True)
@@ -227,12 +233,19 @@ def is_compiled() -> bool:
 
 
 def run_compiled() -> Outcome:
-    """Run the tests of the hot path on its machine code."""
+    """Run the tests of the hot path on its machine code: a few under the debug allocator, and if they pass, all."""
     if not is_compiled():
         return Outcome("compiled")
-    targets = [ROOT / path for path in TESTS_OF_COMPILED]
-    here = ["-o", f"pythonpath={COMPILED} .", "-m", "not interpreted"]
-    return run_suite("compiled", *targets, options=here, **{PACKAGE_VARIABLE: str(COMPILED)})
+
+    def run(paths: Sequence[str], **variables: str) -> Outcome:
+        targets = [ROOT / path for path in paths]
+        here = ["-o", f"pythonpath={COMPILED} .", "-m", "not interpreted"]
+        return run_suite("compiled", *targets, options=here, **{PACKAGE_VARIABLE: str(COMPILED)}, **variables)
+
+    checked = run(UNDER_DEBUG_ALLOCATOR, PYTHONMALLOC="debug")
+    if checked.failed or checked.broken or not checked.ran():
+        return replace(checked, broken=True, output=f"With PYTHONMALLOC=debug:\n{checked.output}")
+    return run(TESTS_OF_COMPILED)
 
 
 def run_named(suite: str, options: Sequence[str]) -> Outcome:
