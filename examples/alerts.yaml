@@ -54,6 +54,16 @@ groups:
           description: "http://{{ $labels.instance }}/ready and the processor's log say why it has halted."
           command: epochfence doctor
 
+      # The window bridges the worker's restarts. A store that is rebuilt within a minute stays silent.
+      - alert: EpochfenceStoreFailed
+        expr: max_over_time(epochfence_store_failed[2m]) > 0
+        for: 3m
+        labels: {severity: page}
+        annotations:
+          summary: "The store of the processor at {{ $labels.instance }} is full, read-only or corrupt."
+          description: The worker has given its partitions up. Unless another one runs, calls wait.
+          command: curl -sS http://{{ $labels.instance }}/ready
+
       - alert: EpochfenceLoopStopped
         expr: epochfence_loop_age_seconds > 60
         labels: {severity: page}
@@ -63,7 +73,9 @@ groups:
 
       # A processor that is still restoring, or lacks an ACL, reports no lag.
       - alert: EpochfenceProcessorNotReady
-        expr: epochfence_ready == 0 unless on (job, instance) epochfence_halted_partitions > 0
+        expr: >-
+          epochfence_ready == 0
+          unless on (job, instance) (epochfence_halted_partitions > 0 or epochfence_store_failed > 0)
         for: 10m
         labels: {severity: page}
         annotations:

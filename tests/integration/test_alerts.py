@@ -24,6 +24,7 @@ from epochfence.settings import load_settings
 from tests.support.logs import builders
 from tests.support.logs.crafted_runs import CraftedLog
 from tests.support.processes.alert_rules import RULES, assert_alerts, program
+from tests.support.processes.sick_processor import SickProcessor
 from tests.support.processes.status import get, samples
 from tests.support.processes.verbs import command_line, environment
 from tests.support.servers.cluster import forget, free_port_pair, unique_prefix
@@ -251,6 +252,21 @@ def _(site):
         yield Cause(before, after, "partition 0.* no event was decided")
     finally:
         broken.stop()
+
+
+@stages("StoreFailed")
+def _(site):
+    before = site.scrape()
+    site.processor.stop()
+    sick = SickProcessor(site.sandbox)
+    sick.set_volume(0)
+    site.start(sick)
+    try:
+        until(lambda: sick.failures() >= 2, "the worker backs off for seconds")
+        after = site.scrape_above("epochfence_store_failed", 0)
+        yield Cause(before, after, "the store in .* No space left on device")
+    finally:
+        sick.stop()
 
 
 @stages("LoopStopped")

@@ -19,6 +19,10 @@ def processor(ready, halted="0x20"):
     return {f"epochfence_ready{{{PROCESSOR}}}": ready, f"epochfence_halted_partitions{{{PROCESSOR}}}": halted}
 
 
+def store(failed):
+    return {f"epochfence_store_failed{{{PROCESSOR}}}": failed}
+
+
 def replica(ready, instance="a", agent="shop"):
     return {f'epochfence_agent_ready{{job="epochfence-agents", instance="{instance}", agent="{agent}"}}': ready}
 
@@ -42,6 +46,13 @@ CASES = {
     "a restore of five minutes": (processor("1x13 0x5"), []),
     "a restore without end": (processor("0x20"), ["ProcessorNotReady"]),
     "a halted partition pages once": (processor("0x20", halted="1x20"), ["PartitionStopped"]),
+    "a failed store pages once": (processor("0x20") | store("1x20"), ["StoreFailed"]),
+    "scrapes miss a worker whose store keeps failing": (
+        store("0x9 1 stale 1 1 stale 1 stale 1 stale"),
+        ["StoreFailed"],
+    ),
+    "a store is rebuilt at once": (store("0x15 1 0x4"), []),
+    "a disk was mended": (store("1x13 0x6"), []),
     "a rolling deploy": (replica("1x5 stale") | replica("_x5 0 1x15", "b"), []),
     "one of two replicas is down": (
         replica("1x5 stale") | target("agents", "1x5 0x15") | replica("1x20", "b") | target("agents", "1x20", "b"),

@@ -48,7 +48,7 @@ def test_a_walk_over_damaged_records_does_not_end_as_if_there_were_no_more(tmp_p
     filled(tmp_path).close()
     damage(tmp_path, lambda size: size // 2)
     store = DiskStore(tmp_path)
-    with pytest.raises(StoreError, match="Restart the processor to rebuild the store"):
+    with pytest.raises(StoreError, match="The next start rebuilds it"):
         count(store)
     store.close()
     begun_anew = DiskStore(tmp_path)

@@ -1,9 +1,11 @@
 """Signals to a parent and its workers as terminals, init systems and `kill -9` send them: real processes, no broker."""
 
 import os
+import re
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -110,6 +112,32 @@ def test_a_person_who_asks_again_later_ends_all_at_once(family: Family) -> None:
 
 
 ENDS = [sys.executable, "-c", "raise SystemExit(3)"]
+
+
+CRASHES_AT_EXIT = """
+import atexit, os, signal, sys
+from epochfence import errors
+from epochfence.engine.process.supervisor import report_failure_to_parent
+atexit.register(os.kill, os.getpid(), signal.SIGKILL)
+with report_failure_to_parent():
+    raise getattr(errors, sys.argv[1])(" ".join(sys.argv[2:]))
+"""
+
+
+@pytest.mark.parametrize(("error", "code"), [("UsageError", 2), ("LogError", 4), ("FencedError", 5)])
+def test_a_crash_during_its_exit_does_not_hide_a_workers_fatal_error(error: str, code: int) -> None:
+    starts, deadline_s = [sys.executable, "-c", CRASHES_AT_EXIT, error], time.monotonic() + 60
+    assert supervisor.supervise(["a"], lambda slot: starts, lambda: time.monotonic() > deadline_s) == code
+
+
+def test_a_worker_is_told_how_often_its_store_has_failed_recently(capfd: pytest.CaptureFixture[str]) -> None:
+    child, now_s = supervisor._WorkerProcess("a", [sys.executable, "-c", CRASHES_AT_EXIT, "StoreError"]), 0.0
+    for uptime_s in (1, 1, 3_600, 1):
+        child.poll(now_s := now_s + 10)
+        child.process.wait(60)
+        now_s += uptime_s
+        assert child.poll(now_s) == 3
+    assert re.findall(r"--store-failures (\d)", capfd.readouterr().err) == ["1", "2", "1"]
 
 
 def test_a_worker_starts_again_after_a_cluster_was_gone_for_days(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,6 +5,7 @@ processed in this process. The engine is imported lazily, since every import in 
 """
 
 import sys
+from contextlib import nullcontext
 from typing import Annotated
 
 import typer
@@ -13,7 +14,13 @@ from epochfence.broker import find_log
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._streams import WriteErrorPolicy, set_write_error_policy
 from epochfence.engine.process.preflight import run_preflight
-from epochfence.engine.process.supervisor import StopFlag, build_worker_command, report_to_parent, supervise
+from epochfence.engine.process.supervisor import (
+    StopFlag,
+    build_worker_command,
+    report_failure_to_parent,
+    report_to_parent,
+    supervise,
+)
 from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.log.kafka.elections import retry_during_election
 from epochfence.logger import Logger, configure_logs
@@ -49,6 +56,7 @@ def run(
         None, hidden=True, help="Which worker this process is. Without it: their parent."
     ),
     is_restart: bool = typer.Option(False, "--again", hidden=True, help="This worker has ended before."),
+    store_failures: int = typer.Option(0, hidden=True, help="How often this worker's store has failed recently."),
     has_siblings: bool = typer.Option(False, "--several", hidden=True, help="Its parent has other workers too."),
     is_child: bool = typer.Option(False, "--child", hidden=True, help="Leave when standard input ends."),
 ) -> None:
@@ -92,10 +100,17 @@ def run(
     # This process is a worker. The supervisor has added --child, and --again if it is restarting it.
     from epochfence.engine.process.acl_wait import run_worker
     from epochfence.engine.process.status_server import serve_worker_status
+    from epochfence.engine.process.store_failures import back_off_after_store_failure
 
     reduce_gc_frequency()
     worker_slot = f"{settings.slot}-{worker}"
-    with serve_worker_status(settings, address, worker_slot, worker) as metrics:
+    with (
+        report_failure_to_parent() if is_child else nullcontext(),
+        serve_worker_status(settings, address, worker_slot, worker) as metrics,
+        back_off_after_store_failure(
+            metrics.health, should_stop, earlier_failures=store_failures, is_restart=is_restart
+        ),
+    ):
         report = report_to_parent if has_siblings else None
         run_worker(
             settings, address, worker_slot, _announce, should_stop, metrics, is_restart=is_restart, report_status=report

@@ -13,6 +13,7 @@ So the worker's loop calls `raise_if_evicted`, and each request here uses a new 
 
 import time
 from collections.abc import Callable
+from typing import Any
 
 from confluent_kafka import ConsumerGroupState, KafkaError
 from confluent_kafka.admin import ConsumerGroupDescription
@@ -47,6 +48,32 @@ def is_other_member(listed_id: str | None, own_id_before: str, own_id_after: str
     """
     knows_own_id = bool(own_id_before) and own_id_before == own_id_after
     return (knows_own_id or is_fenced) and listed_id not in (None, own_id_after)
+
+
+def would_displace_others(settings: Settings, bootstrap: str, slot: str) -> bool:
+    """Whether joining takes partitions from workers that serve them.
+
+    It does not if the slot is still a member, or if the group is rebalancing, as when its workers start together.
+    """
+    group = processor_consumer_config(settings, bootstrap, slot)["group.id"]
+    description = _fetch_group(admin_config(settings, bootstrap), group)
+    if description is None or description.state != ConsumerGroupState.STABLE:
+        return False
+    return slot not in {member.group_instance_id for member in description.members}
+
+
+def _fetch_group(config: dict[str, Any], group: str) -> ConsumerGroupDescription | None:
+    """Describe the group, or return None if it does not exist."""
+    admin = create_reconnecting_admin(config)
+    try:
+        future = describe_group(admin, group, _REQUEST_TIMEOUT_S)
+        if failed_with(future, KafkaError.GROUP_ID_NOT_FOUND):
+            return None
+        description: ConsumerGroupDescription = wait_for_response(f"describe the group {group}", future)
+        return description
+    finally:
+        # A traceback would otherwise keep the client alive until the next garbage collection.
+        close_admin(admin)
 
 
 class Membership:
@@ -127,14 +154,4 @@ class Membership:
         return next((member.member_id for member in members if member.group_instance_id == self._slot), None)
 
     def _fetch_description(self) -> ConsumerGroupDescription | None:
-        """Describe the group, or return None if it does not exist."""
-        admin = create_reconnecting_admin(self._config)
-        try:
-            future = describe_group(admin, self._group, _REQUEST_TIMEOUT_S)
-            if failed_with(future, KafkaError.GROUP_ID_NOT_FOUND):
-                return None
-            description: ConsumerGroupDescription = wait_for_response(f"describe the group {self._group}", future)
-            return description
-        finally:
-            # A traceback would otherwise keep the client alive until the next garbage collection.
-            close_admin(admin)
+        return _fetch_group(self._config, self._group)

@@ -2,7 +2,7 @@
 
 - Live: the main loop or a restore is making progress, and transactions are not aborting persistently.
 - Ready: the worker is live and has its assignment (possibly empty), all partitions are restored, none is halted by an
-  error, the last transaction committed, and the standby copies with which it started are loaded.
+  error, the last transaction committed, its store works, and the standby copies with which it started are loaded.
 
 The worker's thread calls the `on_*` methods, and the HTTP server's threads read the state.
 """
@@ -72,6 +72,8 @@ class WorkerHealth(LoopHeartbeat):
         self._halted: dict[int, str] = {}
         self.missing_acls = ""
         """A description of the missing ACLs, or ""."""
+        self.store_failure = ""
+        """How the store on disk has failed, or "" once the worker has restored its partitions again."""
         self.was_ever_ready = False
         self.loading_standbys: list[int] = []
         self._abort_streak: _AbortStreak | None = None
@@ -95,6 +97,11 @@ class WorkerHealth(LoopHeartbeat):
     def on_ready(self) -> None:
         with self._lock:
             self._waiting_for, self.missing_acls, self.was_ever_ready = None, "", True
+            self.store_failure = ""
+
+    def on_store_failed(self, description: str) -> None:
+        with self._lock:
+            self.store_failure = description
 
     def set_missing_acls(self, description: str) -> None:
         with self._lock:
@@ -153,7 +160,7 @@ class WorkerHealth(LoopHeartbeat):
 
     def ready(self) -> HealthStatus:
         with self._lock:
-            reasons = [reason for reason in (self.missing_acls, self._waiting_for) if reason]
+            reasons = [reason for reason in (self.store_failure, self.missing_acls, self._waiting_for) if reason]
             unrestored = sorted(set(self._partitions) - self._restored)
             reasons += [f"partition {partition} is not restored yet" for partition in unrestored]
             reasons += [f"the standby of partition {partition} is loading" for partition in self.loading_standbys]

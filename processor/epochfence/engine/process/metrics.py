@@ -277,6 +277,8 @@ class Metrics(Collector):
             yield from self._collect_standby_lag()
             yield from self._collect_open_transactions()
         yield GaugeMetricFamily("epochfence_ready", "1 if /ready returns 200, otherwise 0.", self.health.ready().ok)
+        text = "1 from a failure of the store on disk until the worker serves partitions again, otherwise 0."
+        yield GaugeMetricFamily("epochfence_store_failed", text, bool(self.health.store_failure))
         halted = self.health.halted_by_partition
         text = "Number of partitions that this worker has stopped processing because of an error."
         yield GaugeMetricFamily("epochfence_halted_partitions", text, sum(halted.values()))

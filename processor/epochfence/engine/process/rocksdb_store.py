@@ -1,13 +1,17 @@
 """The RocksDB backend for closed_calls_on_disk.py, used when `store_directory` is set. Needs `epochfence[store]`."""
 
+import errno
+import os
 import shutil
 import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
+from epochfence.engine.process.slot_store import StoreDirectoryError
 from epochfence.engine.table_writing import KeyValueRow
-from epochfence.errors import FencedError, StoreError, UsageError, extra
+from epochfence.errors import FencedError, StoreError, extra
 from epochfence.logger import Logger
 from epochfence.system.boot_id import read_boot_id
 from epochfence.system.files import replace_file
@@ -28,6 +32,9 @@ _LOCK_TIMEOUT_S = 20.0
 _LOCK_POLL_INTERVAL_S = 0.1
 _BOOT_ID_FILE = "open-since-boot"
 """Holds the machine's boot id while the store is open, and is deleted on a clean close."""
+_ROOM_FILE = "room-check"
+_MIN_ROOM_BYTES = 256 << 10
+_DISK_FAULTS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EROFS, errno.EIO})
 
 _T = TypeVar("_T")
 
@@ -38,12 +45,14 @@ class DiskStore:
     The data survives a process crash but not a power failure, where unsynced writes can leave an undetectable gap. So
     after a machine crash or a store error, the store is recreated and recovery refills it from `epoch-table`.
 
-    Raises FencedError if another process has it open, and StoreError if RocksDB fails.
+    Raises FencedError if another process has it open, StoreDirectoryError if the path is unusable, and StoreError if
+    RocksDB or the disk fails.
     """
 
     def __init__(self, directory: Path, *, wait_for_lock: bool = True) -> None:
         self._directory = directory
-        self._has_failed = False
+        self.failure: str | None = None
+        """The message of the first operation that failed, in any thread."""
         table_options = BlockBasedOptions()
         table_options.set_bloom_filter(_BLOOM_BITS_PER_KEY, False)  # not block-based
         table_options.set_block_cache(Cache(_BLOCK_CACHE_BYTES))
@@ -53,15 +62,15 @@ class DiskStore:
         options.set_write_buffer_size(_WRITE_BUFFER_BYTES)
         options.set_keep_log_file_num(2)
         self._options = options
+        _create_directory(directory)
+        self._database = self._open(_LOCK_TIMEOUT_S if wait_for_lock else 0.0)
         try:
-            directory.mkdir(parents=True, exist_ok=True, mode=0o700)
-            self._database = self._open(_LOCK_TIMEOUT_S if wait_for_lock else 0.0)
             if self._was_open_during_reboot():
                 self._database.close()
                 self._database = self._recreate("the machine rebooted while it was open")
             self._write_boot_id()
         except OSError as error:
-            raise UsageError(f"store_directory: {error.strerror}: {directory}") from None
+            raise StoreError(f"the store in {directory} cannot be opened: {error.strerror}") from None
 
     def _open(self, lock_timeout_s: float) -> Rdict:
         deadline = time.monotonic() + lock_timeout_s
@@ -88,13 +97,37 @@ class DiskStore:
 
     def _was_open_during_reboot(self) -> bool:
         try:
-            return (self._directory / _BOOT_ID_FILE).read_text("utf-8") != read_boot_id()
+            return (self._directory / _BOOT_ID_FILE).read_text("utf-8", "replace") != read_boot_id()
         except FileNotFoundError:
             return False  # the store was closed
 
     def _write_boot_id(self) -> None:
         """Sync the boot id to disk. This must precede any data write."""
         replace_file(self._directory / _BOOT_ID_FILE, read_boot_id(), durable=True)
+
+    def is_empty(self) -> bool:
+        return self._call_rocksdb(lambda: next(iter(self._database.keys()), None) is None)
+
+    def require_room(self) -> None:
+        """Raise StoreError unless the disk has room for as much again as the store holds, up to one write buffer.
+
+        RocksDB needs that to flush the buffer. Only a write tells, because free space shows no quota or size limit.
+        """
+        size = max(_MIN_ROOM_BYTES, min(self._measure_bytes(), _WRITE_BUFFER_BYTES))
+        path = self._directory / _ROOM_FILE
+        try:
+            path.write_bytes(os.urandom(size))  # random, since a file system may compress
+            path.unlink()
+        except OSError as error:
+            self.failure = f"the store in {self._directory} has no room to grow by {size:,} bytes: {error.strerror}"
+            raise StoreError(self.failure) from None
+
+    def _measure_bytes(self) -> int:
+        total = 0
+        for path in (*self._directory.glob("*.log"), *self._directory.glob("*.sst")):
+            with suppress(OSError):  # a compaction has just deleted it
+                total += path.stat().st_size
+        return total
 
     def get(self, key: bytes) -> bytes | None:
         value: bytes | None = self._call_rocksdb(lambda: self._database.get(key))
@@ -135,20 +168,29 @@ class DiskStore:
                 operation()
             except Exception as error:  # noqa: BLE001 - as above; an earlier failure matters more
                 log.warning("the store could not be closed", directory=str(self._directory), why=str(error))
-                self._has_failed = True
-        if self._has_failed:
+                self.failure = self.failure or str(error)
+        if self.failure is not None:
             shutil.rmtree(self._directory, ignore_errors=True)
         else:
-            (self._directory / _BOOT_ID_FILE).unlink(missing_ok=True)
+            with suppress(OSError):  # the file that remains only causes a rebuild after a reboot
+                (self._directory / _BOOT_ID_FILE).unlink()
 
     def _call_rocksdb(self, operation: Callable[[], _T]) -> _T:
         try:
             return operation()
         except Exception as error:  # noqa: BLE001 - as above
-            self._has_failed = True
-            raise StoreError(
-                f"the store in {self._directory} failed: {error}. Restart the processor to rebuild the store"
-            ) from None
+            message = f"the store in {self._directory} failed: {error}. The next start rebuilds it"
+            self.failure = self.failure or message
+            raise StoreError(message) from None
+
+
+def _create_directory(directory: Path) -> None:
+    try:
+        directory.mkdir(parents=True, exist_ok=True, mode=0o700)
+    except OSError as error:
+        if error.errno in _DISK_FAULTS:
+            raise StoreError(f"the store in {directory} cannot be opened: {error.strerror}") from None
+        raise StoreDirectoryError(f"store_directory: {error.strerror}: {directory}") from None
 
 
 def _with_upper_bound(end: bytes) -> ReadOptions:

@@ -6,12 +6,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from epochfence.engine.closed_calls_on_disk import StoredTable
-from epochfence.errors import FencedError, UsageError
+from epochfence.errors import FencedError, StoreError, UsageError
 from epochfence.settings import Settings
 from epochfence.wire.codec import OutputDecoder
 
 if TYPE_CHECKING:  # needs an extra that most users do not install
     from epochfence.engine.process.rocksdb_store import DiskStore
+
+
+class StoreDirectoryError(UsageError):
+    """The store's directory cannot be created, although the disk works."""
 
 
 class SlotStore:
@@ -27,7 +31,7 @@ class SlotStore:
             _import_disk_store()  # to fail at startup if the extra is missing
 
     def open_table(self, partition: int) -> StoredTable | None:
-        """Return a partition's table. The store opens only now, when the slot's previous process is fenced."""
+        """Return a partition's table. A store that was locked opens only now, after its process is fenced."""
         if self._directory is None:
             return None
         with self._lock:
@@ -36,13 +40,29 @@ class SlotStore:
         return StoredTable(partition, self._store, self._make_decoder())
 
     def try_open(self) -> bool:
-        """Open the store early, to warm up. Return False if another process has it open."""
-        if self._directory is not None:
+        """Open the store before joining the group. Return False if another process has it open."""
+        if self._directory is not None and self._store is None:
             try:
                 self._store = _import_disk_store()(self._directory, wait_for_lock=False)
             except FencedError:
                 return False
         return True
+
+    def is_open_and_empty(self) -> bool:
+        return self._store is not None and self._store.is_empty()
+
+    def require_room(self) -> None:
+        if self._store is not None:
+            self._store.require_room()
+
+    @property
+    def has_failed(self) -> bool:
+        return self._store is not None and self._store.failure is not None
+
+    def raise_if_failed(self) -> None:
+        """Raise StoreError if an operation has failed, also one of a standby's thread."""
+        if self._store is not None and self._store.failure is not None:
+            raise StoreError(self._store.failure)
 
     def close(self) -> None:
         if self._store is not None:

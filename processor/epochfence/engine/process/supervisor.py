@@ -3,14 +3,15 @@
 What happens when a worker exits depends on its exit code:
 - 2 (UsageError) or 4 (LogError): an operator must act. The parent stops all workers and exits with this code.
 - 5 (FencedError): another process has the slot. A sole worker is not restarted; one of several is, with backoff.
-- 3 (ClusterError): the cluster is unavailable. The worker is restarted after a short delay.
+- 3 (ClusterError, StoreError): the cluster or the disk is unavailable. The worker is restarted after a short delay.
 - Any other: the worker is restarted with exponential backoff.
 
 If errors have halted all partitions of one of several workers, it reports that and keeps them, because another worker
 would halt them too. Once no worker has a healthy partition, the parent exits with code 4.
 
 Each worker runs in its own session, so Ctrl-C reaches only the parent, which then sends SIGTERM. A worker's standard
-input is a socket to the parent. The worker writes its status there, and exits when the socket closes.
+input is a socket to the parent. The worker writes its status there, and exits when the socket closes. Its last report
+says how it is ending, because a crash during its exit would hide the exit code.
 """
 
 import os
@@ -20,12 +21,12 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Callable, Container
-from contextlib import suppress
+from collections.abc import Callable, Container, Iterator
+from contextlib import contextmanager, suppress
 from enum import Enum
 from types import FrameType
 
-from epochfence.errors import ClusterError, FencedError, LogError, UsageError
+from epochfence.errors import ClusterError, EpochfenceError, FencedError, LogError, StoreError, UsageError
 from epochfence.logger import Logger
 from epochfence.system.backoff import backoff_delay
 
@@ -42,6 +43,11 @@ _TICK_S = 0.1
 _KILL_AFTER_S = 40.0
 _SIGNAL_DEBOUNCE_S = 1.0
 """Process managers send several signals for one request to stop. Within this time they count as one."""
+STORE_FAILURE_EXPIRY_S = 600.0
+"""A worker that runs this long has the count of its store's failures reset."""
+_STORE_FAILED = ord("!")
+_EXIT_CODE_BASE = 0x80
+"""A report is one byte: a WorkerStatus, `_STORE_FAILED`, or this plus an exit code."""
 
 
 class WorkerStatus(Enum):
@@ -55,8 +61,22 @@ class WorkerStatus(Enum):
 
 
 def report_to_parent(status: WorkerStatus) -> None:
+    _write_report(status.value)
+
+
+@contextmanager
+def report_failure_to_parent() -> Iterator[None]:
+    try:
+        yield
+    except EpochfenceError as error:
+        cause = [_STORE_FAILED] if isinstance(error, StoreError) else []
+        _write_report(bytes([*cause, _EXIT_CODE_BASE + error.exit_code]))
+        raise
+
+
+def _write_report(report: bytes) -> None:
     with suppress(OSError):  # the parent may have just exited
-        os.write(0, status.value)  # standard input, the socket to the parent
+        os.write(0, report)  # standard input, the socket to the parent
 
 
 class StopFlag:
@@ -105,12 +125,25 @@ class _WorkerProcess:
         self.process: subprocess.Popen[bytes] | None = None
         self._socket: socket.socket | None = None
         self._status = WorkerStatus.ACTIVE
+        self._reported_code: int | None = None
+        self._has_store_failed = False
+        self._store_failures = 0
 
     def read_status(self) -> WorkerStatus:
-        with suppress(OSError):  # there is no new report, or the worker has exited
-            data = self._socket.recv(4_096) if self._socket is not None else b""
-            self._status = WorkerStatus(data[-1:]) if data else self._status
+        self._read_reports()
         return self._status
+
+    def _read_reports(self) -> None:
+        reports = b""
+        with suppress(OSError):  # there is no new report, or the worker has exited
+            reports = self._socket.recv(4_096) if self._socket is not None else b""
+        for report in reports:
+            if report >= _EXIT_CODE_BASE:
+                self._reported_code = report - _EXIT_CODE_BASE
+            elif report == _STORE_FAILED:
+                self._has_store_failed = True
+            else:
+                self._status = WorkerStatus(bytes([report]))
 
     def poll(self, now: float, fatal_codes: Container[int] = ()) -> int | None:
         """Start the worker if due. If it has just exited, return its code, and schedule a restart unless fatal."""
@@ -121,7 +154,15 @@ class _WorkerProcess:
         code = self.process.poll()
         if code is None:
             return None
+        self._read_reports()
+        if self._reported_code not in (None, code):
+            log.warning("a worker crashed while it was exiting", slot=self.slot, exit_code=code)
+        code = self._reported_code or code
+        if now - self._started_at > STORE_FAILURE_EXPIRY_S:
+            self._store_failures = 0
+        self._store_failures += self._has_store_failed
         self.process, self._status = None, WorkerStatus.ACTIVE
+        self._reported_code, self._has_store_failed = None, False
         if self._socket is not None:
             self._socket.close()
         if code in fatal_codes:
@@ -138,6 +179,8 @@ class _WorkerProcess:
     def _start(self, now: float) -> None:
         # With --again a worker waits for a missing ACL. A first start reports it to the operator instead.
         command = [*self._command, *(["--again"] if self._started_at else [])]
+        if self._store_failures:
+            command += ["--store-failures", str(self._store_failures)]
         try:
             self._socket, child_socket = socket.socketpair()
             self._socket.setblocking(False)

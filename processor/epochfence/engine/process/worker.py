@@ -36,7 +36,7 @@ from epochfence.engine.kafka.consumer_errors import ConsumerFencedError, Partiti
 from epochfence.engine.kafka.fetching import Fetcher
 from epochfence.engine.kafka.hang_guard import HangGuard
 from epochfence.engine.kafka.leader_ends import LeaderEndPoller
-from epochfence.engine.kafka.membership import Membership
+from epochfence.engine.kafka.membership import Membership, would_displace_others
 from epochfence.engine.kafka.transactions import ProducerSink, TransactionAbortedError, Transactions
 from epochfence.engine.process.assignment import Restorer, build_group_offsets
 from epochfence.engine.process.committer import Committer
@@ -52,7 +52,7 @@ from epochfence.engine.process.task_scheduler import TaskScheduler
 from epochfence.engine.snapshots import BackgroundRestores
 from epochfence.engine.table_writing import TABLE_IDLE_FLUSH_S
 from epochfence.engine.task import PartitionTask
-from epochfence.errors import ClusterError, EpochfenceError, FencedError, LogError
+from epochfence.errors import ClusterError, EpochfenceError, FencedError, LogError, StoreError
 from epochfence.log.kafka import options
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.group_exit import close_member
@@ -89,7 +89,8 @@ def _on_consumer_throttle(metrics: Metrics, event: ThrottleEvent) -> None:
 class Worker:
     """Runs one slot until `should_stop` returns True.
 
-    The constructor waits for the topics and warms a standby up. It raises Stopped if it is stopped meanwhile.
+    The constructor waits for the topics, tries the store and warms a standby up. It raises Stopped if it is stopped
+    meanwhile, and StoreError if the store fails.
     """
 
     _callback_error: BaseException | None = None
@@ -125,14 +126,36 @@ class Worker:
         self._make_decoder = lambda: OutputDecoder(TopicSchemaLookup(settings, bootstrap, admin))
         self._store = SlotStore(settings, slot, self._make_decoder)
         try:
-            if settings.standby:
-                # First, because a warm-up can take minutes, and the clients below do not survive long idle times.
-                self._standby = Standby(settings, bootstrap, slot, admin, topics, self._store, metrics)
-                self._standby.start(self._should_stop)
+            # First, because a warm-up can take minutes, and the clients below do not survive long idle times.
+            self._prepare_store(settings, bootstrap, admin)
             self._open_clients(settings, bootstrap, admin)
         except BaseException:
             self._close_standby_and_store()
             raise
+
+    def _prepare_store(self, settings: Settings, bootstrap: str, admin: AdminClient) -> None:
+        """Warm up, and take no partition from another worker unless the store has shown that it can hold them.
+
+        A store that has failed is empty, so then even a worker without standbys loads its share before it joins.
+        """
+        slot, store, metrics = self._reporter.slot, self._store, self._metrics
+        store.try_open()
+        is_unproven = store.is_open_and_empty()
+        if not settings.standby:
+            if not is_unproven:
+                return
+            if not metrics.health.store_failure and not would_displace_others(settings, bootstrap, slot):
+                return
+        standby = self._standby = Standby(
+            settings, bootstrap, slot, admin, self._topics, store, metrics, own_share_only=not settings.standby
+        )
+        standby.start(self._should_stop)
+        if not settings.standby:
+            standby.stop()
+            self._standby = None
+        store.raise_if_failed()
+        if is_unproven and standby.has_peers:
+            store.require_room()
 
     def _open_clients(self, settings: Settings, bootstrap: str, admin: AdminClient) -> None:
         slot, topics, metrics = self._reporter.slot, self._topics, self._metrics
@@ -245,6 +268,7 @@ class Worker:
     def _run_loop(self) -> None:
         with suppress(Stopped):  # raised by a restore
             while not self._should_stop():
+                self._store.raise_if_failed()
                 if gained := self._partitions.gained:
                     self._restore_gained(gained[0])
                 else:
@@ -256,7 +280,10 @@ class Worker:
 
         The tasks are dropped first, because closing the consumer triggers a revoke, which commits. That is unsafe after
         a failure, when the outcome of the last commit may be unknown.
+
+        After most failures the worker stays a member, because it is back in a moment. A store must first be rebuilt.
         """
+        has_store_failed = self._store.has_failed or isinstance(self._hang_guard.failure, StoreError)
         self._is_closing = True
         self._partitions.assign(tasks={}, gained=[])
         self._leader_ends.stop()
@@ -265,7 +292,8 @@ class Worker:
         self._transactions.set_deadline(self._release_timeout_s)
         self._transactions.close()
         with self._hang_guard.limit("leave the group", self._release_timeout_s + _LEAVE_TIMEOUT_S):
-            close_member(self._consumer, keep_partitions=True)
+            close_member(self._consumer, keep_partitions=not has_store_failed)
+        self._metrics.on_unassigned()
         self._close_standby_and_store()
         self._hang_guard.stop()
 

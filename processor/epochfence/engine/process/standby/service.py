@@ -26,6 +26,8 @@ _STOP_TIMEOUT_S = 2.0
 
 
 class Standby:
+    """With `own_share_only`, it copies only the partitions that the worker gets when it joins."""
+
     def __init__(
         self,
         settings: Settings,
@@ -35,7 +37,10 @@ class Standby:
         topics: TopicLayout,
         store: SlotStore,
         metrics: Metrics,
+        *,
+        own_share_only: bool = False,
     ) -> None:
+        self._own_share_only = own_share_only
         self._slot = slot
         self._store = store
         self._metrics = metrics
@@ -59,19 +64,23 @@ class Standby:
         """Return when the copies are warm, nobody else serves the partitions, or loading fails. Raises Stopped."""
         self._peers.members = self._peers.fetch_members()
         # A store that is locked belongs to a process with this slot, which gives it up only when it is fenced.
-        self._is_warming_up = self._has_peers() and self._store.try_open()
+        self._is_warming_up = self.has_peers and self._store.try_open()
         if self._is_warming_up:
             log.info("warming up", slot=self._slot, members=sorted(self._peers.members))
             self.follower.set_owned([])
         self._peers.start()
         self.follower.start()
-        while self._is_warming_up and self._has_peers() and not self._is_warm and not self.follower.failure_count:
+        while self._is_warming_up and self.has_peers and not self._is_warm and not self.follower.failure_count:
             if should_stop():
                 raise Stopped
             self._peers.refresh_soon()
             time.sleep(_WARM_UP_POLL_S)
         self._is_warming_up = False
         self.follower.postpone_maintenance()
+
+    @property
+    def has_peers(self) -> bool:
+        return bool(self._peers.members - {self._slot})
 
     def on_rebalance(self) -> None:
         self.follower.postpone_maintenance()
@@ -86,12 +95,9 @@ class Standby:
         self._metrics.set_standby_lags({})
         self._metrics.health.loading_standbys = []
 
-    def _has_peers(self) -> bool:
-        return bool(self._peers.members - {self._slot})
-
     def _select_partitions(self, partition_count: int) -> set[int]:
         members = self._peers.members
-        if self._is_warming_up and self._slot in members:
+        if self._own_share_only or (self._is_warming_up and self._slot in members):
             # After a crash, the slot's partitions are stalled until it rejoins or its session ends. They come first.
             return placement.predict_share(self._slot, members, partition_count)
         # A rolling restart stops the next worker as soon as the last one is back, which leaves no time to load.
