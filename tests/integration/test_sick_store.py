@@ -13,6 +13,8 @@ from tests.support.waiting import until
 ALL, HEALTHY_SHARE = [0, 1], [0]
 SMALL_VOLUME = 400_000
 """An empty store fits, but not a partition's table."""
+TIGHT_VOLUME = 1_600_000
+"""A partition's table fits, without room to grow."""
 
 
 @pytest.fixture
@@ -51,7 +53,7 @@ def wait_until_well(sick):
     until(lambda: sick.status() == (True, "null", 0), "it is ready, and the metric is 0", timeout_s=90)
 
 
-@pytest.mark.rotating(one_in=24)
+@pytest.mark.rotating(one_in=28)
 @pytest.mark.parametrize("standby", [False, True], ids=["no standby", "standby"])
 @pytest.mark.parametrize("parent", [True, False], ids=["supervisor", "outside restarter"])
 @pytest.mark.parametrize(
@@ -61,6 +63,7 @@ def wait_until_well(sick):
         ("read-only", "start"),
         ("read-only", "restart"),
         (SMALL_VOLUME, "load"),
+        (TIGHT_VOLUME, "load"),
         (SMALL_VOLUME, "run"),
         ("read-only", "run"),
     ],
@@ -86,10 +89,10 @@ def test_a_worker_gives_way_for_as_long_as_its_store_fails(sandbox, volume, mome
     sandbox.wait_decided(220, healthy)
     failures = sick.failures()
     until(lambda: sick.failures() >= failures + 2, "two more attempts fail")
-    if parent:
-        wait_until_reported(sick)
     assert healthy.readies() == ([ALL, HEALTHY_SHARE, ALL] if moment in ("run", "restart") else [ALL])
     assert healthy.stderr.read_text().count("the partitions were given up") == len(healthy.readies()) - 1
+    if parent:
+        wait_until_reported(sick)
 
     sick.mend()
     wait_until_well(sick)
