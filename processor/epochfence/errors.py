@@ -70,6 +70,10 @@ class SettingsError(UsageError):
         self.problems = problems
 
 
+class StoreDirectoryError(UsageError):
+    """The store's directory cannot be created, although the disk works."""
+
+
 class MisplacedError(UsageError):
     """A client was called from a context in which it would deadlock. The message contains no user data."""
 

@@ -9,9 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, TypeVar
 
-from epochfence.engine.process.slot_store import StoreDirectoryError
 from epochfence.engine.table_writing import KeyValueRow
-from epochfence.errors import FencedError, StoreError, extra
+from epochfence.errors import FencedError, StoreDirectoryError, StoreError, extra
 from epochfence.logger import Logger
 from epochfence.system.boot_id import read_boot_id
 from epochfence.system.files import replace_file

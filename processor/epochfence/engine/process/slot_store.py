@@ -14,10 +14,6 @@ if TYPE_CHECKING:  # needs an extra that most users do not install
     from epochfence.engine.process.rocksdb_store import DiskStore
 
 
-class StoreDirectoryError(UsageError):
-    """The store's directory cannot be created, although the disk works."""
-
-
 class SlotStore:
     """Does nothing unless `store_directory` is set. Raises UsageError if it is, and `epochfence[store]` is missing."""
 

@@ -18,9 +18,8 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from epochfence.engine.process.health import WorkerHealth
-from epochfence.engine.process.slot_store import StoreDirectoryError
 from epochfence.engine.process.supervisor import STORE_FAILURE_EXPIRY_S
-from epochfence.errors import StoreError
+from epochfence.errors import StoreDirectoryError, StoreError
 from epochfence.logger import Logger
 from epochfence.system.backoff import backoff_delay
 
