@@ -105,7 +105,9 @@ def use_kafka():
     admin = new_admin()
     assert admin.describe_cluster(request_timeout=0.1).exception(60)
     send_requests(admin)
-    in_thread(hold, admin)
+    held.append(admin)
+held = []
+in_thread(hold, held)  # now, because Python 3.12.1 starts no thread in an exit handler
 last_handlers.append(use_kafka)
 """,
     "the exit handlers are cleared, as in a child of multiprocessing": """
