@@ -27,8 +27,8 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from epochfence.agents.fence import Fence
+from epochfence.agents.frameworks.fastmcp.nesting import ACTIVE_CALL, ActiveCall, find_parent_call
 from epochfence.agents.history.model_messages import NotDone
-from epochfence.agents.identity.fastmcp_nesting import ACTIVE_CALL, ActiveCall, find_parent_call
 from epochfence.agents.scope.call_sites import SCOPE_FINDERS
 from epochfence.errors import extra
 
@@ -45,7 +45,7 @@ with extra("fastmcp"):
     from fastmcp.tools import ToolResult
     from mcp.types import CallToolRequestParams
 
-    from epochfence.agents.scope.fastmcp_background import find_task_call_scope, reject_key_for_background_task
+    from epochfence.agents.frameworks.fastmcp.background import find_task_call_scope, reject_key_for_background_task
 
 if TYPE_CHECKING or not IS_VERSION_1:  # the version of the `mcp` package
     from fastmcp.tools.base import InputRequiredToolResult

@@ -32,13 +32,22 @@ from typing import Any
 from epochfence.agents import Fence, NotDone, restoring
 from epochfence.agents.adapter import current_model_call
 from epochfence.agents.framework_tools import AdkInterrupt, build_unknown_tool_error
-from epochfence.agents.history.adk_events import drop_rewound, ends_with_final_reply, find_turn, find_unanswered_calls
-from epochfence.agents.history.adk_history import build_history, build_rewind_history
-from epochfence.agents.history.adk_restoring import add_to_session_and_request, fill_in_results, unhide_restored_calls
+from epochfence.agents.frameworks.google_adk.events import (
+    drop_rewound,
+    ends_with_final_reply,
+    find_turn,
+    find_unanswered_calls,
+)
+from epochfence.agents.frameworks.google_adk.exclusive_runs import find_exclusive_run, start_exclusive_run
+from epochfence.agents.frameworks.google_adk.history import build_history, build_rewind_history
+from epochfence.agents.frameworks.google_adk.identity import build_identity
+from epochfence.agents.frameworks.google_adk.restoring import (
+    add_to_session_and_request,
+    fill_in_results,
+    unhide_restored_calls,
+)
 from epochfence.agents.history.turns import is_exclusive
-from epochfence.agents.identity.adk_identity import build_identity
 from epochfence.agents.restoring import BOOKMARK, Restore
-from epochfence.agents.scope.adk_exclusive_runs import find_exclusive_run, start_exclusive_run
 from epochfence.agents.scope.call_sites import ModelCall
 from epochfence.agents.tool_copies import route_adk_tool
 from epochfence.agents.tool_options import find_fenced_tool

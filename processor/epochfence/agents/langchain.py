@@ -47,17 +47,15 @@ from typing import Annotated, Any, NotRequired
 from epochfence.agents import restoring
 from epochfence.agents.adapter_hints import warn_of_wrong_inputs
 from epochfence.agents.fence import Fence
-from epochfence.agents.history.langchain_bookmarks import with_bookmark
-from epochfence.agents.history.langchain_history import MessageSnapshot, build_history
-from epochfence.agents.history.langchain_messages import add_invalid_call_results, get_messages
-from epochfence.agents.history.langchain_repair import HistoryRepair, NoRepair
-from epochfence.agents.history.langchain_replay import ReplayTracker, is_replayed_call
-from epochfence.agents.history.langchain_tool_replay import areplay_tool_call, replay_tool_call
-from epochfence.agents.history.langchain_turns import has_turn_ids, warn_if_turn_ids_in_metadata
-from epochfence.agents.history.langgraph_runs import get_thread_id
-from epochfence.agents.history.langgraph_streams import hide_from_updates
-from epochfence.agents.history.model_messages import FenceAwayError, NotDone
-from epochfence.agents.langchain_tool_calls import (
+from epochfence.agents.frameworks.langchain.bookmarks import with_bookmark
+from epochfence.agents.frameworks.langchain.history import MessageSnapshot, build_history
+from epochfence.agents.frameworks.langchain.langgraph_runs import get_thread_id
+from epochfence.agents.frameworks.langchain.langgraph_streams import hide_from_updates
+from epochfence.agents.frameworks.langchain.messages import add_invalid_call_results, get_messages
+from epochfence.agents.frameworks.langchain.repair import HistoryRepair, NoRepair
+from epochfence.agents.frameworks.langchain.replay import ReplayTracker, is_replayed_call
+from epochfence.agents.frameworks.langchain.retries import track_retries
+from epochfence.agents.frameworks.langchain.tool_calls import (
     ToolOutput,
     ainvoke_tool,
     build_error_message,
@@ -69,9 +67,11 @@ from epochfence.agents.langchain_tool_calls import (
     should_end_turn,
     to_model_tool_call,
 )
+from epochfence.agents.frameworks.langchain.tool_replay import areplay_tool_call, replay_tool_call
+from epochfence.agents.frameworks.langchain.turns import has_turn_ids, warn_if_turn_ids_in_metadata
+from epochfence.agents.history.model_messages import FenceAwayError, NotDone
 from epochfence.agents.restoring import BOOKMARK, Restore
 from epochfence.agents.scope.accessors import raise_fatal_errors_as
-from epochfence.agents.scope.langchain_retries import track_retries
 from epochfence.calls import exclusive_runs
 from epochfence.calls.rollback.reports import RollbackReport
 from epochfence.errors import extra

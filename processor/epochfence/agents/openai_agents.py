@@ -51,10 +51,10 @@ from epochfence.agents.adapter_hints import (
     warn_of_wrong_inputs,
 )
 from epochfence.agents.fence import Fence
+from epochfence.agents.frameworks.openai_agents.additions import AdditionStore, insert_additions
+from epochfence.agents.frameworks.openai_agents.items import build_rewind_history
+from epochfence.agents.frameworks.openai_agents.restorer import RequestRestorer
 from epochfence.agents.history.model_messages import FenceAwayError, NotDone
-from epochfence.agents.history.openai_agents_additions import AdditionStore, insert_additions
-from epochfence.agents.history.openai_agents_items import build_rewind_history
-from epochfence.agents.history.openai_agents_restorer import RequestRestorer
 from epochfence.agents.history.provider_messages import parse_arguments
 from epochfence.agents.history.turns import Turn, TurnIds, create_exclusive_run
 from epochfence.agents.restoring import History, Restore

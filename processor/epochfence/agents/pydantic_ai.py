@@ -37,16 +37,14 @@ from typing import Any
 from epochfence.agents import restoring
 from epochfence.agents.fence import Fence
 from epochfence.agents.framework_tools import FENCED_NAME_KEY, build_unknown_tool_error, call_fenced_stub
-from epochfence.agents.history import matching, recorded_result
-from epochfence.agents.history.model_messages import NotDone
-from epochfence.agents.history.pydantic_ai_edits import (
+from epochfence.agents.frameworks.pydantic_ai.edits import (
     INSERTED_RESULTS_KEY,
     NOTE_KEY,
     reapply_notes,
     reapply_results,
     set_metadata,
 )
-from epochfence.agents.history.pydantic_ai_history import (
+from epochfence.agents.frameworks.pydantic_ai.history import (
     build_history,
     build_rewind_history,
     find_last_response_index,
@@ -54,10 +52,20 @@ from epochfence.agents.history.pydantic_ai_history import (
     find_unanswered_calls,
     is_restored,
 )
-from epochfence.agents.history.pydantic_ai_restoring import HistoryRestorer, find_tool_function_or_name, rebuild_result
+from epochfence.agents.frameworks.pydantic_ai.identity import (
+    build_identity,
+    legacy_list_identities,
+    read_sent_arguments,
+)
+from epochfence.agents.frameworks.pydantic_ai.restoring import (
+    HistoryRestorer,
+    find_tool_function_or_name,
+    rebuild_result,
+)
+from epochfence.agents.history import matching, recorded_result
+from epochfence.agents.history.model_messages import NotDone
 from epochfence.agents.history.rules import ModelToolCall
 from epochfence.agents.history.turns import TurnIds, is_exclusive
-from epochfence.agents.identity.pydantic_ai_identity import build_identity, legacy_list_identities, read_sent_arguments
 from epochfence.agents.restoring import BOOKMARK, History, Restore
 from epochfence.agents.scope.call_sites import ModelCall
 from epochfence.agents.tool_options import FencedTool, find_fenced_tool

@@ -15,7 +15,8 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from epochfence.agents.fence import Fence
-from epochfence.agents.history.langchain_messages import (
+from epochfence.agents.frameworks.langchain.langgraph_runs import get_agent_key, get_or_create_run_if_exclusive
+from epochfence.agents.frameworks.langchain.messages import (
     HAS_ORIGINAL_CALL,
     HAS_OTHER_RESULT,
     NOTE_TEXT,
@@ -23,7 +24,6 @@ from epochfence.agents.history.langchain_messages import (
     SUCCESSFUL_CALL_ID,
     get_messages,
 )
-from epochfence.agents.history.langgraph_runs import get_agent_key, get_or_create_run_if_exclusive
 from epochfence.agents.history.missed_calls import MissedCall
 from epochfence.agents.restoring import Restored
 from epochfence.calls.exclusive_runs import ExclusiveRun

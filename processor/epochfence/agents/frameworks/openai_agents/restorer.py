@@ -18,9 +18,9 @@ from typing import Any
 
 from epochfence.agents import restoring
 from epochfence.agents.fence import Fence
-from epochfence.agents.history.openai_agents_additions import AdditionStore, insert_additions
-from epochfence.agents.history.openai_agents_input import InputChange, RequestInput
-from epochfence.agents.history.openai_agents_items import (
+from epochfence.agents.frameworks.openai_agents.additions import AdditionStore, insert_additions
+from epochfence.agents.frameworks.openai_agents.input import InputChange, RequestInput
+from epochfence.agents.frameworks.openai_agents.items import (
     build_history,
     drop_unmatched_outputs,
     find_result_ids_since_last_reply,
@@ -30,7 +30,7 @@ from epochfence.agents.history.openai_agents_items import (
     order_for_provider,
     refresh_turn,
 )
-from epochfence.agents.history.openai_agents_missing import Item, build_missing_items
+from epochfence.agents.frameworks.openai_agents.missing import Item, build_missing_items
 from epochfence.agents.history.turns import TurnIds
 from epochfence.agents.restoring import History, Restore
 from epochfence.agents.scope.accessors import current_model_call

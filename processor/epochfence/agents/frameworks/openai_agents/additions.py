@@ -13,7 +13,7 @@ import json
 from collections.abc import Sequence
 
 from epochfence.agents.fence import Fence
-from epochfence.agents.history.openai_agents_missing import Item
+from epochfence.agents.frameworks.openai_agents.missing import Item
 from epochfence.agents.history.provider_messages import get_text
 from epochfence.agents.restoring import Restored
 from epochfence.clients.ledgers import EntryTooLargeError

@@ -17,8 +17,7 @@ from typing import Any
 
 from epochfence.agents import restoring
 from epochfence.agents.adapter import MissedCall
-from epochfence.agents.history import ordering, restored_ids, rules
-from epochfence.agents.history.adk_events import (
+from epochfence.agents.frameworks.google_adk.events import (
     FOR_OTHER_AGENTS_KEY,
     IS_NOTE_KEY,
     RESTORED_SUCCESSES_KEY,
@@ -26,6 +25,7 @@ from epochfence.agents.history.adk_events import (
     list_tagged_texts,
     to_message,
 )
+from epochfence.agents.history import ordering, restored_ids, rules
 from epochfence.agents.history.rules import Message, MessageKind, ModelToolCall
 from epochfence.agents.restoring import Restored
 from epochfence.errors import extra

@@ -15,10 +15,10 @@ from collections.abc import Collection, Sequence
 from operator import is_
 from typing import Any
 
-from epochfence.agents.history import ordering, rules
-from epochfence.agents.history.langchain_additions import build_missing_messages
-from epochfence.agents.history.langchain_history import MessageSnapshot
-from epochfence.agents.history.langchain_messages import (
+from epochfence.agents.frameworks.langchain.additions import build_missing_messages
+from epochfence.agents.frameworks.langchain.history import MessageSnapshot
+from epochfence.agents.frameworks.langchain.langgraph_streams import hide_from_message_stream
+from epochfence.agents.frameworks.langchain.messages import (
     HAS_OTHER_RESULT,
     NOTE_TEXT,
     REPLAY_KEY,
@@ -26,8 +26,8 @@ from epochfence.agents.history.langchain_messages import (
     unwrap_message,
     wrap_messages,
 )
-from epochfence.agents.history.langchain_replay import ReplayTracker
-from epochfence.agents.history.langgraph_streams import hide_from_message_stream
+from epochfence.agents.frameworks.langchain.replay import ReplayTracker
+from epochfence.agents.history import ordering, rules
 from epochfence.agents.history.rules import Message, MessageKind
 from epochfence.agents.restoring import Restored
 from epochfence.errors import extra

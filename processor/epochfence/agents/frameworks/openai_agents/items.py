@@ -7,8 +7,8 @@ from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Any
 
+from epochfence.agents.frameworks.openai_agents.missing import FILLER_REPLY_ITEM, Item
 from epochfence.agents.history import ordering
-from epochfence.agents.history.openai_agents_missing import FILLER_REPLY_ITEM, Item
 from epochfence.agents.history.provider_messages import CONTENT_READER, ResponsesFormat, build_text_item, get_text
 from epochfence.agents.history.rules import MessageKind
 from epochfence.agents.history.saved_results import group_results

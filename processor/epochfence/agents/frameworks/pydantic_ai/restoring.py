@@ -15,8 +15,7 @@ from epochfence.agents import restoring
 from epochfence.agents.adapter import MissedCall
 from epochfence.agents.fence import Fence
 from epochfence.agents.framework_tools import FENCED_NAME_KEY
-from epochfence.agents.history import recorded_result, rules
-from epochfence.agents.history.pydantic_ai_edits import (
+from epochfence.agents.frameworks.pydantic_ai.edits import (
     add_note,
     build_call_messages,
     insert_before_prompt,
@@ -24,7 +23,8 @@ from epochfence.agents.history.pydantic_ai_edits import (
     mark_successes_restored,
     replace_message,
 )
-from epochfence.agents.history.pydantic_ai_history import find_last_response_index, to_list
+from epochfence.agents.frameworks.pydantic_ai.history import find_last_response_index, to_list
+from epochfence.agents.history import recorded_result, rules
 from epochfence.agents.history.rules import ModelToolCall
 from epochfence.agents.restoring import Restored
 from epochfence.errors import extra

@@ -10,7 +10,8 @@ from typing import Any, TypeVar
 from epochfence.agents import restoring
 from epochfence.agents.adapter import MissedCall
 from epochfence.agents.fence import Fence
-from epochfence.agents.history import langchain_replay, recorded_result
+from epochfence.agents.frameworks.langchain.replay import find_replayed_call
+from epochfence.agents.history import recorded_result
 from epochfence.errors import extra
 
 with extra("langchain"):
@@ -25,7 +26,7 @@ _T = TypeVar("_T")
 def replay_tool_call(
     fence: Fence, request: ToolCallRequest, handler: Callable[[ToolCallRequest], _T]
 ) -> _T | ToolMessage:
-    call = langchain_replay.find_replayed_call(fence, request.runtime.config, request.tool_call["id"])
+    call = find_replayed_call(fence, request.runtime.config, request.tool_call["id"])
     if call is None:  # another process began the replay, and only that one has loaded the result
         return _build_placeholder(request)
     try:
@@ -40,7 +41,7 @@ def replay_tool_call(
 async def areplay_tool_call(
     fence: Fence, request: ToolCallRequest, handler: Callable[[ToolCallRequest], Awaitable[_T]]
 ) -> _T | ToolMessage:
-    call = langchain_replay.find_replayed_call(fence, request.runtime.config, request.tool_call["id"])
+    call = find_replayed_call(fence, request.runtime.config, request.tool_call["id"])
     if call is None:
         return _build_placeholder(request)
     try:

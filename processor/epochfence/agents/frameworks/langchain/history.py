@@ -17,9 +17,9 @@ from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakSet
 
-from epochfence.agents.history import ordering, rules
-from epochfence.agents.history.langchain_bookmarks import find_recent_start, get_state_bookmark, locate_bookmark
-from epochfence.agents.history.langchain_messages import (
+from epochfence.agents.frameworks.langchain.bookmarks import find_recent_start, get_state_bookmark, locate_bookmark
+from epochfence.agents.frameworks.langchain.langgraph_runs import get_namespace, get_parallel_agent_calls, get_thread_id
+from epochfence.agents.frameworks.langchain.messages import (
     WrappedMessage,
     find_replayed_success_ids,
     get_messages,
@@ -27,8 +27,8 @@ from epochfence.agents.history.langchain_messages import (
     to_messages,
     wrap_messages,
 )
-from epochfence.agents.history.langchain_turns import find_turn_in_messages, get_text, has_turn_ids
-from epochfence.agents.history.langgraph_runs import get_namespace, get_parallel_agent_calls, get_thread_id
+from epochfence.agents.frameworks.langchain.turns import find_turn_in_messages, get_text, has_turn_ids
+from epochfence.agents.history import ordering, rules
 from epochfence.agents.history.result_attribution import SavedResult
 from epochfence.agents.history.rules import MessageKind, ModelToolCall
 from epochfence.agents.history.saved_results import group_results, pair_results

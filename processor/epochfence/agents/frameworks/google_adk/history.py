@@ -15,7 +15,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from epochfence.agents.history.adk_events import (
+from epochfence.agents.frameworks.google_adk.events import (
     FOR_OTHER_AGENTS_KEY,
     RESTORED_SUCCESSES_KEY,
     classify_event,

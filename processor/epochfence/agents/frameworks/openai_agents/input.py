@@ -18,9 +18,9 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from epochfence.agents.fence import Fence
-from epochfence.agents.history.openai_agents_additions import hash_prefixes, insert_additions
-from epochfence.agents.history.openai_agents_items import find_turn, get_last_user_text, has_calls
-from epochfence.agents.history.openai_agents_missing import Item
+from epochfence.agents.frameworks.openai_agents.additions import hash_prefixes, insert_additions
+from epochfence.agents.frameworks.openai_agents.items import find_turn, get_last_user_text, has_calls
+from epochfence.agents.frameworks.openai_agents.missing import Item
 from epochfence.agents.history.turns import Turn, TurnIds
 from epochfence.errors import extra
 from epochfence.protocol.conventions.ledgers import HistoryAddition

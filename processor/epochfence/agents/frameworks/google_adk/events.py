@@ -7,10 +7,10 @@ results. The adapter adds calls *restored* from the log, and *notes* for the mod
 from collections.abc import Collection, Sequence
 from typing import Any
 
+from epochfence.agents.frameworks.google_adk.exclusive_runs import find_exclusive_run
 from epochfence.agents.history import restored_ids, rules
 from epochfence.agents.history.rules import ContentReader, Message, MessageKind, ModelToolCall
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
-from epochfence.agents.scope.adk_exclusive_runs import find_exclusive_run
 from epochfence.errors import extra
 
 with extra("google-adk"):

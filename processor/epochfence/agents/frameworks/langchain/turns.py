@@ -11,9 +11,9 @@ from functools import cache
 from itertools import islice
 from typing import Any
 
+from epochfence.agents.frameworks.langchain.langgraph_runs import get_or_create_run_if_exclusive
+from epochfence.agents.frameworks.langchain.messages import REPLAY_KEY, WrappedMessage, get_messages, to_messages
 from epochfence.agents.history import rules
-from epochfence.agents.history.langchain_messages import REPLAY_KEY, WrappedMessage, get_messages, to_messages
-from epochfence.agents.history.langgraph_runs import get_or_create_run_if_exclusive
 from epochfence.agents.history.rules import ContentReader, Message, MessageKind
 from epochfence.agents.history.turn_digests import hash_history
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn

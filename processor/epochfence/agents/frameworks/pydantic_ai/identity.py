@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from typing import Any
 
 from epochfence.agents.adapter import CallIdentity
-from epochfence.agents.history.pydantic_ai_history import get_prompt_text
+from epochfence.agents.frameworks.pydantic_ai.history import get_prompt_text
 from epochfence.agents.values.classes import get_field_values
 from epochfence.errors import UsageError, extra
 

@@ -10,8 +10,7 @@ from dataclasses import replace
 from typing import Any
 
 from epochfence.agents.adapter import MissedCall
-from epochfence.agents.history import rules
-from epochfence.agents.history.pydantic_ai_history import (
+from epochfence.agents.frameworks.pydantic_ai.history import (
     NOTE_FIELD,
     RESTORED_KEY,
     RESTORED_SUCCESSES_KEY,
@@ -22,6 +21,7 @@ from epochfence.agents.history.pydantic_ai_history import (
     list_texts,
     to_list,
 )
+from epochfence.agents.history import rules
 from epochfence.errors import extra
 
 with extra("pydantic-ai"):

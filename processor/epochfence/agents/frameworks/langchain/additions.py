@@ -7,10 +7,10 @@ Real results are replayed through the graph beforehand, so that other middleware
 remain to be added here, the real result is left out.
 """
 
+from epochfence.agents.frameworks.langchain.langgraph_streams import hide_from_message_stream
+from epochfence.agents.frameworks.langchain.messages import PASSED_MIDDLEWARE_KEY, WrappedMessage, wrap_messages
+from epochfence.agents.frameworks.langchain.replay import build_replay_message, group_by_turn
 from epochfence.agents.history import ordering, rules
-from epochfence.agents.history.langchain_messages import PASSED_MIDDLEWARE_KEY, WrappedMessage, wrap_messages
-from epochfence.agents.history.langchain_replay import build_replay_message, group_by_turn
-from epochfence.agents.history.langgraph_streams import hide_from_message_stream
 from epochfence.agents.history.missed_calls import MissedCall
 from epochfence.agents.restoring import Restored
 from epochfence.errors import extra

@@ -12,7 +12,7 @@ from threading import Lock
 from typing import NamedTuple
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
-from epochfence.agents.history.langchain_invocations import Invocation, find_invocation
+from epochfence.agents.frameworks.langchain.invocations import Invocation, find_invocation
 from epochfence.agents.history.turns import is_exclusive
 from epochfence.agents.scope.accessors import current_model_call
 from epochfence.calls.exclusive_runs import ExclusiveRun

@@ -1,0 +1,1 @@
+"""The internals of `epochfence.agents.fastmcp`, the adapter for FastMCP."""

@@ -1,0 +1,1 @@
+"""The internals of `epochfence.agents.google_adk`, the adapter for Google ADK."""

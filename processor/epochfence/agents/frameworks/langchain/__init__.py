@@ -1,0 +1,1 @@
+"""The internals of `epochfence.agents.langchain`, the adapter for LangChain and LangGraph."""

@@ -1,0 +1,1 @@
+"""The internals of `epochfence.agents.openai_agents`, the adapter for OpenAI Agents."""
