@@ -11,6 +11,22 @@ docs/clients/planner.md. Start reading at `Call.execute` in `lifecycle.py`.
 
 For example, a booking with the key `order-42` times out and is undone. A second request with that key waits for the
 undo and books in a new run. A third gets the stored result without running the tool.
+
+The modules, by subject. The first of each is the one to start with.
+
+- The runtime: runtime, request, tools, request_tasks, bounded_close, call_log, log_info, typed_ledger, call_states.
+- Which call a request is: identity, step_identity, changed_requests, equality, key_conflicts, used_keys, skipped_calls.
+- Whether it runs again: repetition_rules, outcome_reuse, step_progress, run_numbers, run_sequence.
+- Starting a run: lifecycle, admission, run_opener, opening_event, labels, prerequisites, registration, start_limit.
+- Running the tool: single_attempt, run_state, takeover, lookup_polling, large_results, nested_calls, and `finishing/`.
+- Locks: resources, resource_queue, resource_conflicts.
+- Calls that nobody attends: recovery, sweeper, open_calls, unfinished_call, liveness, lost_results.
+- Undos: `undoing/`, landing, undos_in_flight, undo_refusals, older_records.
+- Rollbacks: `rollback/`, transactions, transactions_in_flight, cancellation, turn_order, foreign_bookmarks.
+- What a model has been told: conversations, conversation_calls, conversation_updates, conversation_scan, bookmarks,
+  lost_calls, interim_results, outcome_recorder, exclusive_runs, and `advice/`.
+- Operators: `monitoring/`, alert_deduplication.
+- Data of earlier releases: `legacy/`.
 """
 
 from epochfence.calls.identity import Identity, Key

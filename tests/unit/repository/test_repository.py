@@ -452,3 +452,11 @@ def test_no_text_installs_the_project_from_a_package_index() -> None:
     """The project is on no index. `pip install '.[sql]'` in the checkout works, and `errors.format_install_command`."""
     by_name = re.compile(r"(?i:install|uv add|uvx) +[`'\"]*epochfence(?:\[[^]]*\](?! @)|[`'\"]* *$)", re.MULTILINE)
     assert [name for name, text in tracked_texts() if by_name.search(text)] == []
+
+
+def test_the_map_of_the_call_runtime_names_each_of_its_modules_once() -> None:
+    folder = PACKAGE / "calls"
+    subjects = ast.get_docstring(ast.parse((folder / "__init__.py").read_text("utf-8"))).partition("by subject")[2]
+    named = [word for names in re.findall(r": ([^.]+)\.", subjects) for word in re.findall(r"\w+", names)]
+    modules = [path.stem for path in folder.iterdir() if not path.name.startswith("_")]
+    assert sorted(name for name in named if name != "and") == sorted(modules)
