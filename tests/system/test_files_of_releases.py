@@ -13,6 +13,7 @@ from tests.releases import earlier_version
 from tests.releases.rolling_upgrade import agent
 from tests.support.logs.file_log import address, end_processors, proof_of
 from tests.support.processes.verbs import ROOT, environment
+from tests.support.requests import released_steps
 
 RELEASES = {name: commit for name, commit in vars(earlier_version).items() if name.startswith("VERSION_")}
 CALLS = 18  # enough for the program's third round, whose calls are undone
@@ -22,7 +23,9 @@ CALLS = 18  # enough for the program's third round, whose calls are undone
 @pytest.mark.parametrize("release", RELEASES)
 def test_every_decision_is_read_and_the_log_continues(release, tmp_path):
     old = earlier_version.environment_of(earlier_version.unpack_commit(RELEASES[release], tmp_path / "old"))
-    new, log, path = environment(), address(tmp_path), tmp_path / "agent.epochfence"
+    new = environment()
+    log = address(tmp_path)
+    path = tmp_path / "agent.epochfence"
 
     def run_program(name, variables):
         try:
@@ -39,25 +42,33 @@ def test_every_decision_is_read_and_the_log_continues(release, tmp_path):
     def read_decisions(variables, source):
         return list(map(json.loads, run_command(variables, "decisions", "--json", "--log", source).splitlines()))
 
+    def list_changed_fields(source):
+        pairs = zip(expected, read_decisions(new, source), strict=True)
+        return {field for before, after in pairs for field in before if after[field] != before[field]}
+
+    # The release writes a log and exports it.
     outcomes = run_program("old", old)
     assert set(outcomes.values()) == {"Committed", "Compensated"}
     expected = read_decisions(old, log)
-    assert len(expected) >= 2 * len(outcomes)
+    assert len(expected) >= 2 * len(outcomes)  # each call has opened and ended
     run_command(old, "audit", "export", "backup", "--log", log)
 
+    # This version reads both.
+    assert list_changed_fields(log) == set()
     run_command(new, "import", "backup", "--log", "file:restored")
-    for source, rewritten in ((log, ()), ("file:restored", ("checkpoint",))):  # an import has new topic ids
-        for before, after in zip(expected, read_decisions(new, source), strict=True):
-            assert [key for key in before if after[key] != before[key] and key not in rewritten] == []
+    assert list_changed_fields("file:restored") <= {"checkpoint"}  # an import has new topic ids
+
+    # The program continues on this version.
     outcomes |= run_program("new", new)
     proof = proof_of(path)
-    assert (proof.findings, proof.counts["calls"]) == ([], len(outcomes))
+    assert proof.findings == []
+    assert proof.counts["calls"] == len(outcomes)
 
 
 @pytest.mark.rotating
 @pytest.mark.parametrize("release", RELEASES)
 def test_its_calls_with_hidden_values_are_recognized(release, tmp_path):
-    def count_effects(variables):
+    def count_payments(variables):
         command = [sys.executable, "-m", "tests.support.requests.released_steps", address(tmp_path)]
         try:
             return subprocess.check_output(command, cwd=ROOT, env=variables, text=True, timeout=120).count("paid")
@@ -65,5 +76,6 @@ def test_its_calls_with_hidden_values_are_recognized(release, tmp_path):
             end_processors(tmp_path / "agent.epochfence")
 
     old = earlier_version.environment_of(earlier_version.unpack_commit(RELEASES[release], tmp_path / "old"))
-    with_key = environment() | {"EPOCHFENCE_DIGEST_KEYS": "new"}
-    assert list(map(count_effects, [old, environment(), with_key])) == [10, 0, 0]
+    assert count_payments(old) == 2 * len(released_steps.ORDERS)  # each order is paid by a step, and under a key
+    assert count_payments(environment()) == 0, "this version has run a call again"
+    assert count_payments(environment() | {"EPOCHFENCE_DIGEST_KEYS": "new"}) == 0, "a new key has run a call again"

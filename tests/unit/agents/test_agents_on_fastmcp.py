@@ -1,4 +1,8 @@
-"""What the manual of FastMCP shows, with the fence and with its defaults."""
+"""What the manual of FastMCP shows, with the fence and with its defaults.
+
+`Seats` is the backend: `starts` lists the seat of each run of the tool, and `taken` the seats that are booked now.
+`@in_a_fence` runs a coroutine at once, in virtual time. A client that sends `KEY` twice is retrying one request.
+"""
 
 import asyncio
 from typing import Any
@@ -22,7 +26,8 @@ from tests.support.frameworks.conversation import Seats, in_a_fence
 KEY = {"dev.epochfence/idempotency-key": "trip-7/1"}
 
 
-async def told(client: Any, name: str, arguments: dict[str, Any], meta: dict[str, str] | None = None) -> str:
+async def call_tool(client: Any, name: str, arguments: dict[str, Any], meta: dict[str, str] | None = None) -> str:
+    """Return the text that the model would read."""
     result = await client.call_tool(name, arguments, meta=meta, raise_on_error=False)
     return " ".join(part.text for part in result.content)
 
@@ -40,26 +45,34 @@ def test_a_mounted_tool_is_fenced_once(namespace: str | None, fenced_in: list[st
         for one in fenced_in:
             servers[one].add_middleware(FenceMiddleware(fence))
         async with Client(servers["outer"]) as client:
-            for meta in (KEY, KEY, None):
-                assert await told(client, name, {"seat": 1}, meta) == "seat 1 is yours"
-            assert "is being undone" in await told(client, name, {"seat": 2, "wait": 8})
+            for _ in ("a request", "its retry"):
+                assert await call_tool(client, name, {"seat": 1}, KEY) == "seat 1 is yours"
+            assert seats.starts == [1]
+            assert await call_tool(client, name, {"seat": 1}) == "seat 1 is yours"  # without the key, a new request
+            assert seats.starts == [1, 1]
+            assert "is being undone" in await call_tool(client, name, {"seat": 2, "wait": 8})  # it times out
 
-    assert (seats.starts, seats.taken) == ([1, 1, 2], [1, 1])
+    assert seats.starts == [1, 1, 2]
+    assert seats.taken == [1, 1]
 
 
 def test_calls_through_the_server_are_calls_of_their_own_and_are_found_in_any_order() -> None:
-    seats, orders = Seats(), iter([[1, 2, 1], [2, 1, 1]])
+    first_order = [1, 2, 1]
+    order_of_the_retry = [2, 1, 1]
+    orders = iter([first_order, order_of_the_retry])
+    seats = Seats()
     book = seats.booking()
 
     async def batch(context: Context) -> str:
         answers = [await context.fastmcp.call_tool("book", {"seat": seat}) for seat in next(orders)]
-        return "".join(answer.content[0].text[5] for answer in answers)
+        return ", ".join(answer.content[0].text for answer in answers)
 
     @in_a_fence(book)
     async def _(fence: Fence) -> None:
         async with Client(FastMCP("seats", tools=[book, batch], middleware=[FenceMiddleware(fence)])) as client:
-            assert [await told(client, "batch", {}, KEY) for _ in range(2)] == ["121", "211"]
-        assert seats.starts == [1, 2, 1]
+            for order in (first_order, order_of_the_retry):
+                assert await call_tool(client, "batch", {}, KEY) == ", ".join(f"seat {seat} is yours" for seat in order)
+        assert seats.starts == first_order  # the retry has run nothing
 
 
 def test_a_tool_whose_name_looks_like_a_mounted_one_makes_two_calls() -> None:
@@ -74,11 +87,11 @@ def test_a_tool_whose_name_looks_like_a_mounted_one_makes_two_calls() -> None:
     async def _(fence: Fence) -> None:
         async with Client(FastMCP("seats", tools=[book, double_book], middleware=[FenceMiddleware(fence)])) as client:
             for _ in range(2):
-                await told(client, "double_book", {"seat": 1}, KEY)
+                await call_tool(client, "double_book", {"seat": 1}, KEY)
         assert seats.taken == [1, 1]
 
 
-@pytest.mark.parametrize(("meta", "starts"), [(KEY, 2), (None, 4)])
+@pytest.mark.parametrize(("meta", "starts"), [(KEY, 2), (None, 4)], ids=["a request and its retry", "two requests"])
 def test_a_tool_that_calls_a_mounted_tool_twice_makes_two_calls(meta: Any, starts: int) -> None:
     seats = Seats()
     book = seats.booking()
@@ -93,7 +106,7 @@ def test_a_tool_that_calls_a_mounted_tool_twice_makes_two_calls(meta: Any, start
         outer.mount(FastMCP("inner", tools=[book], middleware=[FenceMiddleware(fence)]), namespace="air")
         async with Client(outer) as client:
             for _ in range(2):
-                await told(client, "twice", {}, meta)
+                await call_tool(client, "twice", {}, meta)
         assert seats.starts == [1] * starts
 
 
@@ -114,7 +127,7 @@ def test_middleware_retries_a_failure_without_an_effect() -> None:
     async def _(fence: Fence) -> None:
         server = FastMCP("seats", tools=[book], middleware=[RetryMiddleware(), FenceMiddleware(fence)])
         async with Client(server) as client:
-            assert (await told(client, "book", {"seat": 1}), tries) == ("booked", [1, 1, 1])
+            assert (await call_tool(client, "book", {"seat": 1}), tries) == ("booked", [1, 1, 1])
 
 
 def test_a_signed_in_user_takes_back_nothing_of_another_user_with_the_same_conversation_id() -> None:
@@ -128,7 +141,7 @@ def test_a_signed_in_user_takes_back_nothing_of_another_user_with_the_same_conve
         async def as_user(user: str, name: str, arguments: dict[str, Any], meta: Any = trip) -> str:
             auth_context_var.set(AuthenticatedUser(AccessToken(token="t", client_id="app", scopes=[], subject=user)))
             async with Client(server) as client:
-                return await told(client, name, arguments, meta)
+                return await call_tool(client, name, arguments, meta)
 
         await as_user("ada", "book", {"seat": 1})
         assert "Nothing was taken back" in await as_user("bob", "take_back", {"number": 1})
@@ -139,10 +152,15 @@ def test_a_signed_in_user_takes_back_nothing_of_another_user_with_the_same_conve
 
 
 @pytest.mark.parametrize(
-    ("has_key", "meta", "wanted"),
-    [(True, KEY, [1]), (True, None, [1]), (False, None, [1, 1]), (False, KEY, [])],
+    ("has_key", "meta", "starts"),
+    [
+        pytest.param(True, KEY, [1], id="the tool and the client have a key: it runs once"),
+        pytest.param(True, None, [1], id="the tool has a key: it runs once"),
+        pytest.param(False, None, [1, 1], id="no key: two calls"),
+        pytest.param(False, KEY, [], id="only the client has a key: refused"),
+    ],
 )
-def test_a_background_task_is_fenced_or_refused_by_name(has_key: bool, meta: Any, wanted: list[int]) -> None:
+def test_a_background_task_is_fenced_or_refused_by_name(has_key: bool, meta: Any, starts: list[int]) -> None:
     import fastmcp_tasks as tasks
 
     seats = Seats()
@@ -154,19 +172,24 @@ def test_a_background_task_is_fenced_or_refused_by_name(has_key: bool, meta: Any
             server.add_extension(tasks.TasksExtension())
             server.tool(book, task=True)
             async with Client(server) as client:
-                return [await told(client, "book", {"seat": 1}, meta) for _ in range(2)]
+                return [await call_tool(client, "book", {"seat": 1}, meta) for _ in range(2)]
 
     for answer in asyncio.run(scene()):  # the queue of tasks has a clock of its own
-        assert answer == "seat 1 is yours" if wanted else "book is a background task" in answer
-    assert seats.starts == wanted
+        assert ("seat 1 is yours" if starts else "book is a background task") in answer
+    assert seats.starts == starts
 
 
 @pytest.mark.parametrize(
     ("values", "meta", "key", "warnings"),
-    [("aaa", {}, None, 1), ("abc", {}, None, 0), ("aaa", KEY, None, 0), ("aaa", {}, "seat", 0)],
+    [
+        pytest.param(["a", "a", "a"], {}, None, 1, id="retries with the misnamed key"),
+        pytest.param(["a", "b", "c"], {}, None, 0, id="different requests"),
+        pytest.param(["a", "a", "a"], KEY, None, 0, id="the right key is there too"),
+        pytest.param(["a", "a", "a"], {}, "seat", 0, id="the tool has a key"),
+    ],
 )
 def test_a_misnamed_key_is_reported_only_if_a_retry_is_a_new_call(
-    values: str, meta: dict[str, str], key: str | None, warnings: int
+    values: list[str], meta: dict[str, str], key: str | None, warnings: int
 ) -> None:
     @fenced(undo=None, key=key)
     async def book(seat: int) -> str:
@@ -178,6 +201,6 @@ def test_a_misnamed_key_is_reported_only_if_a_retry_is_a_new_call(
         async def _(fence: Fence) -> None:
             async with Client(FastMCP("seats", tools=[book], middleware=[FenceMiddleware(fence)])) as client:
                 for value in values:
-                    assert await told(client, "book", {"seat": 1}, meta | {"idempotency_key": value}) == "booked"
+                    assert await call_tool(client, "book", {"seat": 1}, meta | {"idempotency_key": value}) == "booked"
 
     assert sum("dev.epochfence/idempotency-key" in line.get("what_to_do", "") for line in logs) == warnings

@@ -1,4 +1,8 @@
-"""A record that the log has lost, or does not deliver in time, is never taken for a call without an effect."""
+"""A record that the log has lost, or does not deliver in time, is never taken for a call without an effect.
+
+`replica.book("a")` books the seat "a" under the call id "a", and its undo has the id "undo/a". `fleet.seats` is the
+backend. `delete_opening` makes one replica fail to read a call's ToolCall, as after a retention has deleted it.
+"""
 
 import asyncio
 from functools import partial
@@ -19,9 +23,12 @@ from tests.support.logs.scripted_calls import (
     scenario,
 )
 
+ANSWER_TIMEOUT_S = 60
+HOUR_S = 3_600
+
 
 @pytest.mark.parametrize("method", ["tool_call", "decision", "until_current"])
-@pytest.mark.parametrize(("seconds", "fails"), [(59.9, False), (60.1, True)])
+@pytest.mark.parametrize(("seconds", "fails"), [(ANSWER_TIMEOUT_S - 0.1, False), (ANSWER_TIMEOUT_S + 0.1, True)])
 @scenario
 async def test_a_read_has_the_answer_timeout(fleet, method, seconds, fails):
     async def read_slowly(*place):
@@ -33,21 +40,22 @@ async def test_a_read_has_the_answer_timeout(fleet, method, seconds, fails):
     reader = replica.calls.recovery.compensator if method == "until_current" else replica.connection
     read_now = getattr(reader, method)
     setattr(reader, method, read_slowly)
-    actions = {
-        "tool_call": partial(replica.book, "a", identity=Key("a")),
+    action_that_reads = {
+        "tool_call": partial(replica.book, "a", identity=Key("a")),  # a repeat compares the logged arguments
         "decision": partial(replica.calls.log.fetch_state_at, "a", success.seq),
-        "until_current": partial(replica.book, "b"),
-    }
-    (end,) = await asyncio.gather(actions[method](), return_exceptions=True)
-    assert isinstance(end, ClusterError if fails else Committed)
+        "until_current": partial(replica.book, "b"),  # a new call waits until the replica knows all open ones
+    }[method]
+    (outcome,) = await asyncio.gather(action_that_reads(), return_exceptions=True)
+    assert isinstance(outcome, ClusterError if fails else Committed)
 
 
 @scenario
 async def test_a_missing_or_foreign_decision_gives_no_state(fleet):
     replica = await fleet.replica()
     success = await replica.book("a")
-    assert await replica.calls.log.fetch_state_at("a", 1000) is None
-    assert await replica.calls.log.fetch_state_at("b", success.seq) is None
+    beyond_the_log = success.seq + 1_000
+    assert await replica.calls.log.fetch_state_at("a", beyond_the_log) is None
+    assert await replica.calls.log.fetch_state_at("another call", success.seq) is None
 
 
 @pytest.mark.parametrize("payload", [None, b"{", b"[1]", b"\xff"])
@@ -63,7 +71,8 @@ async def test_a_rollback_names_a_call_whose_opening_is_deleted_and_undoes_the_o
     delete_opening(replica, "b")
     report = await replica.calls.rollback("trip")
     await asyncio.sleep(10)
-    assert [left.call_id for left in report.not_undone] == fleet.seats == ["b"]
+    assert fleet.seats == ["b"]
+    assert [left.call_id for left in report.not_undone] == ["b"]
     assert "needs a person" in fleet.states.values()
 
 
@@ -86,7 +95,8 @@ async def test_an_undo_that_cannot_read_its_success_is_escalated(fleet, deleted)
     await first.crash()
     delete_opening(await fleet.replica(), deleted)
     await asyncio.sleep(30)
-    assert (fleet.states["undo/a"], fleet.undo.times) == ("needs a person", [])
+    assert fleet.states["undo/a"] == "needs a person"
+    assert fleet.undo.times == []  # the undo never ran
 
 
 @scenario
@@ -95,7 +105,8 @@ async def test_a_key_whose_arguments_are_deleted_keeps_its_answer(fleet):
     success = await replica.book("a", identity=Key("a"))
     delete_opening(replica, "a")
     assert await replica.book("a", "other", identity=Key("a")) == success
-    assert (fleet.seats, fleet.count_lines("cannot be read, or compared")) == (["a"], 1)
+    assert fleet.seats == ["a"]
+    assert fleet.count_lines("cannot be read, or compared") == 1
 
 
 @scenario
@@ -105,14 +116,16 @@ async def test_a_caller_is_promised_no_undo_whose_records_are_deleted(fleet):
     delete_opening(replica, "a")
     started = replica.calls.start(replica.request("a"))
     await replica.calls.wait(started)
-    assert (started.call.advice_inputs.can_undo, started.call.advice_inputs.lookup_found_nothing) == (False, False)
+    assert not started.call.advice_inputs.can_undo
+    assert not started.call.advice_inputs.lookup_found_nothing
 
 
 @scenario
 async def test_a_failed_search_for_equal_calls_raises_and_is_repeated(fleet):
     replica = await fleet.replica()
     await replica.book("a")
-    skipped, target = SkippedCalls(replica.connection, {"book": replica.tool}), compute_target(replica.tool, b"a")
+    skipped = SkippedCalls(replica.connection, {"book": replica.tool})
+    target = compute_target(replica.tool, b"a")
     read_log = replica.connection.read
     replica.connection.read = Mock(side_effect=[read_log({}), ClusterError("away")])
     with pytest.raises(ClusterError):
@@ -121,11 +134,12 @@ async def test_a_failed_search_for_equal_calls_raises_and_is_repeated(fleet):
     assert await skipped.find_duplicates(target, 0) == ["a"]
 
 
-@pytest.mark.parametrize(("seconds", "searches_again"), [(3_599, False), (3_601, True)])
+@pytest.mark.parametrize(("seconds", "searches_again"), [(HOUR_S - 1, False), (HOUR_S + 1, True)])
 @scenario
 async def test_a_search_is_kept_current_for_an_hour(fleet, seconds, searches_again):
     replica = await fleet.replica()
-    skipped, target = SkippedCalls(replica.connection, {"book": replica.tool}), compute_target(replica.tool, b"a")
+    skipped = SkippedCalls(replica.connection, {"book": replica.tool})
+    target = compute_target(replica.tool, b"a")
     assert await skipped.find_duplicates(target, 0) == []
     await asyncio.sleep(seconds)
     await replica.book("a")
@@ -142,8 +156,8 @@ async def test_a_fence_waits_out_an_outage_but_becomes_ready_without_deleted_esc
     replica.connection.open_work = AsyncMock(side_effect=[ClusterError("away"), LogError("deleted")])
     monitor = Monitor(replica.calls, "")
     async with monitor.running(has_journal=True):
-        await asyncio.sleep(0.05)
+        await asyncio.sleep(0.05)  # the first read meets the outage
         assert not monitor.health().ready
-        await asyncio.sleep(1)
+        await asyncio.sleep(1)  # its retry finds the records deleted
         assert monitor.health().ready
     assert fleet.count_lines("are not counted") == 1

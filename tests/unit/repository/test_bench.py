@@ -177,7 +177,7 @@ def test_the_fenced_calls_have_the_events_that_a_fence_sends(tmp_path: Path) -> 
 def test_the_readme_states_the_ratio_of_the_page(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     readme = report.README.read_text("utf-8")
     small = report.PAGE.read_text("utf-8").partition(report.begin("small"))[2].partition(report.END)[0]
-    assert set(report.RATIO_TO_STREAMS.findall(small)) <= {report.RATIO_TO_STREAMS.search(readme)[0]}
+    assert set(report.RATIO_TO_STREAMS.findall(small)) == {report.RATIO_TO_STREAMS.search(readme)[0]}
     monkeypatch.setattr(report, "README", tmp_path / "README.md")
     report.README.write_text(readme, "utf-8")
     report.write_ratio_to_readme(throughput.render(runs("epochfence", 77_000) + runs("Kafka Streams", 10_000)))
