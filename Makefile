@@ -10,8 +10,9 @@ unexport PYTHONDONTWRITEBYTECODE
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
-# What `make demo` needs, and all that the tests need.
+# What `make demo` needs, what `make test` needs, and what all other tests need.
 PROGRAM := $(VENV)/.program
+CORE_TOOLS := $(VENV)/.core-tools
 INSTALLED := $(VENV)/.installed
 # Google's ADK needs older versions of three packages than the other frameworks, so it has an environment of its own.
 # langchain-mcp-adapters is there too, because it needs version 1 of mcp. The adapters for servers are tested with it.
@@ -50,7 +51,7 @@ help: ## List the commands
 
 setup: $(INSTALLED) ## Create the virtual environment and install the project and its tools into it
 
-# Both run again after each change of pyproject.toml or of the versions.
+# These run again after each change of pyproject.toml or of the versions.
 $(PROGRAM): pyproject.toml $(LOCK)
 	@$(PYTHON) -c 'import sys; sys.version_info >= (3, 11) or sys.exit("Python 3.11 or newer is needed: make PYTHON=...")'
 	@[ -x $(BIN)/python ] || $(PYTHON) -m venv $(VENV)
@@ -58,8 +59,13 @@ $(PROGRAM): pyproject.toml $(LOCK)
 	@EPOCHFENCE_COMPILE=0 $(PINNED) $(INSTALL_PACKAGES) --editable .
 	@touch $@
 
-$(INSTALLED): $(PROGRAM)
-	@echo "installing the tools of its developers, and the agent frameworks: a minute or more"
+$(CORE_TOOLS): $(PROGRAM)
+	@echo "installing the linter, the type checker and pytest"
+	@EPOCHFENCE_COMPILE=0 $(PINNED) $(INSTALL_PACKAGES) --editable '.[dev-core]'
+	@touch $@
+
+$(INSTALLED): $(CORE_TOOLS)
+	@echo "installing the agent frameworks and the SDKs of the other tests: a minute or more"
 	@EPOCHFENCE_COMPILE=0 $(PINNED) $(INSTALL_PACKAGES) --editable '.[dev]'
 	@touch $@
 
@@ -73,14 +79,14 @@ lock: $(BIN)/uv ## Pin the newest versions in constraints/ (UPGRADE= keeps the p
 	  --extra fastmcp --extra google-adk --extra langchain --extra mcp --output-file $(LOCK_OF_ADK)
 	@$(RESOLVE) constraints/toolkits.in --universal --python-version 3.11 $(UPGRADE) --output-file $(LOCK_OF_TOOLKITS)
 
-# The quick tests in a new environment build/$(1), with the Python $(2) and the installer's options $(3).
+# The unit, replay and smoke tests in a new environment build/$(1), with the Python $(2) and the installer's options $(3).
 define test_in
 $(BIN)/uv venv --quiet --clear --python $(2) build/$(1) && \
 EPOCHFENCE_COMPILE=0 $(BIN)/uv pip install --quiet --python build/$(1) $(3) --editable '.[dev]' && \
-build/$(1)/bin/python -m tests.support.runner.suites $(or $(SUITES),quick)
+build/$(1)/bin/python -m tests.support.runner.suites $(or $(SUITES),quick unit)
 endef
 
-test-newest: $(BIN)/uv ## Run the quick tests with the newest version of every package
+test-newest: $(BIN)/uv ## Run the unit tests with the newest version of every package
 	@$(call test_in,newest,$(BIN)/python,--upgrade)
 
 test-lowest: $(BIN)/uv ## Run them with the lowest versions that pyproject.toml allows together
@@ -128,11 +134,11 @@ $(DOCS)/.installed: pyproject.toml $(LOCK)
 	@EPOCHFENCE_COMPILE=0 $(PINNED) $(INSTALL_FOR_DOCS) --editable '.[docs]'
 	@touch $@
 
-# The quick suites need no machine code. A suite that SUITES names may need it.
-test: lint $(if $(SUITES),compiled) ## Run lint, types, the quick tests, and one run on a file and on a broker: about ten minutes on two cores
+# The quick suites need no framework and no machine code. A suite that SUITES names may need them.
+test: lint $(if $(SUITES),compiled) ## Run lint, types, the processor's tests, each simulation briefly, and one run on a file and on a broker: two minutes
 	@$(BIN)/python -m tests.support.runner.suites --types $(or $(SUITES),quick)
 
-test-all: compiled google-adk toolkits ## Run the slow test suites, which `make test` leaves out: 25 to 40 minutes
+test-all: compiled google-adk toolkits ## Run all tests that `make test` leaves out: 30 to 45 minutes
 	@$(BIN)/python -m tests.support.runner.suites $(or $(SUITES),rest)
 
 test-release: lint compiled google-adk toolkits ## Run all suites with every seed and case, of which the two above take a share: an hour
@@ -204,11 +210,11 @@ chaos-backlog: compiled ## Drain a large backlog and measure memory (EVENTS=1000
 soak: setup ## Check that an agent's memory levels off over a million calls with faults: an hour (CALLS=1000000, KAFKA=HOST:PORT)
 	@$(BIN)/python -m tests.support.soak $(if $(CALLS),--calls $(CALLS)) $(if $(KAFKA),--kafka $(KAFKA))
 
-lint: setup ## Run the linter, and check the formatting
+lint: $(CORE_TOOLS) ## Run the linter, and check the formatting
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff format --check .
 
-check: lint ## Run the linter and the type checker
+check: lint setup ## Run the linter, and the type checker with the agent frameworks installed
 	@$(BIN)/mypy
 
 container-images: ## Build container images without an image registry (needs root, debootstrap and Docker)

@@ -148,5 +148,5 @@ def test_without_a_container_engine_the_test_is_skipped_and_says_what_else_there
     ran = pytest_of_a_user(tmp_path, **no_engine)
     assert "1 skipped" in ran.stdout, ran.stdout + ran.stderr
     assert "EPOCHFENCE_TEST_CLUSTER=local" in ran.stdout
-    ran = pytest_of_a_user(tmp_path, **no_engine, EPOCHFENCE_REQUIRE_ALL_RINGS="1")
-    assert "1 error" in ran.stdout
+    for variable in ("EPOCHFENCE_TEST_NO_SKIPS", "EPOCHFENCE_REQUIRE_ALL_RINGS"):  # the second is its earlier name
+        assert "1 error" in pytest_of_a_user(tmp_path, **no_engine, **{variable: "1"}).stdout

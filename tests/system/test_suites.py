@@ -74,7 +74,7 @@ def test_the_compiled_suite_has_every_test_that_the_others_leave_to_it() -> None
     marked = [path for path in ROOT.glob("tests/**/test_*.py") if re.search(r"mark\.once\b", path.read_text("utf-8"))]
     assert marked
     for path in marked:
-        assert path.relative_to(ROOT).parts[1] not in suites_named(["quick"]), "`make test` would run it a second time"
+        assert path.relative_to(ROOT).parts[1] not in ("unit", "replay", "smoke"), "it would run a second time"
         assert str(path.relative_to(ROOT)) in TESTS_OF_COMPILED
         assert "mark.interpreted" not in path.read_text("utf-8")
 
@@ -94,6 +94,17 @@ def test_the_commands_of_ci_run_each_suite_once(is_hosted: bool) -> None:
         planned += subprocess.check_output(command, cwd=ROOT, env=own, text=True)
     runs = re.findall(r"-m tests\.support\.runner\.suites (?:--types )?(.*)", planned)
     assert sorted(suite for names in runs for suite in suites_named(names.split())) == sorted(SUITES)
+
+
+def test_the_suites_core_and_unit_divide_the_unit_tests(monkeypatch) -> None:
+    runs = []
+    monkeypatch.setattr(suites, "run_suite", lambda _, *targets, options: runs.append((targets, options)))
+    for name in ("core", "unit"):
+        suites.run_named(name, [])
+    (core_folders, _), (unit_folders, unit_options) = runs
+    assert all(folder.is_dir() for folder in core_folders)
+    assert unit_folders == (ROOT / "tests" / "unit",)
+    assert unit_options == [f"--ignore={folder}" for folder in core_folders]
 
 
 def test_the_compiled_suite_names_only_tests_that_exist() -> None:

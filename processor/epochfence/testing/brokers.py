@@ -1,7 +1,7 @@
 """Provides a Kafka cluster for pytest fixtures.
 
 `EPOCHFENCE_TEST_CLUSTER` selects the kind: `container` (the official image), `local` (a Java process) or `given` (an
-existing cluster). Tests are skipped if a prerequisite is missing, or fail if `EPOCHFENCE_REQUIRE_ALL_RINGS=1`.
+existing cluster). Tests are skipped if a prerequisite is missing, or fail if `EPOCHFENCE_TEST_NO_SKIPS=1`.
 """
 
 import os
@@ -24,7 +24,8 @@ from epochfence.broker.readiness import wait_until_ready
 from epochfence.errors import format_install_command
 
 CLUSTER_KIND_VARIABLE = "EPOCHFENCE_TEST_CLUSTER"
-NO_SKIPS_VARIABLE = "EPOCHFENCE_REQUIRE_ALL_RINGS"
+NO_SKIPS_VARIABLE = "EPOCHFENCE_TEST_NO_SKIPS"
+_EARLIER_NO_SKIPS_VARIABLE = "EPOCHFENCE_REQUIRE_ALL_RINGS"
 START_TIMEOUT_S = 120.0
 SHORT_LIVED_JVM_OPTIONS = "-XX:TieredStopAtLevel=1 -XX:+UseSerialGC"
 """A test broker runs for only minutes, so the C2 JIT compiler would cost more time than it saves."""
@@ -162,8 +163,9 @@ def _raise_if_exited(broker: Any) -> None:
 
 
 def skip_or_fail(reason: str) -> NoReturn:
-    if os.environ.get(NO_SKIPS_VARIABLE) == "1":
-        pytest.fail(f"{NO_SKIPS_VARIABLE}=1, but {reason}", pytrace=False)
+    for variable in (NO_SKIPS_VARIABLE, _EARLIER_NO_SKIPS_VARIABLE):
+        if os.environ.get(variable) == "1":
+            pytest.fail(f"{variable}=1, but {reason}", pytrace=False)
     pytest.skip(reason)
 
 

@@ -11,7 +11,7 @@ priority. Their output appears at the end.
 Large matrices run in part: see rotation.py. The JUnit reports stay in build/reports.
 
 The output ends with the times, the failures, a line for each suite, and `N passed, N failed, N skipped`. The
-exit code is 0 only when nothing failed. With `EPOCHFENCE_REQUIRE_ALL_RINGS=1`, as in CI, a suite that ran no test fails
+exit code is 0 only when nothing failed. With `EPOCHFENCE_TEST_NO_SKIPS=1`, as in CI, a suite that ran no test fails
 the run. For CI, which sums up several runs, the last line is appended to the file that `EPOCHFENCE_TEST_TOTALS` names,
 and the failures to that of `EPOCHFENCE_TEST_FAILURES`.
 """
@@ -26,6 +26,7 @@ from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass, replace
+from importlib.util import find_spec
 from pathlib import Path
 from typing import NamedTuple
 
@@ -40,20 +41,23 @@ from tests.support.servers.cluster import SHARED_VARIABLE, provide
 
 ROOT = Path(__file__).resolve().parents[3]
 GROUPS = {
-    "quick": ("unit", "replay", "smoke"),
-    "rest": ("system", "property", "model", "compiled", "packaging", "integration"),
+    "quick": ("core", "replay", "smoke"),
+    "rest": ("unit", "system", "property", "model", "compiled", "packaging", "integration"),
 }
 SUITES = (*GROUPS["quick"], *GROUPS["rest"])
+CORE_PACKAGES = ("protocol", "wire", "engine", "log", "stories", "simulation", "system", "text", "cli", "repository")
+"""The suite `core` is these folders of tests/unit, and `unit` the rest. They need only the extra `dev-core`."""
 TOTALS = "EPOCHFENCE_TEST_TOTALS"
 FAILURES = "EPOCHFENCE_TEST_FAILURES"
 CLUSTER_FACE = "EPOCHFENCE_TEST_CLUSTER"
-REQUIRE = "EPOCHFENCE_REQUIRE_ALL_RINGS"
+REQUIRE = "EPOCHFENCE_TEST_NO_SKIPS"
 COMPUTING = ("property", "model", "replay", "compiled", "packaging")
 CORES = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
 UNIT_WORKERS = min(4, CORES)
-"""Unit tests seldom wait, and each worker imports all frameworks. So more workers than cores only cost time."""
+"""Unit tests seldom wait, and each worker imports all their modules. So more workers than cores only cost time."""
 # The tests of a file in the integration suite stay together, because they share a processor.
 AT_ONCE = {
+    "core": ["-n", str(UNIT_WORKERS), "--dist", "worksteal"],
     "unit": ["-n", str(UNIT_WORKERS), "--dist", "worksteal"],
     "system": ["-n", str(min(8, CORES + 1)), "--dist", "worksteal"],
     "model": ["-n", str(min(8, CORES)), "--dist", "worksteal"],
@@ -65,6 +69,14 @@ QUICK_JAVA_START = "-XX:+UnlockDiagnosticVMOptions -XX:-BytecodeVerificationRemo
 """The tests start Java about forty times. It need not verify the same classes, or collect garbage while it loads."""
 LOW_PRIORITY_TIMEOUT_S = 900
 """A computing suite gets a third of the CPU time that another one gets, so a hang takes longer to tell."""
+MYPY_WITHOUT_FRAMEWORKS = [
+    "--ignore-missing-imports",
+    "--allow-subclassing-any",
+    "--no-warn-return-any",
+    "--no-warn-unused-ignores",
+    "--disable-error-code=valid-type",
+]
+"""Before `make setup`, what the source imports from the extras has no types."""
 _COLLECTED_NOTHING = 5
 
 COMPILED = ROOT / "build" / "compiled"
@@ -174,7 +186,9 @@ def run_command(command: Sequence[str], variables: dict[str, str], *, is_silent:
 
 def type_errors() -> list[str]:
     """Run mypy. Returns its output if it fails."""
-    code, output, _ = run_command([sys.executable, "-m", "mypy"], {}, is_silent=True)
+    has_frameworks = find_spec("langchain") is not None or os.environ.get(REQUIRE) == "1"
+    options = [] if has_frameworks else MYPY_WITHOUT_FRAMEWORKS
+    code, output, _ = run_command([sys.executable, "-m", "mypy", *options], {}, is_silent=True)
     if code == 0:
         return []
     return [f"FAILED mypy, with exit code {code}", *output.splitlines()]
@@ -252,6 +266,11 @@ def run_named(suite: str, options: Sequence[str]) -> Outcome:
     """Run one suite with all that it needs. `options` are for the suites that test the source."""
     if suite == "compiled":
         return run_compiled()
+    core = [ROOT / "tests" / "unit" / package for package in CORE_PACKAGES]
+    if suite == "core":
+        return run_suite(suite, *core, options=options)
+    if suite == "unit":
+        options = [*options, *(f"--ignore={folder}" for folder in core)]
     with what_users_run() if suite == "integration" else nullcontext({}) as variables:
         return run_suite(suite, ROOT / "tests" / suite, options=options, **variables)
 

@@ -1,7 +1,7 @@
 """A real schema registry with the Confluent API: Apicurio's, from the archive that Maven resolves, on loopback.
 
 It needs Java 21 or newer, looked for in EPOCHFENCE_JAVA21_HOME, JAVA_HOME and /usr/lib/jvm. A machine without it, or
-without Maven, skips the tests where everybody sees it, or fails them where EPOCHFENCE_REQUIRE_ALL_RINGS=1.
+without Maven, skips the tests where everybody sees it, or fails them where EPOCHFENCE_TEST_NO_SKIPS=1.
 """
 
 import json

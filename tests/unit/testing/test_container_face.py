@@ -22,8 +22,8 @@ def test_the_reaper_is_tried_unless_the_user_has_disabled_it(monkeypatch, is_dis
     monkeypatch.setattr(DockerContainer, "__init__", lambda self, image: setattr(self, "ports", {}))
     monkeypatch.setattr(DockerContainer, "with_env", lambda *_: None)
     monkeypatch.setattr(DockerContainer, "start", start)
-    monkeypatch.delenv("EPOCHFENCE_REQUIRE_ALL_RINGS", raising=False)
-    variables.pop("EPOCHFENCE_REQUIRE_ALL_RINGS", None)
+    monkeypatch.delenv("EPOCHFENCE_TEST_NO_SKIPS", raising=False)
+    variables.pop("EPOCHFENCE_TEST_NO_SKIPS", None)
     with pytest.raises(pytest.skip.Exception, match="no engine"), run_container_broker():
         pass
     assert seen == attempts

@@ -13,7 +13,7 @@ Other failures become a `TransportFault`: REFUSED if the request did not run, an
 import asyncio
 from collections.abc import AsyncIterator, Mapping
 from contextlib import suppress
-from typing import Any, Final, NamedTuple, TypeGuard
+from typing import Any, Final, NamedTuple, TypeAlias, TypeGuard
 
 from pydantic import ValidationError
 
@@ -55,7 +55,7 @@ with extra("mcp-http"):
 
 log = Logger()
 
-_Response = JSONRPCResponse | JSONRPCError
+_Response: TypeAlias = JSONRPCResponse | JSONRPCError
 
 _CLOSE_TIMEOUT_S = 5.0
 _INITIALIZE_TIMEOUT_S = 60.0

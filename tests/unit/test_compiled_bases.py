@@ -4,7 +4,7 @@ import ast
 import importlib
 from pathlib import Path
 
-ROOT = Path(__file__).parents[3]
+ROOT = Path(__file__).parents[2]
 PACKAGE = ROOT / "processor" / "epochfence"
 
 
