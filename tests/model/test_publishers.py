@@ -19,12 +19,8 @@ _mark_published_until = OutcomeStore.mark_published_until
 _save = decision_publisher.DecisionPublisher._save
 
 
-def trust_any_publisher(store, due_mark, whole_since_ms):
-    _mark_published_until(store, due_mark, 0)
-
-
-def drop_repeats_too(store, due_mark, whole_since_ms):
-    _mark_published_until(store, due_mark, whole_since_ms)
+def drop_repeats_too(store, due_mark):
+    _mark_published_until(store, due_mark)
     with store._transaction() as database:
         database.execute("DELETE FROM repeats")
 
@@ -36,7 +32,8 @@ def save_a_position_ahead(publisher, state, offsets):
 
 MUTANTS = {
     "a standby drops what it has read": (mock.patch.object(OutcomeProgress, "has_passed", return_value=True), 3),
-    "a standby trusts a newer file": (mock.patch.object(OutcomeStore, "mark_published_until", trust_any_publisher), 4),
+    "a newer file is trusted": (mock.patch.object(OutcomePublisher, "_may_know_more_than", return_value=False), 4),
+    "the topic is not read": (mock.patch.object(OutcomePublisher, "_read_standing_records"), 0),
     "a standby drops repeats": (mock.patch.object(OutcomeStore, "mark_published_until", drop_repeats_too), 12),
     "no undo is hidden": (mock.patch.object(MissingHistory, "may_hide_undo", return_value=False), 19),
     "fragments count": (mock.patch.object(choice, "_is_old_fragment", return_value=False), 5),

@@ -68,6 +68,7 @@ class Calls:
         self.cut_at_ms = defaultdict(int)
         self.archived_seqs = defaultdict(int)
         self._weights = (20, 4, 4, 2, 2, random.choice((0, 0, 3)))  # an escalated call holds back the archive
+        self._reuse_above = random.choice((0.9, 0.7))
         self._running = []
         self._events = defaultdict(list)
 
@@ -87,7 +88,7 @@ class Calls:
             draw = self._random.random()
             if draw < 0.7 and self._running:
                 self._continue(self._random.choice(self._running))
-            elif not self._roll_back() and not (draw > 0.9 and self._reuse_id()):
+            elif not self._roll_back() and not (draw > self._reuse_above and self._reuse_id()):
                 self._open(f"c{len(self.by_id)}")
         self._decide()
 

@@ -42,6 +42,7 @@ class Process(greenlet):
         self.name, self.options, self.step_s, self._on_exit = name, options, step_s, on_exit
         self.settings = _SETTINGS.model_copy(update=settings)
         self.status = None
+        self.schema_id = None
         self.is_stopping = False
         self.is_killed = False
         self.frozen_until_s = 0.0

@@ -15,6 +15,7 @@ from epochfence.wire.data_files import read_outcome_schema, read_published_decis
 from tests.support.logs.builders import HELD
 from tests.support.publishers.calls import LOG_RETENTION_MS, UNRESOLVED
 
+_EFFECTS = ("done", "kept")
 _SCHEMAS = {
     OUTCOMES: fastavro.parse_schema(json.loads(read_outcome_schema())),
     PUBLISHED_DECISIONS: fastavro.parse_schema(json.loads(read_published_decision_schema())),
@@ -45,6 +46,8 @@ class _Oracle:
         self._checks[process] = -2
 
     def on_request(self, process, kind, topic):
+        if kind == "register":
+            process.schema_id = self._cluster.schema_id
         self._checks[process] += (kind, topic) == ("describe", self.topic)
 
     def on_fence(self, process):
@@ -139,8 +142,16 @@ class OutcomeOracle(_Oracle):
             self.fail(kind, f"{process.name} writes {fields['outcome']} for {key}, after {outcomes}")
 
     def on_commit(self, topic, record):
-        if topic is self._cluster.topics[OUTCOMES]:
-            self._newest[record.key.decode()] = self._decode(record) | {"written_at_ms": self._cluster.now_s * 1000}
+        if topic is not self._cluster.topics[OUTCOMES]:
+            return
+        call_id, fields = record.key.decode(), self._decode(record)
+        previous = self._newest.get(call_id)
+        self._newest[call_id] = fields | {"written_at_ms": self._cluster.now_s * 1000}
+        if previous and previous["outcome"] in _EFFECTS and fields["outcome"] not in _EFFECTS:
+            (replaced,) = (one for one in self._calls.by_id[call_id] if one.incarnation == previous["incarnation"])
+            is_remembered = self._cluster.now_s * 1000 - replaced.opened_at_ms < self.shortest_retention_ms
+            if set(replaced.outcomes) <= set(_EFFECTS) and is_remembered:
+                self.fail("a standing effect is overwritten", f"{call_id} now reads {fields['outcome']}")
 
     def expire(self):
         """As soon as Kafka may."""
@@ -193,4 +204,4 @@ class OutcomeOracle(_Oracle):
 
 def _rank(outcome):
     """The guide's rule for a reused id: an effect, before a doubt, before the newest."""
-    return outcome in ("done", "kept"), outcome in UNRESOLVED
+    return outcome in _EFFECTS, outcome in UNRESOLVED

@@ -157,7 +157,6 @@ class Scenario:
         )
         step_s = self._random.choice((_STEP_S, _STEP_S, _SLOW_STEP_S))
         process = Process(name, options, {"outcomes_retention_ms": self._retention_ms}, step_s, self._on_exit)
-        process.schema_id = self._cluster.schema_id
         self._processes[name] = process
         self._follow_retention()
         self._note_blindness()
@@ -183,8 +182,8 @@ class Scenario:
         self._note(f"{process.name} ends: {error!r}")
         if isinstance(error, LogError) and "archived or deleted" in str(error):
             self._when_stopped[process.name].append(partial(self._delete_file, process.name))
-        elif isinstance(error, LogError) and "deleted while they were read" in str(error):
-            pass
+        elif "deleted while they were read" in str(error):
+            pass  # the next start goes on, or names what is missing
         elif error is not None and not isinstance(error, Killed) and not self._is_over:
             self._oracle.fail("a publisher ends", repr(error))
         self._cluster.schedule(getattr(process, "downtime_s", 1), partial(self._start, process.name))

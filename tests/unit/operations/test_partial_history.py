@@ -1,14 +1,20 @@
 """A publisher whose state file began after decisions were archived or deleted."""
 
-import pytest
+import sqlite3
+from contextlib import closing, nullcontext
 
-from epochfence.errors import LogError
+import pytest
+from confluent_kafka import KafkaError
+
+from epochfence.errors import LogError, UsageError
 from epochfence.log.archive_marks import build_noop_timeout
 from epochfence.log.topics import DECISIONS, OUTCOMES
+from epochfence.protocol.conventions.relations import to_undo_id
+from epochfence.protocol.vocabulary import Outcome
 from epochfence.wire.codec import NoLookup, OutputDecoder
 from epochfence.wire.routing import partition_for_key
 from tests.support.logs.builders import call, compensation, result, timeout
-from tests.support.logs.publisher_cluster import PublisherCluster
+from tests.support.logs.publisher_cluster import PublisherCluster, Record
 
 UNDO_PARTITION = partition_for_key(b"undo/7", 2)
 CALL_PARTITION = 1 - UNDO_PARTITION
@@ -115,3 +121,101 @@ def test_a_file_that_is_behind_the_archive_names_both_remedies(kafka):
     cut(kafka, CALL_PARTITION)
     with pytest.raises(LogError, match=f"name the archive with --archive, or delete {kafka.state}"):
         kafka.publish()
+
+
+def archive_a_success_and_lose_the_file(kafka, **options):
+    succeed(kafka)
+    kafka.publish(**options)
+    cut(kafka, CALL_PARTITION)
+    kafka.state.rename(kafka.state.with_name("whole"))
+    kafka.advance(48 * HOUR_S)
+    decide(kafka, CALL_PARTITION, timeout(1, call_id="lets the call expire"))
+    decide(kafka, CALL_PARTITION, timeout(1))
+
+
+@pytest.mark.parametrize("is_avro", [False, True])
+def test_a_late_timeout_does_not_replace_the_record_of_an_archived_success(kafka, is_avro):
+    archive_a_success_and_lose_the_file(kafka, is_avro=is_avro)
+    kafka.partition(OUTCOMES).records.append(Record(b"foreign", b"\0 not an outcome"))
+    kafka.publish(is_avro=is_avro)
+    assert (kafka.keys(OUTCOMES).count("7"), kafka.statuses[0].unknown_outcomes) == (1, 1)
+
+
+def test_without_the_acl_to_read_it_warns_and_a_whole_file_mends_the_record(kafka, caplog):
+    archive_a_success_and_lose_the_file(kafka)
+    kafka.denied.add(("READ", OUTCOMES))
+    kafka.before("fetch outcomes", KafkaError.TOPIC_AUTHORIZATION_FAILED)
+    kafka.publish()
+    assert "READ on the topic m.outcomes" in caplog.text
+
+    kafka.has_rival = True
+    kafka.before("elect", lambda: kafka.advance(2))
+    with pytest.raises(UsageError, match="must write all outcomes again"):
+        kafka.publish(state=kafka.state.with_name("whole"))
+    steps = lambda: kafka.advance(2), lambda: setattr(kafka, "has_rival", False), lambda: None
+    kafka.follow(*steps, state=kafka.state.with_name("whole"))
+    assert published(kafka) == ["done", "failed", "done"]
+
+
+@pytest.mark.parametrize("cause", ["a retention", "an archive"])
+def test_a_rollback_that_fails_without_an_effect_takes_its_record_back(kafka, cause):
+    kafka.settings = {"outcomes_retention_ms": 10_000} if cause == "a retention" else {}
+    kafka.cancel("old", partition=UNDO_PARTITION)
+    succeed(kafka)
+    kafka.publish()
+    if cause == "an archive":
+        cut(kafka, UNDO_PARTITION)
+        kafka.state.unlink()
+    kafka.advance(48 * HOUR_S)
+    kafka.publish()
+    opening = call(call_id="undo/7", labels={"~order": "0 0 "}, occurred_at_ms=int(kafka.now_s * 1000))
+    for event in (opening, result(1, Outcome.FAILURE, call_id="undo/7")):
+        decide(kafka, UNDO_PARTITION, event)
+        kafka.publish()
+    assert published(kafka) == ["done", "being undone", "done"]
+
+
+def test_an_archive_that_is_not_mounted_is_refused_before_the_file_begins(kafka, tmp_path):
+    succeed(kafka)
+    cut(kafka, CALL_PARTITION)
+    with pytest.raises(UsageError, match="has no archive: check that it is mounted"):
+        kafka.publish(archive=tmp_path)
+    with closing(sqlite3.connect(kafka.state)) as database:
+        assert database.execute("SELECT * FROM positions").fetchall() == []
+
+
+@pytest.mark.parametrize("is_cut_before_the_upgrade", [False, True])
+def test_a_file_of_an_earlier_release_is_republished_only_if_it_is_known_to_be_whole(kafka, is_cut_before_the_upgrade):
+    succeed(kafka)
+    kafka.publish()
+    with closing(sqlite3.connect(kafka.state)) as database:
+        database.executescript("DROP TABLE missing_starts; DROP TABLE unproven")
+    if not is_cut_before_the_upgrade:
+        kafka.publish()
+    cut(kafka, CALL_PARTITION)
+    with pytest.raises(UsageError, match="--archive DIR") if is_cut_before_the_upgrade else nullcontext():
+        kafka.publish(republish=True)
+    assert published(kafka) == (["done"] if is_cut_before_the_upgrade else ["done", "done"])
+
+
+def test_the_undo_of_a_long_id_counts_although_its_labels_are_deleted(kafka):
+    call_id = "7" * 254
+    undo = {"call_id": to_undo_id(call_id)}
+    kafka.decide(call(call_id=call_id), result(1, call_id=call_id))
+    kafka.publish()
+    kafka.decide(call(labels={"undoes": call_id}, **undo), timeout(1, **undo), compensation(2, **undo), partition=1)
+    kafka.partition("tool-calls", 1).expire()
+    kafka.publish()
+    assert [value["outcome"] for value in kafka.values(OUTCOMES)] == ["done", "undone"]
+
+
+def test_turning_answers_off_leaves_no_result_on_the_disk(kafka):
+    def read_files():
+        files.extend(path.read_bytes() for path in kafka.state.parent.glob("*-journal"))
+
+    files = []
+    for number in range(100):
+        kafka.decide(call(call_id=str(number)), result(1, call_id=str(number), incarnation=number))
+    kafka.publish(with_answers=True)
+    kafka.follow(read_files)
+    assert b"seat 12 held" not in b"".join([*files, kafka.state.read_bytes()])

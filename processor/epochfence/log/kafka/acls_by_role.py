@@ -100,10 +100,9 @@ def _iter_log_topic_acls(roles: Set[str], prefix: str) -> Iterator[Acl]:
 
 def _iter_other_acls(roles: Set[str], prefix: str) -> Iterator[Acl]:
     if "publisher" in roles:
-        for operation in ("WRITE", "CREATE", "DESCRIBE_CONFIGS"):
-            yield Acl(TOPIC, topic_name(prefix, OUTCOMES), operation)
-        for operation in ("READ", "WRITE", "CREATE", "DESCRIBE_CONFIGS"):
-            yield Acl(TOPIC, topic_name(prefix, PUBLISHED_DECISIONS), operation)
+        for name in (OUTCOMES, PUBLISHED_DECISIONS):
+            for operation in ("READ", "WRITE", "CREATE", "DESCRIBE_CONFIGS"):
+                yield Acl(TOPIC, topic_name(prefix, name), operation)
         yield Acl(GROUP, publisher_id(prefix, ""), "READ", prefixed=True)
         yield Acl(TRANSACTIONAL_ID, publisher_id(prefix, OUTCOMES), "WRITE")
     yield from _iter_optional_acls(roles, prefix)

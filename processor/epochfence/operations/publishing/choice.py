@@ -6,9 +6,10 @@ in place, else the newest whose effect is in doubt, else simply the newest.
 A file that has not read the whole log (missing_history.py) must not overwrite the record of one that has. So it
 publishes nothing for a success whose undo it may have missed, nor for a *fragment*, a call whose start it has missed.
 The exception is a fragment that is unresolved or has changed since, because the existing record would be wrong.
+Nor does it replace the record of an effect that it has not read, unless by that of another effect.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from enum import Enum, auto
 
 from epochfence.audit.summaries import merge_undos
@@ -31,8 +32,12 @@ def choose_summary(
     missing: MissingHistory,
     *,
     has_forgotten_calls: bool,
+    standing: Collection[int | None] = (),
 ) -> CallSummary | NoRecord:
-    """`calls` and `undos` are oldest first. `has_forgotten_calls` says that a retention may have removed some."""
+    """`calls` and `undos` are oldest first. `has_forgotten_calls` says that a retention may have removed some.
+
+    `standing` has the incarnations whose effect the topic has shown (standing_records.py).
+    """
     if undos:
         calls = _apply_undos(call_id, calls, undos, missing, may_lack_calls=has_forgotten_calls or bool(missing.starts))
     candidates = [call for call in calls if is_publishable(call)]
@@ -41,8 +46,11 @@ def choose_summary(
     chosen = candidates[0] if len(candidates) == 1 else max(candidates, key=_precedence)
     if not missing.starts:
         return chosen
-    may_be_undone = chosen.is_success and missing.may_hide_undo(call_id, chosen.changed_at_ms)
-    return NoRecord.UNKNOWN if may_be_undone or _is_old_fragment(chosen, missing) else chosen
+    # A rollback that has failed must not leave its record `being undone` behind.
+    stood_at_ms = max([chosen.changed_at_ms, *(undo.changed_at_ms for undo in undos if _has_begun_and_failed(undo))])
+    may_be_undone = chosen.is_success and missing.may_hide_undo(call_id, stood_at_ms)
+    would_hide_effect = not _has_effect(chosen) and not {call.incarnation for call in calls}.issuperset(standing)
+    return NoRecord.UNKNOWN if may_be_undone or would_hide_effect or _is_old_fragment(chosen, missing) else chosen
 
 
 def is_publishable(summary: CallSummary) -> bool:
@@ -63,10 +71,17 @@ def _apply_undos(
     own = [summary for summary in merged if summary.call_id == call_id]
     if not may_lack_calls:
         return own
-    unmatched = [summary for summary in merged if summary.call_id != call_id and summary.state is not State.FAILED]
-    implied = [_summarize_target(call_id, undo) for undo in reversed(unmatched)]
     known = {call.incarnation for call in calls} | ({None} if calls else set())
-    return own + [call for call in implied if call.incarnation not in known]
+    implied: dict[int | None, CallSummary] = {}  # the newest undo of each call counts
+    for undo in merged:
+        if undo.call_id != call_id and (undo.state is not State.FAILED or _has_begun_and_failed(undo)):
+            target = _summarize_target(call_id, undo)
+            implied[target.incarnation] = target
+    return own + [call for incarnation, call in reversed(implied.items()) if incarnation not in known]
+
+
+def _has_begun_and_failed(undo: CallSummary) -> bool:
+    return undo.state is State.FAILED and undo.opened_at_ms is not None
 
 
 def _summarize_target(call_id: str, undo: CallSummary) -> CallSummary:
@@ -77,6 +92,7 @@ def _summarize_target(call_id: str, undo: CallSummary) -> CallSummary:
         incarnation=None if order is None else order.incarnation,
         tool=undo.tool,
         state=State.DONE,
+        changed_at_ms=undo.changed_at_ms,
         tool_outcome=Outcome.SUCCESS,
     )
     return success.with_undo(undo)
@@ -88,6 +104,9 @@ def _is_old_fragment(summary: CallSummary, missing: MissingHistory) -> bool:
     return is_fragment and not summary.state.is_open and summary.changed_at_ms < missing.whole_since_ms
 
 
+def _has_effect(summary: CallSummary) -> bool:
+    return summary.state in (State.DONE, State.KEPT)  # KEPT: aborted, but its effect stays
+
+
 def _precedence(summary: CallSummary) -> tuple[bool, bool, int]:
-    has_effect = summary.state in (State.DONE, State.KEPT)  # KEPT: aborted, but its effect stays
-    return has_effect, summary.state.is_open, summary.seq  # open: being undone or escalated, so in doubt
+    return _has_effect(summary), summary.state.is_open, summary.seq  # open: being undone or escalated, so in doubt

@@ -5,8 +5,8 @@ An offset promises that every change before it is in the topic. Its metadata qua
     SOURCE_ID TARGET_ID SCHEMA_ID ANSWERS   TOPIC_ID WHOLE_SINCE_MS   PARTITION_COUNT
 
 The first four words are the state file's *purpose*. TOPIC_ID is the topic's real id, also in a log without topic ids.
-Calls from before WHOLE_SINCE_MS may be left out (missing_history.py). In its place, `mixed` says that records of
-another purpose are being replaced. Release 0.8.0 wrote neither of these two words.
+Calls from before WHOLE_SINCE_MS may be left out (missing_history.py). In its place, `mixed` says that the records of
+another publisher are being replaced. Release 0.8.0 wrote neither of these two words.
 """
 
 from collections.abc import Collection, Mapping
@@ -16,7 +16,6 @@ from epochfence.log.kafka.topic_metadata import NO_TOPIC_ID
 from epochfence.operations.publishing.election import Progress
 
 _MIXED = "mixed"
-_NEVER_MS = 2**63 - 1
 
 
 class OutcomeProgress(NamedTuple):
@@ -25,6 +24,7 @@ class OutcomeProgress(NamedTuple):
     topic_id: str
     whole_since_ms: int | None  # None: mixed
     partition_count: int
+    is_from_0_8: bool = False  # that release could lose records, so no replica may rely on its offsets
 
     def to_group_offsets(self) -> dict[int, Progress]:
         since = _MIXED if self.whole_since_ms is None else self.whole_since_ms
@@ -41,8 +41,9 @@ def parse_progress(
     """Return None unless a publisher has reported on the topics with these ids."""
     reports = {entry.metadata for entry in committed.values()}
     words = next(iter(reports), "").split(" ")
-    if len(words) == 5:  # release 0.8.0 could lose records, so no replica may rely on it
-        words[4:4] = topic_id, str(_NEVER_MS)
+    is_from_0_8 = len(words) == 5
+    if is_from_0_8:
+        words[4:4] = topic_id, "0"
     if len(words) != 7 or " ".join(words[:2]) != topic_ids or not words[6].isdecimal():
         return None
     is_whole_report = len(reports) == 1 and committed.keys() == set(partitions)
@@ -53,4 +54,5 @@ def parse_progress(
         topic_id=words[4],
         whole_since_ms=int(words[5]) if is_valid else None,
         partition_count=int(words[6]),
+        is_from_0_8=is_from_0_8,
     )

@@ -5,7 +5,7 @@ cleared once the summary is published, so a crash causes only repeats. A publish
 
 1. Read the backlog. Then join the election (election.py), and keep reading while another publisher is active.
 2. Take over the transactional id. From here on, Kafka refuses every write of an earlier publisher.
-3. Tell the group what kind of records follow (outcome_progress.py). If the last ones differed, all calls are due.
+3. Tell the group what kind of records follow (outcome_progress.py). Repeat all calls if the last ones differed.
 4. Ask for the end of `decisions`, and read up to it. The store now knows all that any earlier publisher knew.
 5. Write the due calls, in transactions. After any error, return to step 1.
 
@@ -14,11 +14,13 @@ Step 4 must follow step 2. Then even an aborted record is true and in order, so 
 
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, closing
+from itertools import islice
 from pathlib import Path
 
-from epochfence.errors import AccessError, UsageError
+from epochfence.errors import AccessError, ClusterError, LogError, UsageError
 from epochfence.log.kafka.first_connection import open_admin
-from epochfence.log.kafka.reader import Stopped, fetch_high_watermarks
+from epochfence.log.kafka.options import reader_config
+from epochfence.log.kafka.reader import KafkaHistory, Stopped, fetch_high_watermarks
 from epochfence.log.kafka.reconnect import close_admin
 from epochfence.log.topics import OUTCOMES, PUBLISHED_DECISIONS, publisher_id
 from epochfence.logger import Logger
@@ -29,7 +31,7 @@ from epochfence.operations.publishing.gapless_writer import GaplessWriter
 from epochfence.operations.publishing.options import PublisherOptions
 from epochfence.operations.publishing.outcome_progress import OutcomeProgress, parse_progress
 from epochfence.operations.publishing.published_topic import PublishedTopic
-from epochfence.operations.publishing.records import OutcomeRecordEncoder
+from epochfence.operations.publishing.records import OutcomeRecordEncoder, parse_record_head
 from epochfence.operations.publishing.source_log import SourceLog
 from epochfence.operations.publishing.status import PublisherStatus
 from epochfence.operations.publishing.store import OutcomeStore
@@ -43,7 +45,7 @@ log = Logger()
 
 _BATCH_SIZE = 2_000
 _BATCH_SIZE_WITH_RESULTS = 200  # each may have 1 MB
-_ARCHIVE_ADVICE = "delete the state file and start with --archive DIR, or copy the file of an older replica"
+_ARCHIVE_ADVICE = "delete the state file and start with --archive DIR"
 
 
 class OutcomePublisher:
@@ -83,8 +85,9 @@ class OutcomePublisher:
             log_partition_count=self._topic.log.partition_count,
         )
         self._store = stack.enter_context(store)
-        if options.republish:
-            self._store.repeat_all()
+        self._must_republish = options.republish
+        self._second_files = Path(f"{self.state_path}.answers"), Path(f"{self.state_path}.answers-journal")
+        self._delete_second_files()  # a killed publisher may have left them
         self._stored_ids = self._topic.described_ids
         self._election = Election(settings, bootstrap, status)
         self._is_retry = False
@@ -104,7 +107,7 @@ class OutcomePublisher:
                 self._add_results(source)
             updater = self._open_updater(self._store, source)
             with closing(updater.reader):
-                self._warn_of_missing_history()
+                self._check_history(updater)
                 while not updater.reader.is_caught_up:
                     updater.update()
                     self._topic.check_if_due()
@@ -113,26 +116,41 @@ class OutcomePublisher:
 
     # ---- reading ----------------------------------------------------------------------------------------------------
 
-    def _open_updater(self, store: OutcomeStore, source: SourceLog) -> StoreUpdater:
+    def _open_updater(self, store: OutcomeStore, source: SourceLog, within: OutcomeStore | None = None) -> StoreUpdater:
         archive, follow = self._options.archive, self._options.follow
-        return StoreUpdater(store, source, self._status, self._should_stop, archive=archive, follow=follow)
+        return StoreUpdater(
+            store, source, self._status, self._should_stop, archive=archive, follow=follow, within=within
+        )
 
     def _add_results(self, source: SourceLog) -> None:
         """Read the log again, into a second file. The first may know calls and labels that the log has lost."""
-        path = Path(f"{self.state_path}.answers")
+        path, _ = self._second_files
         log.info("reading the log again for the results", state=str(path))
-        leftovers = path, Path(f"{path}-journal")
         with ExitStack() as stack:
-            for leftover in leftovers:
-                leftover.unlink(missing_ok=True)
-                stack.callback(leftover.unlink, missing_ok=True)
+            stack.callback(self._delete_second_files)
             second = stack.enter_context(OutcomeStore(path, " ".join(self._topic.ids), stores_results=True))
-            self._open_updater(second, source).read_until(self._store.load_positions())
+            updater = self._open_updater(second, source, within=self._store)
+            stack.callback(updater.reader.close)
+            while not updater.reader.is_caught_up:
+                updater.update()
             self._store.add_results(second.iter_summaries_with_results())
             if second.missing_starts:
-                log.warning("archived or deleted calls are published without their results")
+                log.warning("archived or deleted calls are published without their results", what_to_do=_ARCHIVE_ADVICE)
 
-    def _warn_of_missing_history(self) -> None:
+    def _delete_second_files(self) -> None:
+        for path in self._second_files:
+            path.unlink(missing_ok=True)
+
+    def _check_history(self, updater: StoreUpdater) -> None:
+        """Warn of what the file cannot know, and repeat its calls if that is asked for and safe."""
+        if self._store.may_lack_start(is_log_whole=updater.is_log_whole):
+            problem = "an earlier release wrote the state file, and did not record whether it began after an archive"
+            if self._must_republish:
+                raise UsageError(f"{problem}, so --republish could overwrite true records: {_ARCHIVE_ADVICE}")
+            log.warning(problem, state=str(self.state_path), what_to_do=_ARCHIVE_ADVICE)
+        if self._must_republish:
+            self._store.repeat_all()
+            self._must_republish = False
         if self._store.missing_starts:
             log.warning(
                 "earlier decisions are archived or deleted, so their calls are left out",
@@ -156,16 +174,24 @@ class OutcomePublisher:
             self._status.record_published(dict.fromkeys(positions, 0) if progress is None else progress.offsets)
             if progress is None or progress.whole_since_ms is None or not progress.has_passed(positions):
                 continue
-            is_equivalent = progress.purpose == self._store.purpose
             if not self._options.follow:
-                if self._options.republish or not is_equivalent:
-                    raise UsageError(f"another publisher writes {self._topic.name} with other options: stop it first")
+                self._require_same_work(progress)
                 return False
-            if is_equivalent:
-                self._store.mark_published_until(due_mark, progress.whole_since_ms)
+            if progress.purpose == self._store.purpose and not progress.is_from_0_8:
+                self._store.mark_published_until(due_mark)
                 self._store.apply_retention(wall_clock_ms())
                 positions, due_mark = self._store.load_positions(), self._store.load_due_mark()
         return True
+
+    def _require_same_work(self, progress: OutcomeProgress) -> None:
+        """Raise UsageError unless the active publisher has written all that this one would."""
+        if progress.purpose != self._store.purpose:
+            raise UsageError(f"another publisher writes {self._topic.name} with other options: stop it first")
+        if self._options.republish or self._may_know_more_than(progress):
+            raise UsageError("this publisher must write all outcomes again, but another is active: stop it first")
+
+    def _may_know_more_than(self, progress: OutcomeProgress) -> bool:
+        return progress.whole_since_ms not in (0, self._store.missing_history.whole_since_ms)
 
     def _fetch_progress(self) -> OutcomeProgress | None:
         partitions = range(self._topic.log.partition_count)
@@ -180,6 +206,8 @@ class OutcomePublisher:
         self._status.record_failure("it is taking over")
         with closing(self._open_writer()) as writer:
             partition_count = self._take_over(updater)
+            if self._store.missing_starts:
+                self._read_standing_records()
             ends = fetch_high_watermarks(self._admin, [self._topic.source], list(reader.offsets))
             reader.set_goal({partition: end for (_, partition), end in ends.items()})
             has_more_to_review = True
@@ -207,16 +235,40 @@ class OutcomePublisher:
         counts = [self._topic.partition_count] + ([] if progress is None else [progress.partition_count])
         partition_count = self._store.pin_partition_count(self._topic.ids.target, min(counts))
         nothing = self._build_progress(dict.fromkeys(updater.reader.offsets, 0), partition_count)
-        if progress is None:
-            progress = nothing
-        elif progress.purpose != self._store.purpose or progress.whole_since_ms is None:
+        if progress is not None and (progress.purpose != self._store.purpose or self._may_know_more_than(progress)):
             self._store.mark_all_due()
             progress = nothing._replace(whole_since_ms=None)
+        elif progress is None or progress.is_from_0_8:
+            progress = nothing
+        else:
+            progress = self._build_progress(progress.offsets, partition_count)
         self._status.record_published(progress.offsets, is_caught_up=False)
         while not self._election.commit_progress(progress.to_group_offsets()):
             updater.update()
             self._election.poll()
         return partition_count
+
+    def _read_standing_records(self) -> None:
+        """Read what the topic says of calls that the file may not know. Each takeover continues the last one's read."""
+        topic, topic_id = self._topic.name, self._topic.described_ids.target
+        positions = self._store.load_record_positions(topic_id)
+        config = reader_config(self._settings, self._bootstrap)
+        try:
+            for partition in range(self._topic.partition_count):
+                history = KafkaHistory(partition, self._admin, config, self._should_stop)
+                first, end = history.bounds(topic)
+                records = history.read(topic, max(first, positions.get(partition, 0)), end)
+                while batch := [
+                    (one.offset, parse_record_head(one.value or b"")) for one in islice(records, _BATCH_SIZE)
+                ]:
+                    self._election.poll()
+                    heads = [head for _, head in batch if head is not None]
+                    self._store.add_records(heads, topic_id, partition, next_offset=batch[-1][0] + 1)
+        except AccessError:
+            consequence = "a call with a reused id may overwrite the record of an archived effect"
+            target.warn_of_missing_acl(consequence, f"READ on the topic {topic}")
+        except LogError as error:  # a record has just expired
+            raise ClusterError(str(error)) from None
 
     def _build_progress(self, offsets: Mapping[int, int], partition_count: int) -> OutcomeProgress:
         topic_id, whole_since_ms = self._topic.described_ids.target, self._store.missing_history.whole_since_ms

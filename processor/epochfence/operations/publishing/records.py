@@ -6,10 +6,12 @@ always in Avro, a string of JSON.
 
 import io
 import json
-from typing import Any
+from functools import cache
+from typing import Any, NamedTuple
 
 import fastavro
-from pydantic_core import to_json
+from pydantic import TypeAdapter
+from pydantic_core import from_json, to_json
 
 from epochfence.operations.publishing.target import TRUNCATED_LENGTHS, replace_nul
 from epochfence.stories.bodies import get_call_result
@@ -23,6 +25,38 @@ _TRUNCATED_LABELS = {"~truncated": "true"}
 _MAX_JSON_DEPTH = 50
 _MAX_KEY_LENGTH = 10_000
 _MAX_INTEGER_BITS = 63
+
+
+class RecordHead(NamedTuple):
+    """Fields that every release has written, in the same places."""
+
+    call_id: str
+    incarnation: int | None
+    outcome: str
+    opened_at_ms: int | None
+    changed_at_ms: int
+
+
+_HEAD_ADAPTER = TypeAdapter(RecordHead)
+
+
+def parse_record_head(value: bytes) -> RecordHead | None:
+    """Return None for a record that no publisher has written."""
+    try:
+        is_avro = value.startswith(CONFLUENT_MAGIC)
+        fields: Any = (
+            fastavro.schemaless_reader(io.BytesIO(value[5:]), _parse_head_schema()) if is_avro else from_json(value)
+        )
+        return _HEAD_ADAPTER.validate_python([fields[name] for name in RecordHead._fields])
+    except (ValueError, LookupError, TypeError, EOFError):
+        return None
+
+
+@cache
+def _parse_head_schema() -> Any:
+    schema = json.loads(read_outcome_schema())
+    names = [field["name"] for field in schema["fields"]]
+    return fastavro.parse_schema(schema | {"fields": schema["fields"][: names.index("changed_at_ms") + 1]})
 
 
 class OutcomeRecordEncoder:

@@ -15,9 +15,10 @@ from typing import NamedTuple
 from epochfence.errors import StoreError, UsageError
 from epochfence.log.kafka.topic_metadata import NO_TOPIC_ID
 from epochfence.logger import Logger
-from epochfence.operations.publishing import summary_table
+from epochfence.operations.publishing import standing_records, summary_table
 from epochfence.operations.publishing.choice import NoRecord, choose_summary, is_publishable
 from epochfence.operations.publishing.missing_history import MissingHistory, MissingStart
+from epochfence.operations.publishing.records import RecordHead
 from epochfence.operations.publishing.retention import get_refresh_interval_ms, review_call
 from epochfence.operations.publishing.state_files import warn_state_reset
 from epochfence.operations.publishing.summary_table import Row, SummaryTable, parse_row
@@ -32,7 +33,9 @@ log = Logger()
 _APPLICATION_ID = 0x45465042  # "EFPB" in the SQLite header marks a publisher's file
 _MAX_REVIEWS = 20_000  # in one transaction
 _CACHE_KIB = 32_768
-_TABLES = summary_table.TABLES | {
+_TABLES = {
+    **summary_table.TABLES,
+    **standing_records.TABLES,
     "purpose": "text TEXT",  # the `_StoreConfig`
     "topic_prefix": "text TEXT",
     "positions": "number INTEGER PRIMARY KEY, next_offset INTEGER",  # by partition number
@@ -43,6 +46,7 @@ _TABLES = summary_table.TABLES | {
     "log_retention": "ms INTEGER",  # the processor's `retention_ms`
     "missing_starts": "number INTEGER PRIMARY KEY, noticed_at_ms INTEGER, last_seq INTEGER, until_ms INTEGER",
     "forgets": "flag INTEGER PRIMARY KEY",  # has a row if the file has ever had a retention
+    "unproven": "flag INTEGER PRIMARY KEY",  # has a row if an earlier release may have begun the file after an archive
 }
 
 
@@ -89,7 +93,7 @@ class OutcomeStore:
         self._prefix = prefix
         self.path = path
         self._log_partition_count = log_partition_count
-        self._stores_results = stores_results
+        self.stores_results = stores_results
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
             # Create it with private permissions. Skip an existing file: closing any descriptor would release this
@@ -100,6 +104,8 @@ class OutcomeStore:
         except (OSError, sqlite3.Error) as error:
             raise UsageError(f"cannot open {path}: {error}. Name another file with --state") from None
         self._summaries = SummaryTable(self._database, stores_results=stores_results)
+        self._standing = standing_records.StandingRecords(self._database)
+        self._expired_before_ms = 0
         try:
             self._initialize(_StoreConfig(topic_ids, str(schema_id), str(stores_results)))
         except BaseException:
@@ -139,11 +145,11 @@ class OutcomeStore:
             if previous is None:
                 for name in _TABLES:
                     db.execute(f"DELETE FROM {name}")
-            had_results = self._stores_results if previous is None else previous.stores_results == "True"
-            self.lacks_results = self._stores_results and not had_results
-            if had_results and not self._stores_results:
+            had_results = self.stores_results if previous is None else previous.stores_results == "True"
+            self.lacks_results = self.stores_results and not had_results
+            if had_results and not self.stores_results:
                 self._summaries.delete_results()
-            contents = config._replace(stores_results=str(self._stores_results and had_results))
+            contents = config._replace(stores_results=str(self.stores_results and had_results))
             if previous != contents or is_new_topic:
                 self._queue_all("due")
             db.execute("DELETE FROM purpose")
@@ -151,6 +157,8 @@ class OutcomeStore:
             db.execute("REPLACE INTO topic_prefix (rowid, text) VALUES (1, ?)", (self._prefix,))
             self._load_missing_starts()
             self._initialize_reviews()
+        with self._transaction() as db:
+            db.execute("PRAGMA journal_size_limit = -1")
 
     def _lock_and_create_tables(self) -> None:
         db = self._database
@@ -161,10 +169,14 @@ class OutcomeStore:
                 f"{self.path} is not a state file of `epochfence publish`: specify another file with --state"
             )
         db.execute(f"PRAGMA cache_size = -{_CACHE_KIB}")
+        db.execute("PRAGMA journal_size_limit = 0")  # else the journal would keep the results that are deleted now
         db.execute("BEGIN EXCLUSIVE")
+        records_its_start = db.execute("SELECT 1 FROM sqlite_master WHERE name = 'missing_starts'").fetchone()
         db.execute(f"PRAGMA application_id = {_APPLICATION_ID}")
         for name, columns in _TABLES.items():
             db.execute(f"CREATE TABLE IF NOT EXISTS {name} ({columns})")
+        if not records_its_start:
+            db.execute("REPLACE INTO unproven VALUES (1)")
         # Not in `_TABLES`, because it must survive a reset.
         db.execute("CREATE TABLE IF NOT EXISTS partition_counts (topic_id TEXT PRIMARY KEY, count INTEGER)")
 
@@ -220,7 +232,7 @@ class OutcomeStore:
                     "with --state"
                 ) from None
             raise StoreError(
-                f"{self.path}: {error}. If it is damaged, delete it: it is rebuilt at the next start"
+                f"{self.path}: {error}. If it is damaged, delete it: it is rebuilt from the log, and from --archive"
             ) from None
 
     def load_positions(self) -> dict[int, int]:
@@ -243,6 +255,17 @@ class OutcomeStore:
                 if is_new and offset > 0:
                     db.execute("REPLACE INTO missing_starts VALUES (?, ?, NULL, NULL)", (number, now_ms))
             self._load_missing_starts()
+
+    def may_lack_start(self, *, is_log_whole: bool) -> bool:
+        """Whether an earlier release wrote the file, and the log has been cut since before this release opened it."""
+        with self._transaction() as db:
+            if is_log_whole:
+                db.execute("DELETE FROM unproven")
+            return db.execute("SELECT 1 FROM unproven").fetchone() is not None
+
+    def filter_known(self, call_ids: Collection[str]) -> Collection[str]:
+        with self._transaction():
+            return self._summaries.load_newest_rows(call_ids).keys()
 
     def apply_decisions(
         self,
@@ -293,16 +316,19 @@ class OutcomeStore:
     def _differs(self, summary: CallSummary, stored: Row) -> bool:
         """Whether its published form differs from that of the stored row."""
         previous = parse_row(stored)
-        result = summary.answer if self._stores_results else None
+        result = summary.answer if self.stores_results else None
         return (previous.to_json(), previous.answer) != (summary.to_json(), result)
 
     def _note_changes(self, summaries: list[CallSummary]) -> None:
         """Mark each call, or the call that it undoes, as due."""
         due: list[str] = []
+        # A hashed id names its call only in a label, which the input topic may have lost.
+        unlabeled = {summary.call_id for summary in summaries if is_undo(summary.call_id) and summary.undoes is None}
+        targets = self._summaries.find_by_undo_id(unlabeled)
         for summary in summaries:
             if not is_undo(summary.call_id):
                 due += [summary.call_id] if is_publishable(summary) else []
-            elif (target := summary.undoes) is not None:
+            elif (target := summary.undoes or targets.get(summary.call_id)) is not None:
                 due.append(target)
             if self._retention_ms is not None:
                 at_ms = summary.changed_at_ms + get_refresh_interval_ms(self._retention_ms)
@@ -347,23 +373,24 @@ class OutcomeStore:
 
     def load_due(self, limit: int) -> dict[str, CallSummary | NoRecord]:
         """Return what to publish for the due calls, oldest change first, or else for the repeats."""
+        missing = self.missing_history
         with self._transaction():
             call_ids = self._load_queue("due", limit) or self._load_queue("repeats", limit)
-            undo_ids = [to_undo_id(call_id) for call_id in call_ids]
-            summaries = self._summaries.load_all({*call_ids, *undo_ids})
-        missing, has_forgotten = self.missing_history, self._has_forgotten_calls
-        return {
-            call_id: NoRecord.NOT_ENDED  # an undo has no record of its own
-            if is_undo(call_id)
-            else choose_summary(
-                call_id,
-                summaries.get(call_id, ()),
-                summaries.get(undo_id, ()),
-                missing,
-                has_forgotten_calls=has_forgotten,
-            )
-            for call_id, undo_id in zip(call_ids, undo_ids, strict=True)
-        }
+            undo_ids = {call_id: to_undo_id(call_id) for call_id in call_ids if not is_undo(call_id)}
+            summaries = self._summaries.load_all({*undo_ids, *undo_ids.values()})
+            chosen: dict[str, CallSummary | NoRecord] = dict.fromkeys(call_ids, NoRecord.NOT_ENDED)
+            for call_id, undo_id in undo_ids.items():
+                chosen[call_id] = choose_summary(
+                    call_id,
+                    summaries.get(call_id, ()),
+                    summaries.get(undo_id, ()),
+                    missing,
+                    has_forgotten_calls=self._has_forgotten_calls,
+                    standing=self._standing.load_incarnations(call_id, self._expired_before_ms)
+                    if missing.starts
+                    else (),
+                )
+        return chosen
 
     def _load_queue(self, table: str, limit: int) -> list[str]:
         rows = self._database.execute(f"SELECT call_id FROM {table} ORDER BY rowid LIMIT ?", (limit,))
@@ -380,16 +407,20 @@ class OutcomeStore:
         with self._transaction() as db:
             return int(db.execute("SELECT max(rowid) FROM due").fetchone()[0] or 0)
 
-    def mark_published_until(self, due_mark: int, whole_since_ms: int) -> None:
-        """Drop what another publisher has written. It may not know an id that was used before `whole_since_ms`."""
+    def mark_published_until(self, due_mark: int) -> None:
         with self._transaction() as db:
-            rows = db.execute("SELECT call_id FROM due WHERE rowid <= ?", (due_mark if whole_since_ms else 0,))
-            while call_ids := [key.decode() for (key,) in rows.fetchmany(_MAX_REVIEWS)]:
-                summaries = self._summaries.load_all(call_ids).items()
-                newer = {call_id for call_id, calls in summaries if (calls[0].opened_at_ms or 0) >= whole_since_ms}
-                older = [call_id for call_id in call_ids if call_id not in newer]
-                self._execute_for_each("INSERT OR IGNORE INTO repeats VALUES (?)", older)
             db.execute("DELETE FROM due WHERE rowid <= ?", (due_mark,))
+
+    def load_record_positions(self, topic_id: str) -> dict[int, int]:
+        with self._transaction():
+            return self._standing.load_positions(topic_id)
+
+    def add_records(self, heads: Iterable[RecordHead], topic_id: str, partition: int, next_offset: int) -> None:
+        """Note what `outcomes` says of calls that this file may not have read."""
+        whole_since_ms = self.missing_history.whole_since_ms
+        with self._transaction():
+            self._standing.add(head for head in heads if (head.opened_at_ms or 0) < whole_since_ms)
+            self._standing.save_position(topic_id, partition, next_offset)
 
     # ---- retention --------------------------------------------------------------------------------------------------
 
@@ -397,6 +428,7 @@ class OutcomeStore:
         """Delete expired calls that are not due, and repeat unresolved ones in time. Return whether more wait."""
         if self._retention_ms is None:
             return False
+        self._expired_before_ms = now_ms - self._retention_ms
         statement = "SELECT call_id FROM reviews WHERE at_ms <= ? AND call_id NOT IN due LIMIT ?"
         with self._transaction() as db:
             rows = db.execute(statement, (now_ms, _MAX_REVIEWS)).fetchall()

@@ -1,8 +1,6 @@
 """Bring the outcome publisher's state file up to date with the log, and with its archive if there is one."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import closing
-from itertools import islice
 from pathlib import Path
 
 from epochfence.audit.archive import LogSource, read_checkpointed_records
@@ -25,11 +23,15 @@ from epochfence.wire.codec import OutputDecoder
 
 _BATCH_SIZE = 10_000
 """Each batch costs a sync of the file, and a seek in the input topics."""
-_ARCHIVED_BATCH_SIZE = 1_000  # it has no limit in bytes
+_BATCH_SIZE_WITH_RESULTS = 2_000
+_ARCHIVED_BATCH_BYTES = 2 << 20
 
 
 class StoreUpdater:
-    """Raises LogError for missing decisions, Stopped, StoreError or ClusterError. The caller closes `reader`."""
+    """Raises LogError for missing decisions, Stopped, StoreError or ClusterError. The caller closes `reader`.
+
+    With `within`, `store` gets only the calls of that other store, and only the decisions that it has read.
+    """
 
     def __init__(
         self,
@@ -40,12 +42,16 @@ class StoreUpdater:
         *,
         archive: Path | None,
         follow: bool,
+        within: OutcomeStore | None = None,
     ) -> None:
         self._store = store
+        self._within = within
+        self._limits = None if within is None else within.load_positions()
         self._log = log
         self._should_stop = should_stop
         self._topic = topic = log.facts.decisions_topic
         bounds = {partition: log.partition(partition).bounds(topic) for partition in log.partitions}
+        self.is_log_whole = not any(first for first, _ in bounds.values())
         positions = self._reach_log(bounds, archive)
         self.reader = SourceReader(
             log.reader_config,
@@ -56,7 +62,9 @@ class StoreUpdater:
             read_from={number: get_lookback_offset(positions[number], first) for number, (first, _) in bounds.items()},
             follow=follow,
         )
-        self.reader.set_goal({partition: end for partition, (_, end) in bounds.items()})
+        ends = {partition: end for partition, (_, end) in bounds.items()}
+        limits = ends if self._limits is None else self._limits
+        self.reader.set_goal({partition: min(end, limits.get(partition, 0)) for partition, end in ends.items()})
 
     def _reach_log(self, bounds: Mapping[int, Bounds], directory: Path | None) -> dict[int, int]:
         """Read from the archive what precedes the log, and return the positions in the log."""
@@ -76,50 +84,57 @@ class StoreUpdater:
             if first <= unread.earliest < unread.high_watermark:
                 self._read_archive(archive, partition, unread)
         positions = self._store.load_positions()
+        remedy = f"name the archive with --archive, or delete {self._store.path} to go on without it"
+        if directory is not None:
+            remedy = (
+                f"{directory} lacks it too. Name the whole archive, or delete {self._store.path} and omit --archive"
+            )
         for partition, (first, end) in bounds.items():
             if not first <= positions[partition] <= end:
                 raise LogError(
                     f"{self._topic}[{partition}]@{positions[partition]}, the next decision to publish, was archived or "
-                    f"deleted: name the archive with --archive, or delete {self._store.path} to go on without it"
+                    f"deleted: {remedy}"
                 )
         return positions
 
-    def _open_archive(self, directory: Path) -> SegmentedArchive | None:
+    def _open_archive(self, directory: Path) -> SegmentedArchive:
         if not list_segments(directory):
-            return None
+            raise UsageError(f"{self._topic} has been cut, but {directory} has no archive: check that it is mounted")
         archive = SegmentedArchive(directory)
         if (archive.prefix, archive.facts.decisions_topic_id) != (self._log.prefix, self._log.facts.decisions_topic_id):
             raise UsageError(f"{directory} is the archive of another log than {self._topic}: check --archive")
         return archive
 
     def _read_archive(self, archive: SegmentedArchive, partition: int, unread: Bounds) -> None:
-        records = read_checkpointed_records(archive, partition, unread).read_or_raise(partition)
-        while batch := [CommittedRecord(partition, *record[:4]) for record in islice(records, _ARCHIVED_BATCH_SIZE)]:
-            self._raise_if_stopped()
-            self._apply(archive, batch, {partition: batch[-1].offset + 1})
-        self._apply(archive, [], {partition: unread.high_watermark})
+        batch: list[CommittedRecord] = []
+        size = 0
+        for record in read_checkpointed_records(archive, partition, unread).read_or_raise(partition):
+            batch.append(CommittedRecord(partition, *record[:4]))
+            size += len(record.value or b"")
+            if size >= _ARCHIVED_BATCH_BYTES:
+                self._raise_if_stopped()
+                self._apply(archive, batch, {partition: record.offset + 1})
+                batch, size = [], 0
+        self._apply(archive, batch, {partition: unread.high_watermark})
 
-    def update(self, until: Mapping[int, int] | None = None) -> None:
-        """Apply one fetch, or its records before the offsets `until`."""
+    def update(self) -> None:
+        """Apply one fetch."""
         self._raise_if_stopped()
-        records, resume_offsets, _ = self.reader.fetch(_BATCH_SIZE)
-        if until is not None:
-            records = [record for record in records if record.offset < until.get(record.partition, 0)]
-        if resume_offsets:
-            self._apply(self._log, records, resume_offsets)
-
-    def read_until(self, positions: Mapping[int, int]) -> None:
-        with closing(self.reader):
-            self.reader.set_goal(positions)
-            while not self.reader.is_caught_up:
-                self.update(positions)
+        batch = self.reader.fetch(_BATCH_SIZE_WITH_RESULTS if self._store.stores_results else _BATCH_SIZE)
+        if batch.resume_offsets:
+            self._apply(self._log, batch.records, batch.resume_offsets)
 
     def _raise_if_stopped(self) -> None:
         if self._should_stop():
             raise Stopped
 
     def _apply(self, source: LogSource, records: Iterable[CommittedRecord], positions: Mapping[int, int]) -> None:
+        if (limits := self._limits) is not None:
+            records = [record for record in records if record.offset < limits.get(record.partition, 0)]
         decisions = list(self._pair_with_events(source, records))
+        if self._within is not None:
+            known = self._within.filter_known({decision.call_id for decision, _ in decisions})
+            decisions = [(decision, event) for decision, event in decisions if decision.call_id in known]
         self._store.apply_decisions(decisions, positions, self._seqs)
 
     def _pair_with_events(

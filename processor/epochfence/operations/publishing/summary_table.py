@@ -9,6 +9,8 @@ from collections.abc import Collection, Iterable, Iterator
 
 from pydantic import TypeAdapter
 
+from epochfence.protocol.conventions.relations import UNDO_PREFIX, to_undo_id
+from epochfence.protocol.events import MAX_CALL_ID_BYTES
 from epochfence.stories.story import CallSummary
 
 TABLES = {
@@ -51,6 +53,13 @@ class SummaryTable:
     def iter_ids(self) -> Iterator[str]:
         return (key.decode() for (key,) in self._database.execute("SELECT call_id FROM stories"))
 
+    def find_by_undo_id(self, undo_ids: Collection[str]) -> dict[str, str]:
+        """Return the ids whose undos have these hashed ids. It scans the table."""
+        statement = "SELECT call_id FROM stories WHERE length(call_id) > ?"
+        rows = self._database.execute(statement, (MAX_CALL_ID_BYTES - len(UNDO_PREFIX),)) if undo_ids else ()
+        long_ids = (key.decode() for (key,) in rows)
+        return {undo_id: call_id for call_id in long_ids if (undo_id := to_undo_id(call_id)) in undo_ids}
+
     def iter_with_results(self) -> Iterator[CallSummary]:
         for table in TABLES:
             yield from map(parse_row, self._database.execute(f"SELECT story, answer FROM {table} WHERE answer NOTNULL"))
@@ -82,6 +91,7 @@ class SummaryTable:
         return False
 
     def delete_results(self) -> None:
+        self._database.execute("PRAGMA secure_delete = ON")
         for table in TABLES:
             self._database.execute(f"UPDATE {table} SET answer = NULL WHERE answer NOTNULL")
 
