@@ -13,7 +13,7 @@ import pytest
 from epochfence.agents import Fence, fenced
 from epochfence.clients import MemoryJournal, blocking
 from epochfence.engine.process.preflight import run_preflight
-from epochfence.errors import EpochfenceError
+from epochfence.errors import EpochfenceError, LogError
 from epochfence.log.kafka.reader import CommittedReader
 from epochfence.log.topics import CALL_TOPICS, INPUT_TOPICS
 from epochfence.protocol.ledgers import APPEND, build_ledger_request, parse_ledger_response
@@ -48,7 +48,7 @@ def list_allowed_remedies(topic, damage):
     allowed = {FIX_CONFIG} if damage in ("expired", "compacted") else set()
     if topic in INPUT_TOPICS:
         allowed |= {"recreated": {IMPORT}, "emptied": {REPAIR}, "expired": {REPAIR}}.get(damage, set())
-    if topic == "decisions" and damage != "cut":
+    if topic == "decisions":
         allowed.add(IMPORT)
     return allowed
 
@@ -174,9 +174,9 @@ class Deployment:
                 worker.stop()
 
     def restart(self):
-        """Carry out the remedy of each error, until the processor runs."""
+        """Carry out the remedy of each error, until the processor runs and the old calls get their answers."""
         self.sandbox.set(watchdog=True, watchdog_grace_ms=2_000)  # it repeats a dispatch that `decisions` has lost
-        while error := self.try_start():
+        while error := self.try_start() or self.try_old_calls():
             remedy = next((name for name, pattern in REMEDIES.items() if re.search(pattern, error)), None)
             assert remedy not in (None, *self.remedies), error
             self.remedies.append(remedy)
@@ -194,6 +194,19 @@ class Deployment:
             return None
         return [line for line in self.owner.stderr.read_text().splitlines() if not line.startswith(("{", "%"))][-1]
 
+    def try_old_calls(self):
+        """Return the error of an agent whose answer is gone. The processor's table has no answers."""
+        assert self.repeat_old_calls(self.owner), self.owner.excerpt()
+        self.undo_pending_call()
+        try:
+            assert self.pay() == 7
+        except LogError as error:
+            self.owner.stop()
+            return str(error)
+        finally:
+            assert self.payments == [7]
+        return None
+
     def fix_config(self):
         self.run("topics", "apply", "--fix-config")
 
@@ -205,6 +218,7 @@ class Deployment:
             self.sandbox.delete(topic)
         self.sandbox.apply()
         self.run("import", self.backup)
+        self.reserved_seats.add("pending")  # its undo may have run after the backup, and must run again
 
 
 @pytest.mark.rotating(one_in=140)
@@ -236,10 +250,6 @@ def test_a_damaged_topic_ends_right_or_with_a_remedy_that_works(
 
         deployment.restart()
         assert set(deployment.remedies) <= allowed_remedies
-        assert deployment.repeat_old_calls(deployment.owner), deployment.owner.excerpt()
-        assert deployment.pay() == 7
-        deployment.undo_pending_call()
-        assert deployment.payments == [7]
         assert deployment.owner.stop() == 0
 
         if topic == "epoch-table":

@@ -19,6 +19,7 @@ from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS, read_summaries
 from epochfence.audit.time_ranges import fetch_offset_for_time
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.log.interface import Bounds, LiveHistory, LogRecord, SearchableHistory
+from epochfence.log.table_checksum import RowCounter
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Outcome
@@ -151,11 +152,13 @@ def _with_latest_undo_failure(summary: CallSummary, decision: Decision) -> CallS
     return summary
 
 
-def read_unfinished_calls(log: LogSource, partition: int) -> Iterator[tuple[LogRecord, CallRecord | None]]:
+def read_unfinished_calls(
+    log: LogSource, partition: int, counter: RowCounter | None = None
+) -> Iterator[tuple[LogRecord, CallRecord | None]]:
     """Yield a partition's epoch table as (record, decoded call). The call is None for tombstones and checkpoints.
 
     Later records supersede earlier ones with the same key. Closed calls without a late effect may be omitted. Raises
-    LogError if a record is corrupt.
+    LogError if a record is corrupt. `counter` gets every row that is read.
     """
     history = log.partition(partition)
     topic = log.facts.table_topic
@@ -167,6 +170,8 @@ def read_unfinished_calls(log: LogSource, partition: int) -> Iterator[tuple[LogR
     else:
         records = history.read(topic, *history.bounds(topic))
     for record in records:
+        if counter is not None:
+            counter.add(record.key, record.value)
         if is_ledger_row(record.key or b""):
             continue
         is_call = record.value is not None and record.key != CHECKPOINT_KEY

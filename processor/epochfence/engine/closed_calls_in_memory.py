@@ -21,7 +21,7 @@ from epochfence.protocol.ledgers import is_ledger_key
 from epochfence.protocol.partition import TableChanges
 from epochfence.protocol.records import CallRecord
 from epochfence.wire.bundled_codecs import get_decoder
-from epochfence.wire.codec import FRAME_BYTES, get_frame
+from epochfence.wire.codec import FRAME_BYTES, get_frame, read_record_seq
 from epochfence.wire.varint import read_long
 
 _NO_SLOT: Final = 0
@@ -133,6 +133,10 @@ class MemoryCallStore:
     def get_record(self, call_id: str) -> CallRecord | None:
         slot = self._slots.find(call_id)
         return None if slot == _NO_SLOT else self._decode_slot(slot)
+
+    def get_seq(self, call_id: str) -> int | None:
+        slot = self._slots.find(call_id)
+        return None if slot == _NO_SLOT else read_record_seq(self._slots.bodies[slot], 0)
 
     def _decode_slot(self, slot: int) -> CallRecord:
         record: CallRecord = self._decode(self._slots.bodies[slot], 0)[0]

@@ -16,10 +16,12 @@ from typing import Final, Protocol
 
 from epochfence.engine.table_writing import KeyValueRow, iter_table_rows, to_changed_calls
 from epochfence.errors import StoreError
+from epochfence.log.table_checksum import encode_checksum, get_checksum, parse_checksum, with_checksum
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.ledgers import is_ledger_key
 from epochfence.protocol.partition import ClosedCallStore, TableChanges
 from epochfence.protocol.records import CallRecord
+from epochfence.protocol.table_checksum import TableChecksum
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder
 from epochfence.wire.errors import DecodeError
 
@@ -69,6 +71,9 @@ class TableStore(TransactionalCallStore, Protocol):
     def read_checkpoint(self) -> Checkpoint | None:
         """Return the checkpoint that the store has reached, if any. Raises DecodeError."""
 
+    def read_checksum(self) -> TableChecksum | None:
+        """Return the checksum of the store's own rows at its checkpoint, or None if it keeps none."""
+
     def iter_open_calls(self) -> Iterator[CallRecord]:
         """Yield the calls that are not closed. Raises DecodeError."""
 
@@ -87,6 +92,7 @@ class StoredTable:
     - `l` call_id: marks a *lingering* call, a closed one whose side effect may still exist. The mark may be stale
     - `t` closed_at_ms call_id: the expiry index. `Partition` skips the old entry of a call that was reopened
     - `s`: the number of closed calls (eight bytes), then the checkpoint
+    - `n`: the checksum of the rows, a line feed, and their checkpoint. Release 0.8.0 advances only `s`
     """
 
     def __init__(self, partition: int, store: KeyValueStore, decoder: OutputDecoder) -> None:
@@ -98,6 +104,7 @@ class StoredTable:
         self._lingering_prefix = self._prefix + b"l"
         self._expiry_prefix = self._prefix + b"t"
         self._state_key = self._prefix + b"s"
+        self._checksum_key = self._prefix + b"n"
         self._staged: list[KeyValueRow] = []
         # What `get_record` saw in this transaction: calls included in `closed_count`, `l` marks and ledgers' `t` keys.
         self._counted_ids: set[str] = set()
@@ -116,6 +123,24 @@ class StoredTable:
     def read_checkpoint(self) -> Checkpoint | None:
         state = self._store.get(self._state_key)
         return None if state is None else self._decoder.decode_checkpoint(state[8:])
+
+    def read_checksum(self) -> TableChecksum:
+        state = self._store.get(self._state_key) or b""
+        text, _, checkpoint = (self._store.get(self._checksum_key) or b"").partition(b"\n")
+        checksum = parse_checksum(text) if checkpoint == state[8:] else None
+        return self._count_rows()[1] if checksum is None else checksum
+
+    def _count_rows(self) -> tuple[int, TableChecksum]:
+        """Return the number of closed calls, and the checksum."""
+        closed_count = row_count = seq_sum = 0
+        ledger_prefix = self._closed_prefix + b"\0"
+        for prefix in (self._open_prefix, self._closed_prefix):
+            is_closed = prefix == self._closed_prefix
+            for key, value in self._store.scan(prefix, _get_prefix_end(prefix)):
+                closed_count += is_closed and not key.startswith(ledger_prefix)
+                row_count += 1
+                seq_sum += self._decoder.peek_row_seq(value)
+        return closed_count, TableChecksum(row_count, seq_sum)
 
     def iter_open_calls(self) -> Iterator[CallRecord]:
         for _, value in self._store.scan(self._open_prefix, _get_prefix_end(self._open_prefix)):
@@ -145,11 +170,9 @@ class StoredTable:
             if len(self._staged) >= _FILL_BATCH_SIZE:
                 self._flush()
         self._flush()
-        # Ledgers' keys start with \0, so starting at \1 skips them.
-        closed_rows = self._store.scan(self._closed_prefix + b"\1", _get_prefix_end(self._closed_prefix))
-        self._closed_count = sum(1 for _ in closed_rows)
+        self._closed_count, checksum = self._count_rows()
         if checkpoint_bytes is not None:
-            self.write_checkpoint(checkpoint_bytes)
+            self.write_checkpoint(checkpoint_bytes, checksum)
 
     def _stage_row(self, key: bytes, value: bytes) -> None:
         try:
@@ -181,9 +204,15 @@ class StoredTable:
         self._staged.append((self._state_key, None))
         self.commit()
 
-    def write_checkpoint(self, checkpoint: bytes) -> None:
-        self._stage_state(self._closed_count, checkpoint)
+    def write_checkpoint(self, checkpoint: bytes, checksum: TableChecksum) -> None:
+        """`checksum` is that of the rows in this store, which may be fewer than the checkpoint was written for."""
+        self._stage_state(self._closed_count, with_checksum(checkpoint, checksum))
         self._flush()
+
+    def get_seq(self, call_id: str) -> int | None:
+        """Return the `seq` of a closed call or a ledger, without decoding it."""
+        value = self._store.get(self._closed_prefix + call_id.encode())
+        return None if value is None else self._decoder.peek_row_seq(value)
 
     def get_record(self, call_id: str) -> CallRecord | None:
         value = self._store.get(self._closed_prefix + call_id.encode())
@@ -259,6 +288,9 @@ class StoredTable:
 
     def _stage_state(self, closed_count: int, checkpoint: bytes) -> None:
         self._staged.append((self._state_key, closed_count.to_bytes(8, "big") + checkpoint))
+        checksum = get_checksum(checkpoint)
+        checksum_row = None if checksum is None else encode_checksum(checksum) + b"\n" + checkpoint
+        self._staged.append((self._checksum_key, checksum_row))
 
     def commit(self) -> None:
         self._flush()
@@ -280,9 +312,11 @@ class StoredTable:
             self._store.write(staged)
 
 
-def write_to_store(table: TransactionalCallStore, table_changes: TableChanges, checkpoint: Checkpoint) -> None:
+def write_to_store(
+    table: TransactionalCallStore, table_changes: TableChanges, checkpoint: Checkpoint, checksum: TableChecksum | None
+) -> None:
     """Stage and commit changes that the log already contains. Used by recovery."""
-    table.stage(table_changes, list(iter_table_rows(to_changed_calls(table_changes), checkpoint)))
+    table.stage(table_changes, list(iter_table_rows(to_changed_calls(table_changes), checkpoint, checksum)))
     table.commit()
 
 

@@ -23,7 +23,9 @@ from epochfence.wire.errors import DecodeError
 _T = TypeVar("_T")
 _Runs = Iterator[list[LoggedDecision]]
 
-RESTORE_HINT = "restore the topic from a copy, or begin with an empty log under another topic_prefix"
+RESTORE_HINT = (
+    "restore a backup into new topics with `epochfence import`, or begin with an empty log under another topic_prefix"
+)
 
 
 class Tail(NamedTuple):
@@ -170,7 +172,8 @@ class DecisionsTopic:
         )
 
     def build_gap_error(self, reason: str) -> LogError:
-        return self.build_error(reason, "`epochfence audit verify` lists all faults")
+        hint = f"`epochfence audit verify` lists all faults. To go on, {RESTORE_HINT}"
+        return self.build_error(f"{reason}: decisions were lost", hint)
 
     def build_error(self, reason: str, hint: str = RESTORE_HINT) -> LogError:
         return startup_error(self._topic, self._partition_id, reason, hint)

@@ -9,7 +9,8 @@ input offsets and hash reached so far. After a crash, `decisions` may be at seq 
 2. The table is loaded from its topic or from local disk (`_restore_from_disk`), unless a standby has it already.
 3. `_validate_and_restore` checks for lost records and recreated topics. Clients may have acted on a lost decision,
    so deciding its input again would be unsafe.
-4. `_advance_table` replays 901 to 1000, and returns the state and the table rows that the caller must write.
+4. `_advance_table` replays 901 to 1000, and returns the state and the table rows that the caller must write. If the
+   table has lost rows (protocol/table_checksum.py), it replays all decisions instead.
 
 Not every inconsistency is a loss. A delayed commit or abort request can leave a Kafka transaction *torn*, only partly
 visible. Readers ignore a transaction's decisions (a *run*) until a valid checkpoint *seals* them, so the inputs of a
@@ -17,7 +18,7 @@ torn one are safely decided again.
 """
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from epochfence.engine.closed_calls_in_memory import MemoryCallStore
 from epochfence.engine.closed_calls_on_disk import TableStore, write_to_store
@@ -34,6 +35,13 @@ from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.partition import Partition, TableChanges
 from epochfence.protocol.records import CallRecord
+from epochfence.protocol.table_checksum import (
+    EMPTY_TABLE,
+    Completeness,
+    TableChecksum,
+    describe_difference,
+    judge_table,
+)
 from epochfence.protocol.vocabulary import RULES_VERSION
 from epochfence.replay.sealed_runs import LoggedDecision
 from epochfence.text.formatting import pluralize
@@ -49,6 +57,7 @@ class TableRewrite:
 
     records: dict[str, CallRecord | None]  # None deletes the key
     checkpoint: Checkpoint | None  # None if the partition has no sealed decision yet
+    checksum: TableChecksum | None = None  # of the whole table after these writes
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +66,7 @@ class RecoveryResult:
 
     state: TaskState
     rewrite: TableRewrite | None
+    was_table_incomplete: bool = False
 
 
 class UnusableCopyError(LogError):
@@ -159,20 +169,30 @@ class Recovery:
     def _restore_from_disk(self, store: TableStore, bounds: Bounds, target: Checkpoint | None) -> RecoveryResult:
         """Restore with the table's copy on local disk, which saves reading most of `epoch-table`.
 
-        The copy is used only if `epoch-table` needs no replay. If it is too old or invalid, it is refilled.
+        The copy is used only if `epoch-table` needs no replay. If it is too old, invalid or incomplete, it is refilled.
         """
-        if target is None or not self._table_topic.is_up_to_date(target):
+        table_checkpoint, written = (None, None) if target is None else self._table_topic.read_last_checkpoint()
+        if target is None or table_checkpoint != target:
+            return self._restore_then_fill_store(store, bounds, target)
+        if written is None and self._should_rebuild_unchecked_table(target, bounds):
             return self._restore_then_fill_store(store, bounds, target)
         table = self._table_topic.load_from_store(store, target)
         if table is not None:
             try:
-                # Only the disk copy can be behind here, so `epoch-table` needs no rewrite.
-                return RecoveryResult(self._validate_and_restore(bounds, target, table).state, rewrite=None)
+                state = self._validate_and_restore(bounds, target, table).state
+                if judge_table(state.partition.checksum, written) is not Completeness.INCOMPLETE:
+                    return RecoveryResult(state, rewrite=None)  # only the disk copy can have been behind
+                reason = describe_difference(state.partition.checksum, written)
             except GapError:
                 raise  # not a fault of the store
             except LogError as error:
-                log.warning("the store is wrong and is filled again", partition=self._partition_id, why=str(error))
-        return self._validate_and_restore(bounds, target, self._table_topic.fill_store(store, target))
+                reason = str(error)
+            log.warning("the store is wrong and is filled again", partition=self._partition_id, why=reason)
+        table = self._table_topic.fill_store(store, target)
+        if judge_table(table.checksum, written) is Completeness.INCOMPLETE:
+            store.clear()  # or a worker of release 0.8.0 would trust it
+            return self._restore_then_fill_store(store, bounds, target)
+        return self._validate_and_restore(bounds, target, table)
 
     def _restore_then_fill_store(self, store: TableStore, bounds: Bounds, target: Checkpoint | None) -> RecoveryResult:
         recovered = self._validate_and_restore(bounds, target, self._table_topic.load(trust_records=self._trust_table))
@@ -180,7 +200,7 @@ class Recovery:
         store.clear()
         if target is not None:
             records = LoadedTable(target, state.partition.calls, state.store).collect_records()
-            write_to_store(store, TableChanges(records, []), target)
+            write_to_store(store, TableChanges(records, []), target, state.partition.checksum)
         state.partition.attach_closed_store(store)
         state.store = store
         return recovered
@@ -226,14 +246,13 @@ class Recovery:
     def _advance_table(self, table: LoadedTable, target: Checkpoint, bounds: Bounds) -> RecoveryResult:
         """Bring the table to `target`, depending on the table's own checkpoint.
 
+        - Any, but rows were lost: rebuild the table.
         - Equal to `target`: use the table as it is.
         - Behind: replay the decisions in between.
         - Ahead: rebuild the table if a torn transaction explains that. Otherwise decisions were lost.
         - Missing, or not in `decisions`: rebuild the table, since there is no known point to replay from.
         """
         table_checkpoint = table.checkpoint
-        if table_checkpoint == target and self._trust_table:
-            return RecoveryResult(self._build_state(target, table), rewrite=None)
         if table_checkpoint is None:
             return self._rebuild_table(table, target, bounds)
         if table_checkpoint.seq > target.seq and not self._can_assume_no_loss():
@@ -241,11 +260,60 @@ class Recovery:
                 f"epoch-table ends at seq {table_checkpoint.seq}, and the last decision has seq {target.seq}, before "
                 f"offset {bounds.high_watermark}: decisions were lost"
             )
+        if self._trust_table and (loss := self._find_lost_rows(table, target, bounds)) is not None:
+            return self._rebuild_incomplete_table(table, target, bounds, loss)
+        if table_checkpoint == target and self._trust_table:
+            return RecoveryResult(self._build_state(target, table), rewrite=None)
         runs = self._decisions.find_runs_after(table_checkpoint, bounds) if self._trust_table else None
         if runs is not None:
             return self._roll_forward(self._build_state(table_checkpoint, table), stale={}, runs=runs, target=target)
         log.warning("the table is built again: no sealed decision has its checkpoint", partition=self._partition_id)
         return self._rebuild_table(table, target, bounds)
+
+    def _find_lost_rows(self, table: LoadedTable, target: Checkpoint, bounds: Bounds) -> str | None:
+        """Return why the table cannot be trusted to have all its rows, or None."""
+        completeness = judge_table(table.checksum, table.written_checksum)
+        if completeness is Completeness.INCOMPLETE:
+            return describe_difference(table.checksum, table.written_checksum)
+        if completeness is Completeness.UNKNOWN and self._should_rebuild_unchecked_table(target, bounds):
+            return "its oldest records were deleted"
+        return None
+
+    def _should_rebuild_unchecked_table(self, target: Checkpoint, bounds: Bounds) -> bool:
+        """Judge a table without a checksum by its first offset, which compaction never moves.
+
+        The table may have been rebuilt since that offset moved. So this is no reason to refuse it.
+        """
+        if self._history.bounds(self._topic_metadata.table_topic).earliest == 0:
+            return False
+        if self._can_rebuild(target, bounds):
+            return True
+        log.warning(
+            "records of epoch-table were deleted, and an earlier release wrote it, so it may lack calls. It is used as "
+            "it is, because the log no longer has the records for a rebuild",
+            partition=self._partition_id,
+        )
+        return False
+
+    def _can_rebuild(self, target: Checkpoint, bounds: Bounds) -> bool:
+        cut = self._find_archive_cut(bounds, target)
+        if cut is None and bounds.earliest > 0:
+            return False
+        starts = [0] * len(INPUT_TOPICS) if cut is None else [position.next_offset for position in cut.inputs]
+        inputs = zip(self._topic_metadata.input_topics, starts, strict=True)
+        return all(self._history.bounds(topic).earliest <= start for topic, start in inputs)
+
+    def _rebuild_incomplete_table(
+        self, table: LoadedTable, target: Checkpoint, bounds: Bounds, loss: str
+    ) -> RecoveryResult:
+        if table is self._promoted:
+            raise UnusableCopyError(f"it is incomplete: {loss}")
+        log.warning("the table is built again: it is incomplete", partition=self._partition_id, why=loss)
+        try:
+            return replace(self._rebuild_table(table, target, bounds), was_table_incomplete=True)
+        except LogError as error:
+            location = f"{self._topic_metadata.table_topic}[{self._partition_id}]"
+            raise LogError(f"{location} is incomplete: {loss}. It cannot be rebuilt: {error}") from None
 
     def _rebuild_table(self, table: LoadedTable, target: Checkpoint, bounds: Bounds) -> RecoveryResult:
         """Discard the table's records and replay the log.
@@ -257,7 +325,7 @@ class Recovery:
             raise UnusableCopyError("epoch-table has no sealed checkpoint")
         cut = self._find_archive_cut(bounds, target)
         if cut is not None and (runs := self._decisions.find_runs_after(cut, bounds)) is not None:
-            state_at_cut = self._build_state(cut, LoadedTable(cut, {}, MemoryCallStore()))
+            state_at_cut = self._build_state(cut, LoadedTable(cut, {}, MemoryCallStore(), EMPTY_TABLE))
             return self._roll_forward(state_at_cut, table.collect_records(), runs, target, cut)
         state = TaskState(Partition(self._parameters), RunningChain(INITIAL_CHAIN), [0] * len(INPUT_TOPICS))
         stale = table.collect_records()
@@ -279,6 +347,7 @@ class Recovery:
         parameters = Parameters(checkpoint.retention_ms, checkpoint.max_body_bytes)
         partition = Partition(parameters, checkpoint.seq, checkpoint.stream_time_ms)
         partition.load(table.open_records.values())
+        partition.set_checksum(table.checksum)
         partition.attach_closed_store(table.store)
         offsets = [position.next_offset for position in checkpoint.inputs]
         return TaskState(partition, RunningChain(checkpoint.chain), offsets, table.store)
@@ -311,7 +380,7 @@ class Recovery:
             raise self._decisions.build_gap_error(f"seq {state.partition.seq + 1} is missing before seq {target.seq}")
         rewrite: dict[str, CallRecord | None] = dict.fromkeys(stale)
         rewrite.update({call_id: state.partition.get_record(call_id) for call_id in changed})
-        return RecoveryResult(state, TableRewrite(rewrite, target))
+        return RecoveryResult(state, TableRewrite(rewrite, target, state.partition.checksum))
 
     # ---- validation --------------------------------------------------------------------------------------------------
 

@@ -103,7 +103,7 @@ class TableReplayer:
             raise self._divergence_error(last, f"the chain over {chain_name} breaks in the transaction that ends here")
         if self._state.next_offsets != [position.next_offset for position in checkpoint.inputs]:
             raise self._divergence_error(last, "its checkpoint states other offsets than its decisions name")
-        write_to_store(self._state.store, table_changes, checkpoint)
+        write_to_store(self._state.store, table_changes, checkpoint, call_table.checksum)
         call_table.commit()
         self._state.chain.commit(head)
         return {*table_changes.changed, *table_changes.expired}

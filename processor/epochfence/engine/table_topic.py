@@ -17,10 +17,12 @@ from epochfence.engine.hot_path import is_compiled
 from epochfence.engine.table_writing import KeyValueRow
 from epochfence.errors import LogError, TableFaultError
 from epochfence.log.interface import KeyValueBatch, LogRecord, PartitionHistory, TopicLayout, iter_search_starts
+from epochfence.log.table_checksum import get_checksum
 from epochfence.logger import Logger
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.records import CallRecord
-from epochfence.wire.codec import CHECKPOINT_KEY, FRAME_BYTES, OutputDecoder
+from epochfence.protocol.table_checksum import EMPTY_TABLE, TableChecksum
+from epochfence.wire.codec import CHECKPOINT_KEY, FRAME_BYTES, OutputDecoder, read_record_seq
 from epochfence.wire.errors import DecodeError
 
 log = Logger()
@@ -39,6 +41,10 @@ class LoadedTable:
     checkpoint: Checkpoint | None
     open_records: dict[str, CallRecord]
     store: TransactionalCallStore
+    checksum: TableChecksum | None = None
+    """Of these rows."""
+    written_checksum: TableChecksum | None = None
+    """The one that came with the checkpoint."""
 
     def collect_records(self) -> dict[str, CallRecord]:
         """Return the open calls, plus the closed ones if they are in memory."""
@@ -47,12 +53,18 @@ class LoadedTable:
 
 
 class TableLoader:
-    """Applies the topic's rows, in order, to a store and to `open_records`."""
+    """Applies the topic's rows, in order, to a store and to `open_records`. `checksum` is that of their rows."""
 
     def __init__(
-        self, decoder: OutputDecoder, store: TransactionalCallStore, open_records: dict[str, CallRecord]
+        self,
+        decoder: OutputDecoder,
+        store: TransactionalCallStore,
+        open_records: dict[str, CallRecord],
+        checksum: TableChecksum = EMPTY_TABLE,
     ) -> None:
         self.open_records = open_records
+        self._row_count = checksum.row_count
+        self._seq_sum = checksum.seq_sum
         self.checkpoint_bytes: bytes | None = None
         self.errors_by_key: dict[bytes, Exception] = {}
         """The invalid rows. A later row may replace them."""
@@ -61,6 +73,15 @@ class TableLoader:
         self._decoder = decoder
         self._reader = AvroReader()
         self._is_compiled = is_compiled()
+
+    @property
+    def checksum(self) -> TableChecksum:
+        return TableChecksum(self._row_count, self._seq_sum)
+
+    def build_table(self, checkpoint: Checkpoint | None) -> LoadedTable:
+        """`checkpoint` is the decoded `checkpoint_bytes`."""
+        written_checksum = get_checksum(self.checkpoint_bytes)
+        return LoadedTable(checkpoint, self.open_records, self._store, self.checksum, written_checksum)
 
     def apply(self, rows: list[KeyValueRow]) -> None:
         store = self._store
@@ -86,24 +107,38 @@ class TableLoader:
     def _apply_row(self, key: bytes, value: bytes | None) -> None:
         store, open_records = self._store, self.open_records
         call_id = key.decode()
-        if open_records:
-            open_records.pop(call_id, None)
+        if open_records and (replaced := open_records.pop(call_id, None)) is not None:
+            self._uncount(replaced.seq)
         if value is None:
+            self._uncount(store.get_seq(call_id))
             store.remove(call_id)
             return
         # Fast path: compiled code recognizes closed calls with no lingering side effect, and builds no CallRecord.
         closed_at_ms = peek_closed_at_ms(self._reader, key, value) if self._is_compiled else None
         if closed_at_ms is not None and isinstance(store, MemoryCallStore):
+            self._count(read_record_seq(value, FRAME_BYTES))
+            self._uncount(store.get_seq(call_id))
             store.put_closed(call_id, value[FRAME_BYTES:], closed_at_ms, is_lingering=False)
             return
         record = self._decoder.decode_record(value)
+        self._count(record.seq)
         if record.call_id != call_id:
             # No processor writes such a row. Keep it under its key, so that a rebuild deletes it.
             open_records[call_id] = record
             return
+        self._uncount(store.get_seq(call_id))
         store.put(record, value)
         if record.closed_at_ms is None:
             open_records[record.call_id] = record
+
+    def _count(self, seq: int) -> None:
+        self._row_count += 1
+        self._seq_sum += seq
+
+    def _uncount(self, seq: int | None) -> None:
+        if seq is not None:
+            self._row_count -= 1
+            self._seq_sum -= seq
 
 
 class TableTopic:
@@ -123,9 +158,7 @@ class TableTopic:
 
     def load(self, *, trust_records: bool) -> LoadedTable:
         """Load the table into memory, or only its checkpoint if not `trust_records`. Raises TableFaultError."""
-        open_records: dict[str, CallRecord] = {}
-        store = MemoryCallStore()
-        loader = TableLoader(self._output_decoder, store, open_records)
+        loader = TableLoader(self._output_decoder, MemoryCallStore(), {})
         for batch in self._read_batches():
             loader.apply(batch if trust_records else [row for row in batch if row[0] == CHECKPOINT_KEY])
         if loader.errors_by_key:
@@ -133,10 +166,10 @@ class TableTopic:
         checkpoint_bytes = loader.checkpoint_bytes
         try:
             checkpoint = None if checkpoint_bytes is None else self._output_decoder.decode_checkpoint(checkpoint_bytes)
-            return LoadedTable(checkpoint, open_records, store)
+            return loader.build_table(checkpoint)
         except DecodeError as error:
             if not trust_records:
-                return LoadedTable(None, open_records, store)
+                return loader.build_table(None)
             raise self._invalid_record_error(error) from None
 
     def _read_batches(self) -> Iterator[list[KeyValueRow]]:
@@ -154,18 +187,18 @@ class TableTopic:
         reason = f"between offsets {start} and {end} is a value that is not a call record: {error}"
         return startup_error(self._topic, self._partition, reason, REBUILD_HINT, TableFaultError)
 
-    def is_up_to_date(self, last: Checkpoint) -> bool:
-        """Whether the table's checkpoint equals `last`, the newest in `decisions`. Reads only the end of the topic."""
+    def read_last_checkpoint(self) -> tuple[Checkpoint | None, TableChecksum | None]:
+        """Return the table's checkpoint and the checksum that came with it. Reads only the end of the topic."""
         bounds = self._history.bounds(self._topic)
         for start in iter_search_starts(bounds):
             records = self._history.read(self._topic, start, bounds.high_watermark)
             checkpoints = [record.value for record in records if record.key == CHECKPOINT_KEY]
             if checkpoints:
                 try:
-                    return self._output_decoder.decode_checkpoint(checkpoints[-1]) == last
+                    return self._output_decoder.decode_checkpoint(checkpoints[-1]), get_checksum(checkpoints[-1])
                 except DecodeError:  # a deleted checkpoint has no value
-                    return False
-        return False
+                    break
+        return None, None
 
     def load_from_store(self, store: TableStore, last: Checkpoint) -> LoadedTable | None:
         """Load the table from the store. Return None if the store is invalid or too far behind `last`."""
@@ -173,7 +206,7 @@ class TableTopic:
             base = store.read_checkpoint()
             if base is None or not _can_catch_up(base, last):
                 return None
-            return LoadedTable(base, {record.call_id: record for record in store.iter_open_calls()}, store)
+            return _open_store(store, base)
         except DecodeError as error:
             log.warning("the store is wrong and is filled again", partition=self._partition, why=str(error))
             return None
@@ -182,9 +215,16 @@ class TableTopic:
         """Copy the topic, which must be at checkpoint `last`, into the store. Raises TableFaultError."""
         try:
             store.fill(chain.from_iterable(self._read_batches()))
-            return LoadedTable(last, {record.call_id: record for record in store.iter_open_calls()}, store)
+            return _open_store(store, last)
         except (DecodeError, UnicodeDecodeError) as error:
             raise self._invalid_record_error(error) from None
+
+
+def _open_store(store: TableStore, checkpoint: Checkpoint) -> LoadedTable:
+    """A store keeps the checksum of its own rows, so the caller must compare the result with the topic's."""
+    open_records = {record.call_id: record for record in store.iter_open_calls()}
+    checksum = store.read_checksum()
+    return LoadedTable(checkpoint, open_records, store, checksum, written_checksum=checksum)
 
 
 def read_table_rows(history: PartitionHistory, topic: str, start: int, end: int) -> Iterator[KeyValueBatch]:

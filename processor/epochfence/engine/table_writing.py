@@ -10,9 +10,11 @@ from collections.abc import Iterator, Mapping
 from typing import Final, NamedTuple
 
 from epochfence.log.interface import TABLE_MAX_LAG
+from epochfence.log.table_checksum import with_checksum
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.partition import TableChanges
 from epochfence.protocol.records import CallRecord
+from epochfence.protocol.table_checksum import TableChecksum
 from epochfence.wire.bundled_codecs import get_encoder
 from epochfence.wire.codec import CHECKPOINT_KEY, encode_checkpoint, get_frame
 
@@ -57,11 +59,16 @@ def encode_table_row(call_id: str, record: CallRecord | None) -> KeyValueRow:
     return ChangedCall(call_id, record).to_row()
 
 
-def encode_table_rows(changes: Mapping[str, CallRecord | None], checkpoint: Checkpoint) -> list[KeyValueRow]:
-    return list(iter_table_rows([ChangedCall(call_id, record) for call_id, record in changes.items()], checkpoint))
+def encode_table_rows(
+    changes: Mapping[str, CallRecord | None], checkpoint: Checkpoint, checksum: TableChecksum | None = None
+) -> list[KeyValueRow]:
+    changed_calls = [ChangedCall(call_id, record) for call_id, record in changes.items()]
+    return list(iter_table_rows(changed_calls, checkpoint, checksum))
 
 
-def iter_table_rows(changes: list[ChangedCall], checkpoint: Checkpoint) -> Iterator[KeyValueRow]:
+def iter_table_rows(
+    changes: list[ChangedCall], checkpoint: Checkpoint, checksum: TableChecksum | None
+) -> Iterator[KeyValueRow]:
     """Yield a transaction's rows. They are encoded lazily, so each is still in the CPU cache when it is produced.
 
     The first row deletes the old checkpoint and the last writes the new one. If only part of the transaction becomes
@@ -70,7 +77,7 @@ def iter_table_rows(changes: list[ChangedCall], checkpoint: Checkpoint) -> Itera
     yield (CHECKPOINT_KEY, None)
     for change in changes:
         yield change.to_row()
-    yield (CHECKPOINT_KEY, encode_checkpoint(checkpoint))
+    yield (CHECKPOINT_KEY, with_checksum(encode_checkpoint(checkpoint), checksum))
 
 
 def to_changed_calls(table_changes: TableChanges) -> list[ChangedCall]:

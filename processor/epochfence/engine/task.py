@@ -51,6 +51,7 @@ from epochfence.protocol.partition import Partition, TableChanges
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.seal import SealHead
 from epochfence.protocol.snapshot import to_snapshot_mark
+from epochfence.protocol.table_checksum import TableChecksum
 from epochfence.protocol.vocabulary import Verdict
 from epochfence.wire.codec import DecisionEncoder, EventDecoder, fallback_call_id
 from epochfence.wire.routing import is_in_partition
@@ -194,6 +195,10 @@ class PartitionTask:
     @property
     def closed_store(self) -> TransactionalCallStore:
         return self._closed_store
+
+    @property
+    def table_checksum(self) -> TableChecksum | None:
+        return self._partition.checksum
 
     @property
     def stream_time_ms(self) -> int:
@@ -357,7 +362,7 @@ class PartitionTask:
         if is_up_to_date or checkpoint is None:
             return 0
         changes = self._table_buffer.with_changes(self._changed_calls)
-        rows: Iterable[KeyValueRow] = iter_table_rows(changes, checkpoint)
+        rows: Iterable[KeyValueRow] = iter_table_rows(changes, checkpoint, self._partition.checksum)
         if copy_to_store:
             rows = list(rows)
             self._closed_store.stage(self._table_changes, rows)

@@ -2,7 +2,7 @@
 
 `RepairPlanner` works for any log, and `ClusterRepairer` applies its plans to Kafka. Two faults can be repaired:
 
-- `epoch-table`, the snapshot of all calls, is wrong. It is rebuilt by replaying and verifying the decisions.
+- `epoch-table`, the snapshot of all calls, is wrong or incomplete. It is rebuilt by a verified replay.
 - Input records were deleted before being processed. The gap is skipped, and recorded in a REPAIRED decision.
 
 All other startup checks must still pass. Missing or altered decisions, a changed partition count and a recreated topic
@@ -141,7 +141,7 @@ class RepairPlanner:
             except LogError as error:
                 plan.unrepairable_reason = str(error)
                 return plan
-        plan.rebuilds_table = not trust_table
+        plan.rebuilds_table = not trust_table or plan.recovered.was_table_incomplete
         if group_seq is None:
             plan.unrepairable_reason = self._check_lost_decisions(partition, plan.recovered, group_offsets)
         if accept_gaps:

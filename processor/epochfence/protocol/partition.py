@@ -39,6 +39,7 @@ from epochfence.protocol.ledgers import (
     to_table_key,
 )
 from epochfence.protocol.records import CallRecord
+from epochfence.protocol.table_checksum import EMPTY_TABLE, TableChecksum
 from epochfence.protocol.vocabulary import Reason
 
 
@@ -74,6 +75,8 @@ class Partition:
         self.stream_time_ms = stream_time_ms
         self.calls: dict[str, CallRecord] = {}
         """All calls and ledgers or, if a store is attached, only open calls and records changed in this transaction."""
+        self.checksum: TableChecksum | None = EMPTY_TABLE
+        """Of all records, including the store's, as of the last `end_transaction`. None if it is not kept."""
 
         self._closed_store: ClosedCallStore | None = None
         self._expiry_queue: deque[tuple[int, str]] = deque()
@@ -89,6 +92,7 @@ class Partition:
         self._original_records: dict[str, CallRecord | None] = {}
         """The previous value of each changed record. None means that `abort` removes it from `calls`."""
         self._committed_state = _CommittedState(seq, stream_time_ms, parameters)
+        self._committed_checksum = self.checksum
         self._removed_from_heap: list[tuple[int, str]] = []
         self._removed_from_queue: list[tuple[int, str]] = []
         self._appended_to_queue_count = 0
@@ -99,6 +103,10 @@ class Partition:
         expiry_entries = sorted((r.closed_at_ms, r.call_id) for r in self.calls.values() if r.closed_at_ms is not None)
         self._expiry_queue = deque(entry for entry in expiry_entries if not is_ledger_key(entry[1]))
         self._ledger_expiry_heap = [entry for entry in expiry_entries if is_ledger_key(entry[1])]
+
+    def set_checksum(self, checksum: TableChecksum | None) -> None:
+        """Set the checksum of a restored table. `load` cannot compute it, because a store has the closed records."""
+        self.checksum = self._committed_checksum = checksum
 
     def attach_closed_store(self, store: ClosedCallStore) -> None:
         """Keep closed calls only in `store` from now on. It must already contain the current ones."""
@@ -171,6 +179,7 @@ class Partition:
     def restore_ledger(self, record: CallRecord) -> None:
         """Insert a ledger whose earlier requests were archived. Not transactional. Its next append sets its expiry."""
         self.calls[record.call_id] = record
+        self._add_to_checksum(1, record.seq)
 
     def drop_ledger(self, key: str) -> None:
         """Discard a ledger that an audit cannot replay because a request is missing. Not transactional."""
@@ -227,12 +236,28 @@ class Partition:
                     self._expiry_queue.append((self.stream_time_ms, call_id))
                     self._appended_to_queue_count += 1
         self._extend_ledger_retention()
+        self._count_changes(changed)
         expired = self._expire_records()
         if parameters is not None:
             self.parameters = parameters
         for call_id in expired:
             changed.pop(call_id, None)
         return TableChanges(changed, expired)
+
+    def _count_changes(self, changed: dict[str, CallRecord]) -> None:
+        row_count = seq_sum = 0
+        for before in self._original_records.values():
+            if before is None:
+                row_count += 1
+            else:
+                seq_sum -= before.seq
+        for after in changed.values():
+            seq_sum += after.seq
+        self._add_to_checksum(row_count, seq_sum)
+
+    def _add_to_checksum(self, row_count: int, seq_sum: int) -> None:
+        if self.checksum is not None:
+            self.checksum = TableChecksum(self.checksum.row_count + row_count, self.checksum.seq_sum + seq_sum)
 
     def _extend_ledger_retention(self) -> None:
         for key, keep_ms in self._keep_ms_by_ledger.items():
@@ -244,6 +269,7 @@ class Partition:
 
     def _expire_records(self) -> list[str]:
         expired = []
+        seq_sum = 0
         cutoff_ms = self.stream_time_ms - self.parameters.retention_ms
         if self._closed_store is not None:
             self._expiry_queue.extendleft(reversed(self._closed_store.list_closed_before(cutoff_ms)))
@@ -257,6 +283,9 @@ class Partition:
                 # A record that is only in the store needs no copy for `abort`: the store has it until the commit.
                 self._original_records.setdefault(call_id, self.calls.pop(call_id, None))
                 expired.append(call_id)
+                seq_sum += record.seq
+        if expired:
+            self._add_to_checksum(-len(expired), -seq_sum)
         if self._ledger_expiry_heap:
             expired += self._expire_ledgers(cutoff_ms)
         return expired
@@ -279,9 +308,11 @@ class Partition:
                 self._removed_from_heap.append(entry)
                 self._original_records.setdefault(key, self.calls.pop(key))
                 expired.append(key)
+                self._add_to_checksum(-1, -record.seq)
         return expired
 
     def commit(self) -> None:
+        self._committed_checksum = self.checksum
         self._committed_state = _CommittedState(self.seq, self.stream_time_ms, self.parameters)
         self._reset_transaction()
 
@@ -299,6 +330,7 @@ class Partition:
         for entry in self._removed_from_heap:
             heapq.heappush(self._ledger_expiry_heap, entry)
         self.seq, self.stream_time_ms, self.parameters = self._committed_state
+        self.checksum = self._committed_checksum
         self._reset_transaction()
 
     def _reset_transaction(self) -> None:

@@ -268,6 +268,15 @@ def encode_checkpoint(checkpoint: Checkpoint) -> bytes:
     return get_frame(schema) + encode_body(schema, checkpoint)
 
 
+def read_record_seq(data: bytes, offset: int) -> int:
+    """Return the `seq` of the CallRecord at `offset`, in the current schema. Raises DecodeError or IndexError."""
+    call_id_length, offset = read_long(data, offset)
+    has_incarnation, offset = read_long(data, offset + call_id_length)
+    if has_incarnation:
+        offset = read_long(data, offset)[1]
+    return read_long(data, offset)[0]
+
+
 class SealFields(NamedTuple):
     """The fields needed to tell whether a decision is sealed, that is, confirmed by a checkpoint."""
 
@@ -287,6 +296,7 @@ class OutputDecoder:
         """Frames of the decision schemas seen so far. All have `seq` as their first field."""
         self._decisions = ValueDecoder("decision", lookup)
         self._records = ValueDecoder("call_record", lookup)
+        self._record_frame = get_frame("call_record")
         self._checkpoints = ValueDecoder("checkpoint", lookup)
 
     def decode_decision(self, value: bytes | None) -> Decision:
@@ -316,6 +326,15 @@ class OutputDecoder:
 
     def decode_record(self, value: bytes | None) -> CallRecord:
         return cast(CallRecord, self._records.decode(value))
+
+    def peek_row_seq(self, value: bytes) -> int:
+        """Read only the `seq` of a row of `epoch-table`. It is 0, or arbitrary, if the row is invalid."""
+        try:
+            if value.startswith(self._record_frame):
+                return read_record_seq(value, FRAME_BYTES)
+            return self.decode_record(value).seq
+        except (DecodeError, IndexError):
+            return 0
 
     def decode_checkpoint(self, value: bytes | None) -> Checkpoint:
         return cast(Checkpoint, self._checkpoints.decode(value))

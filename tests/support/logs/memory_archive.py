@@ -87,8 +87,8 @@ class MemoryArchive:
         nothing = (0,) * len(INPUT_TOPICS)
         recovery = Recovery(0, self, self.facts, parameters, build_event_decoders(self.lookup), outputs, nothing)
         recovered = recovery.run()
-        if recovered.rewrite is not None:
-            for key, value in encode_table_rows(recovered.rewrite.records, recovered.rewrite.checkpoint):
+        if (rewrite := recovered.rewrite) is not None:
+            for key, value in encode_table_rows(rewrite.records, rewrite.checkpoint, rewrite.checksum):
                 self.write_table_row(0, key, value)
         self._go_on(parameters, recovered.state)
 

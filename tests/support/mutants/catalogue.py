@@ -175,7 +175,7 @@ ENGINE = (
     _engine("undo keeps the partition", _TASK, "        self._partition.abort()\n", ""),
     _engine("the table's records are not written", _TABLE_WRITING, "in table_changes.changed.items()]", "in ()]"),
     _engine("the forgotten stay in the table", _TABLE_WRITING, "in dict.fromkeys(table_changes.expired)]", "in ()]"),
-    _engine("the table has no checkpoint", _TABLE_WRITING, "(CHECKPOINT_KEY, encode_checkpoint(checkpoint))", "(CHECKPOINT_KEY, None)"),
+    _engine("the table has no checkpoint", _TABLE_WRITING, "(CHECKPOINT_KEY, with_checksum(encode_checkpoint(checkpoint), checksum))", "(CHECKPOINT_KEY, None)"),
     _engine("what a short transaction changed never reaches the table", _TASK, "            self._table_buffer.add(self._changed_calls)\n", "            pass\n", "task"),
     _engine("the table gets what its own transaction changed only", _TASK, "self._table_buffer.with_changes(self._changed_calls)", "self._changed_calls", "task"),
     _engine("a checkpoint of the last offsets", _TASK, "topic_metadata.input_topic_ids, self._next_offsets)", "topic_metadata.input_topic_ids, self._committed_offsets)"),

@@ -183,7 +183,7 @@ class Life:
 
     async def _complete_table(self, task: PartitionTask, rewrite: TableRewrite) -> None:
         # In the order of their names: the same texts have other hashes in another process.
-        rewrite = TableRewrite(dict(sorted(rewrite.records.items())), rewrite.checkpoint)
+        rewrite = TableRewrite(dict(sorted(rewrite.records.items())), rewrite.checkpoint, rewrite.checksum)
         for rows in split_table_rewrite(rewrite):
             for key, value in rows:
                 self._transaction.write_table_row(task.partition_id, key, value)

@@ -88,7 +88,7 @@ def test_expired_calls_leave_nothing_behind(disk):
     for seq in range(1, 200):
         changes = {str(seq): replace(LINGERING, call_id=str(seq), closed_at_ms=seq * 10_000), str(seq - 1): None}
         copy.apply(transaction(seq, changes, stream_time_ms=seq * 10_000, retention_ms=1), seq, HOUR_S)
-    assert len(copy.finish().store._slots.bodies if disk is None else disk.values) <= 4
+    assert len(copy.finish().store._slots.bodies if disk is None else disk.values) <= (4 if disk is None else 5)
 
 
 @pytest.mark.parametrize("clock", Moment._fields)

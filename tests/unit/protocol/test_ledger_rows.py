@@ -193,7 +193,7 @@ def test_a_store_forgets_calls_behind_a_long_kept_ledger_and_holds_one_time_for_
     def stored(*events, at_ms):
         decide(partition, *events, at_ms=at_ms)
         ended = partition.end_transaction(None)
-        write_to_store(table, ended, archive.decisions()[0].checkpoint)
+        write_to_store(table, ended, archive.decisions()[0].checkpoint, None)
         partition.commit()
         return ended.expired
 

@@ -40,6 +40,9 @@ class FileTable:
         rows = self._log.query_table(self._partition, '"key" = ?', CHECKPOINT_KEY)
         return self._decoder.decode_checkpoint(rows[0][1]) if rows else None
 
+    def read_checksum(self) -> None:
+        """A file needs none, because SQLite commits the table together with the decisions."""
+
     def iter_open_calls(self) -> Iterator[CallRecord]:
         is_open_call = 'closed_at_ms IS NULL AND "key" != ?'
         for _, value, _ in self._log.query_table(self._partition, is_open_call, CHECKPOINT_KEY):

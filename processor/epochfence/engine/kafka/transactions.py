@@ -34,9 +34,13 @@ from epochfence.log.interface import SNAPSHOT_HEADER, TopicLayout
 from epochfence.log.kafka.admin_requests import get_compression_hint, missing_acl_error
 from epochfence.log.kafka.errors import RecordTooLargeError
 from epochfence.log.kafka.options import LIBRDKAFKA_LOGGER, MAX_IDLE_MS
+from epochfence.log.table_checksum import CHECKSUM_HEADER, encode_checksum, get_checksum
 from epochfence.logger import Logger
+from epochfence.wire.codec import CHECKPOINT_KEY
 
 log = Logger()
+
+_Header = tuple[str, bytes] | None
 
 _POLL_EVERY: Final = 2_000
 _MAX_RECORDS: Final = 40_000
@@ -146,8 +150,8 @@ class Transactions:
         self._started_at = self._ended_at = time.monotonic()
         self._early_offsets_sent_at: float | None = None
         """When `begin_with_offsets` sent this transaction's offsets."""
-        self._buffer: list[tuple[str, int, bytes, bytes | None, bytes]] = []
-        """(topic, partition, key, value, snapshot) of records that were not handed to the producer yet."""
+        self._buffer: list[tuple[str, int, bytes, bytes | None, _Header]] = []
+        """(topic, partition, key, value, header) of records that were not handed to the producer yet."""
         self._sent_count = 0
         self.get_offsets_and_group: Callable[[], tuple[list[TopicPartition], Any]] | None = None
         """Set by the worker. Returns the current input offsets and the consumer group metadata."""
@@ -262,14 +266,14 @@ class Transactions:
                 # The first attempt may have been `abort`, which does nothing when repeated.
                 replace_producer = partial(self._replace_producer, "with a shorter timeout")
 
-    def produce(self, topic: str, partition: int, key: bytes, value: bytes | None, snapshot: bytes = b"") -> None:
-        """Write a record, with any `snapshot` as a Kafka header. Raises the errors of `commit`.
+    def produce(self, topic: str, partition: int, key: bytes, value: bytes | None, header: _Header = None) -> None:
+        """Write a record. Raises the errors of `commit`.
 
         Records are buffered so that the offsets go first, which is faster. The broker rejects a transaction's first
         request while it is still finishing the previous one. librdkafka then retries offsets after retry.backoff.ms,
         but records only after 20 ms. Once the buffer is full, the current offsets are sent, and records are streamed.
         """
-        size = len(key) + len(value or b"") + len(snapshot)
+        size = _measure(key, value, header)
         self.record_count += 1
         self.size_bytes += size
         if size > self._largest_record[0]:
@@ -277,9 +281,9 @@ class Transactions:
         if self.record_count > _OVERSIZED_RECORDS and not self._has_long_timeout:
             self._abort_oversized()
         if self._is_open:
-            self._send(topic, partition, key, value, snapshot)
+            self._send(topic, partition, key, value, header)
         else:
-            self._buffer.append((topic, partition, key, value, snapshot))
+            self._buffer.append((topic, partition, key, value, header))
             if len(self._buffer) > _BUFFER_MAX_RECORDS or self.size_bytes > _BUFFER_MAX_BYTES:
                 self._begin()
                 if self.get_offsets_and_group is not None:
@@ -305,25 +309,24 @@ class Transactions:
         for record in buffered:
             self._send(*record)
 
-    def _send(self, topic: str, partition: int, key: bytes, value: bytes | None, snapshot: bytes) -> None:
+    def _send(self, topic: str, partition: int, key: bytes, value: bytes | None, header: _Header) -> None:
         try:
-            self._enqueue(topic, partition, key, value, snapshot)
+            self._enqueue(topic, partition, key, value, header)
         except KafkaException as error:
             if error.args[0].code() == KafkaError.MSG_SIZE_TOO_LARGE:
-                size = len(key) + len(value or b"") + len(snapshot)
-                raise RecordTooLargeError(size, topic, partition) from None
+                raise RecordTooLargeError(_measure(key, value, header), topic, partition) from None
             self._handle_failure("produce", error)
         self._written_partitions.add(partition)
         self._sent_count += 1
         if self._sent_count % _POLL_EVERY == 0:
             self._poll()
 
-    def _enqueue(self, topic: str, partition: int, key: bytes, value: bytes | None, snapshot: bytes) -> None:
+    def _enqueue(self, topic: str, partition: int, key: bytes, value: bytes | None, header: _Header) -> None:
         deadline = 0.0
         while True:
             try:
-                if snapshot:
-                    self._producer.produce(topic, value, key, partition, headers={SNAPSHOT_HEADER: snapshot})
+                if header is not None:
+                    self._producer.produce(topic, value, key, partition, headers=dict([header]))
                 else:
                     self._producer.produce(topic, value, key, partition)
                 return
@@ -510,6 +513,10 @@ def _get_resend_timeout_s(config: dict[str, Any], transaction_timeout_ms: int) -
     return float(config.get("socket.timeout.ms", transaction_timeout_ms)) / 1000
 
 
+def _measure(key: bytes, value: bytes | None, header: _Header) -> int:
+    return len(key) + len(value or b"") + (0 if header is None else len(header[1]))
+
+
 class ProducerSink:
     """Writes the records of a task into the producer's transaction."""
 
@@ -522,10 +529,12 @@ class ProducerSink:
         self._transactions.produce(self._decisions_topic, partition, key, value)
 
     def write_decision_with_snapshot(self, partition: int, key: bytes, value: bytes, snapshot: bytes) -> None:
-        self._transactions.produce(self._decisions_topic, partition, key, value, snapshot)
+        self._transactions.produce(self._decisions_topic, partition, key, value, (SNAPSHOT_HEADER, snapshot))
 
     def write_table_row(self, partition: int, key: bytes, value: bytes | None) -> None:
-        self._transactions.produce(self._table_topic, partition, key, value)
+        checksum = get_checksum(value) if key == CHECKPOINT_KEY else None
+        header = None if checksum is None else (CHECKSUM_HEADER, encode_checksum(checksum))
+        self._transactions.produce(self._table_topic, partition, key, value, header)
 
 
 AbortedError = TransactionAbortedError  # its name in the releases up to 0.3.0

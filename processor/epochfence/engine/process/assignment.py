@@ -45,6 +45,7 @@ from epochfence.log.kafka.errors import TRANSIENT_CODES, RecordTooLargeError
 from epochfence.log.kafka.extra_partitions import find_extra_partitions
 from epochfence.log.kafka.group_requests import fetch_committed_offsets
 from epochfence.log.kafka.reader import KafkaHistory, Stopped, fetch_high_watermarks, fetch_last_records
+from epochfence.log.table_checksum import with_checksum
 from epochfence.logger import Logger
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.seal import SealHead, parse_metadata_seq
@@ -502,7 +503,9 @@ def split_table_rewrite(
 
     The first row deletes the checkpoint and the last writes the new one, so a crash in between forces a rebuild.
     """
-    checkpoint = None if rewrite.checkpoint is None else encode_checkpoint(rewrite.checkpoint)
+    checkpoint = None
+    if rewrite.checkpoint is not None:
+        checkpoint = with_checksum(encode_checkpoint(rewrite.checkpoint), rewrite.checksum)
     batch: list[KeyValueRow] = [(CHECKPOINT_KEY, None)]
     size = count = 0
     for call_id, record in rewrite.records.items():

@@ -104,7 +104,8 @@ class PointLookup:
         topic = self._decisions_topic
         with self._lock:
             anchors = self._anchors[partition]
-            search = SeqSearch(seq, anchors, self._fetch_bounds(partition))
+            bounds = self._fetch_bounds(partition)
+            search = SeqSearch(seq, anchors, bounds)
             for guess in search.iter_guesses():
                 with closing(self._read_records(topic, partition, guess)) as records:
                     first = next(records, None)
@@ -119,6 +120,11 @@ class PointLookup:
                             return committed
                 search.narrow(guess, anchor)
         problem = f"has no decision with seq {seq}, or no checkpoint seals it yet"
+        if bounds.earliest > 0:
+            problem += (
+                f". Its records before offset {bounds.earliest} are gone. Unless they were archived, decisions were "
+                "lost, and only `epochfence import` of a backup brings them back"
+            )
         raise LogError(f"{topic}[{partition}] {problem}. `epochfence audit verify` shows more")
 
     def fetch_decisions(self, partition: int, seqs: list[int]) -> list[CommittedDecision]:

@@ -33,7 +33,9 @@ from epochfence.log.kafka.admin_requests import (
 )
 from epochfence.log.kafka.errors import MISSING_OFFSET_CODES, UNKNOWN_TOPIC_CODES, is_transient_error
 from epochfence.log.kafka.reconnect import ReconnectingConsumer
+from epochfence.log.table_checksum import CHECKSUM_HEADER, parse_checksum, with_checksum
 from epochfence.logger import Logger
+from epochfence.wire.codec import CHECKPOINT_KEY
 
 log = Logger()
 
@@ -120,14 +122,14 @@ class CommittedReader:
     def fetch_rows(
         self, max_records: int, timeout_s: float
     ) -> tuple[dict[int, list[tuple[bytes, bytes | None]]], dict[int, int]]:
-        """Like `fetch`, but faster. Return the keys and values by partition, and the partitions' next offsets."""
+        """Like `fetch`, but faster. Return the rows of `epoch-table` by partition, and the partitions' next offsets."""
         by_partition: dict[int, list[Message]] = defaultdict(list)
         for message in self.poll_batch(max_records, timeout_s):
             by_partition[message.partition() or 0].append(message)
         rows = {}
         next_offsets = dict(self.eof_offsets)
         for partition, messages in by_partition.items():
-            rows[partition] = [(message.key() or b"", message.value()) for message in messages]
+            rows[partition] = [_to_table_row(message) for message in messages]
             next_offsets[partition] = max(next_offsets.get(partition, 0), _get_offset(messages[-1]) + 1)
         return rows, next_offsets
 
@@ -140,6 +142,14 @@ def to_committed_record(message: Message) -> CommittedRecord:
     fields: tuple[Any, ...] = partition, offset, message.timestamp()[1], message.key(), message.value()
     record: CommittedRecord = _NEW_TUPLE(CommittedRecord, fields)
     return record
+
+
+def _to_table_row(message: Message) -> tuple[bytes, bytes | None]:
+    key, value = message.key() or b"", message.value()
+    if key != CHECKPOINT_KEY or value is None:
+        return key, value
+    headers: Any = message.headers() or ()
+    return key, with_checksum(value, parse_checksum(dict(headers).get(CHECKSUM_HEADER)))
 
 
 def _get_offset(message: Message) -> int:
@@ -269,11 +279,12 @@ class KafkaHistory:
 
     def read(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
         # Ignore headers on other topics, where senders may set anything.
-        is_decisions = topic.endswith("decisions")
+        is_decisions, is_table = topic.endswith("decisions"), topic.endswith("epoch-table")
         with closing(self._read_batches(topic, start, end)) as batches:
             for messages in batches:
                 for message in messages:
-                    fields = message.offset(), message.timestamp()[1], message.key(), message.value()
+                    value = _to_table_row(message)[1] if is_table else message.value()
+                    fields = message.offset(), message.timestamp()[1], message.key(), value
                     record = _NEW_TUPLE(LogRecord, fields)
                     headers: Any = message.headers() if is_decisions else None
                     if headers and SNAPSHOT_HEADER in dict(headers):
@@ -281,10 +292,10 @@ class KafkaHistory:
                     yield record
 
     def read_rows(self, topic: str, start: int, end: int) -> Iterator[KeyValueBatch]:
-        """Yield the keys and values in [start, end) in batches. Faster than `read` for millions of records."""
+        """Yield the rows of `epoch-table` in [start, end) in batches. Faster than `read` for millions of records."""
         with closing(self._read_batches(topic, start, end)) as batches:
             for messages in batches:
-                pairs = [(message.key() or b"", message.value()) for message in messages]
+                pairs = [_to_table_row(message) for message in messages]
                 yield KeyValueBatch(_get_offset(messages[0]), pairs)
 
     def _read_batches(self, topic: str, start: int, end: int) -> Generator[list[Message], None, None]:

@@ -150,6 +150,7 @@ def _reject_copied_decisions(
     else:
         return
     raise LogError(
-        f"{decisions.name} has the id {decisions.topic_id}, but its decisions {finding}, such as MirrorMaker makes. "
-        "Restore a log with `epochfence audit export` and `epochfence import`"
+        f"{decisions.name} has the id {decisions.topic_id}, but its decisions {finding}, such as MirrorMaker makes, "
+        "or it was deleted and created again under a running processor. Restore a backup from `epochfence audit "
+        "export` into new topics with `epochfence import`"
     )

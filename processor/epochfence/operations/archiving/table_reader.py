@@ -12,6 +12,7 @@ from epochfence.audit.time_ranges import fetch_offset_for_time
 from epochfence.errors import LogError
 from epochfence.log import retention_needs
 from epochfence.log.interface import LogRecord, iter_search_starts
+from epochfence.log.table_checksum import RowCounter
 from epochfence.operations.archiving.segments import read_checkpoints
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.records import CallRecord
@@ -94,7 +95,9 @@ class TableReader:
         max_incarnation = next((get_next_call_offset(checkpoint) for _, checkpoint in later_checkpoints), NO_LIMIT)
         table_checkpoint = None
         old_calls: dict[bytes | None, CallRecord] = {}
+        counter = RowCounter(self._decoder)
         for record in history.read(topic, *history.bounds(topic)):
+            counter.add(record.key, record.value)
             old_calls.pop(record.key, None)
             if record.key == CHECKPOINT_KEY:
                 table_checkpoint = self._decode_checkpoint(partition, record)
@@ -103,6 +106,11 @@ class TableReader:
                 if (call.incarnation or 0) <= max_incarnation:
                     call.arguments = call.evidence = None  # saves memory
                     old_calls[record.key] = call
+        if loss := counter.find_loss():  # the records of the missing calls are the only way to get them back
+            raise LogError(
+                f"{topic}[{partition}] is incomplete: {loss}. Nothing more is archived: run `epochfence repair` to "
+                "rebuild the table"
+            )
         return table_checkpoint, list(old_calls.values())
 
     def _decode_call(self, partition: int, record: LogRecord) -> CallRecord:

@@ -1,7 +1,8 @@
-"""`doctor` reads each call's latest state from the compacted topic `epoch-table`, and reports two problems:
+"""`doctor` reads each call's latest state from the compacted topic `epoch-table`, and reports three problems:
 
 - Outstanding effects: a call was aborted, but its side effect, such as a booking, may still exist ("may stand").
 - Overdue undos: no compensator (the client that runs undos) has responded, so probably none is running.
+- Lost rows. A running processor does not notice them, and they can be rebuilt only while the log has their events.
 """
 
 import time
@@ -21,12 +22,14 @@ from epochfence.errors import EpochfenceError, LogError
 from epochfence.log.discovery import format_log_options
 from epochfence.log.file.database import DamagedFileError
 from epochfence.log.kafka.reader import Stopped
+from epochfence.log.table_checksum import RowCounter
 from epochfence.log.topics import topic_name
 from epochfence.operations.diagnostics.findings import Diagnosis, DiagnosisKind, Severity
 from epochfence.protocol.records import CallRecord
 from epochfence.settings import Settings
 from epochfence.stories.dispatches import waits_for_compensator
 from epochfence.text.printable import printable
+from epochfence.wire.codec import OutputDecoder
 
 UNDO_OVERDUE_S = 60.0  # a running compensator responds well within this time
 _SCAN_TIMEOUT_S = 10.0  # for each scan of the table or the decisions
@@ -58,7 +61,11 @@ def check_waiting_calls(settings: Settings, address: str, now_ms: int) -> Iterat
     try:
         log = _open_with_timeout(settings, address)
         for partition in log.partitions:
-            calls += _read_problem_calls(log, partition, now_ms)
+            counter = RowCounter(OutputDecoder(log.lookup))
+            calls += _read_problem_calls(log, partition, now_ms, counter)
+            if loss := counter.find_loss():
+                message = f"it is incomplete: {loss}. Stop every processor, and run `epochfence repair --apply`"
+                yield Diagnosis(Severity.CRITICAL, DiagnosisKind.TOPIC, f"{topic}[{partition}]", message)
     except Stopped:
         message = f"reading it took longer than {_SCAN_TIMEOUT_S:.0f} s, so not all calls were checked"
         yield Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, topic, message)
@@ -78,9 +85,9 @@ def _open_with_timeout(settings: Settings, address: str) -> LogSource:
     return open_source_log(settings, address, lambda: time.monotonic() > deadline)
 
 
-def _read_problem_calls(log: LogSource, partition: int, now_ms: int) -> Iterable[_ProblemCall]:
+def _read_problem_calls(log: LogSource, partition: int, now_ms: int, counter: RowCounter) -> Iterable[_ProblemCall]:
     calls_by_key: dict[bytes | None, _ProblemCall] = {}
-    for log_record, record in read_unfinished_calls(log, partition):
+    for log_record, record in read_unfinished_calls(log, partition, counter):
         calls_by_key.pop(log_record.key, None)  # a later record supersedes an earlier one
         call = None if record is None else _summarize_call(partition, record, now_ms)
         if call is not None and (call.is_undo_overdue or call.effect):

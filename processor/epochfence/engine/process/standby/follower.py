@@ -93,8 +93,8 @@ class Follower(threading.Thread):
             self._owned = set(partitions)
             self._must_reassign = True
             for task in outdated:
-                if task.seq:
-                    base = Base(task.committed_head, task.stream_time_ms)
+                if task.seq and task.table_checksum is not None:
+                    base = Base(task.committed_head, task.stream_time_ms, task.table_checksum)
                     copy = TableCopy(self._make_decoder(), task.closed_store, task.open_calls, base)
                     self._copies[task.partition_id] = copy
 

@@ -1,6 +1,6 @@
 """A copy of one partition's table: the committed rows of `epoch-table` before `next_offset`.
 
-Two rules make it equal to a cold load:
+Recovery compares its checksum with the one that was written. Two rules keep it equal to a cold load even without one:
 
 1. Compaction removes a tombstone after `delete.retention.ms`. A copy that is so far behind may never learn that a call
    has expired, so it raises UnusableCopyError well before that.
@@ -21,6 +21,7 @@ from epochfence.engine.table_writing import KeyValueRow
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.seal import SealHead
+from epochfence.protocol.table_checksum import EMPTY_TABLE, TableChecksum
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder
 from epochfence.wire.errors import DecodeError
 
@@ -47,6 +48,7 @@ class Base(NamedTuple):
 
     head: SealHead
     stream_time_ms: int
+    checksum: TableChecksum
 
 
 class TableCopy:
@@ -61,7 +63,7 @@ class TableCopy:
     ) -> None:
         self._decoder = decoder
         self._store = store
-        self._loader = TableLoader(decoder, store, open_records)
+        self._loader = TableLoader(decoder, store, open_records, EMPTY_TABLE if base is None else base.checksum)
         self.base = base
         """None once it has been met."""
         self.topic_id = ""
@@ -81,7 +83,8 @@ class TableCopy:
         with suppress(DecodeError):
             if (checkpoint := store.read_checkpoint()) is not None:
                 open_records = {record.call_id: record for record in store.iter_open_calls()}
-                return TableCopy(decoder, store, open_records, Base(_to_head(checkpoint), checkpoint.stream_time_ms))
+                base = Base(_to_head(checkpoint), checkpoint.stream_time_ms, store.read_checksum())
+                return TableCopy(decoder, store, open_records, base)
         store.clear()
         return TableCopy(decoder, store, {})
 
@@ -137,7 +140,7 @@ class TableCopy:
         if encoded is None or checkpoint is None or self._loader.errors_by_key:
             return
         if isinstance(self._store, StoredTable):
-            self._store.write_checkpoint(encoded)
+            self._store.write_checkpoint(encoded, self._loader.checksum)
         else:
             # Only an expiry scan frees the slots of deleted rows. Aborted, it removes no call.
             self._store.list_closed_before(checkpoint.stream_time_ms - checkpoint.retention_ms)
@@ -149,7 +152,7 @@ class TableCopy:
         if self._loader.errors_by_key or (checkpoint is None and self._loader.checkpoint_bytes is not None):
             raise UnusableCopyError("epoch-table has an invalid row")
         self._settle()
-        return LoadedTable(checkpoint, self._loader.open_records, self._store)
+        return self._loader.build_table(checkpoint)
 
     def discard(self) -> None:
         if isinstance(self._store, StoredTable):
