@@ -16,6 +16,7 @@ from epochfence.engine.process.preflight import run_preflight
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.log.kafka.reader import CommittedReader
 from epochfence.log.topics import CALL_TOPICS, INPUT_TOPICS
+from epochfence.operations.consumer_group_lag import has_members
 from epochfence.protocol.ledgers import APPEND, build_ledger_request, parse_ledger_response
 from epochfence.protocol.vocabulary import Reason, Status, Verdict
 from epochfence.settings import load_settings
@@ -62,9 +63,8 @@ def first_entry(event_id):
 
 
 def build_event_for_each_input(call_id):
-    answer = {"call_id": call_id, "incarnation": 10**6}
-    timeout = builders.timeout(1, **answer)
-    return [call(call_id), timeout, builders.result(1, **answer), builders.compensation(1, **answer)]
+    answers = (builders.timeout, builders.result, builders.compensation)
+    return [call(call_id), *(build(2, call_id=f"not {call_id}") for build in answers)]
 
 
 class Deployment:
@@ -175,7 +175,6 @@ class Deployment:
 
     def restart(self):
         """Carry out the remedy of each error, until the processor runs and the old calls get their answers."""
-        self.sandbox.set(watchdog=True, watchdog_grace_ms=2_000)  # it repeats a dispatch that `decisions` has lost
         while error := self.try_start() or self.try_old_calls():
             remedy = next((name for name, pattern in REMEDIES.items() if re.search(pattern, error)), None)
             assert remedy not in (None, *self.remedies), error
@@ -214,6 +213,8 @@ class Deployment:
         self.run("repair", "--apply")
 
     def import_backup(self):
+        group = self.sandbox.prefix + "processor"
+        until(lambda: time.sleep(0.5) or not has_members(self.sandbox.admin, group), "the worker's session has ended")
         for topic in TOPICS:
             self.sandbox.delete(topic)
         self.sandbox.apply()
@@ -248,6 +249,8 @@ def test_a_damaged_topic_ends_right_or_with_a_remedy_that_works(
                 deployment.fail_over()
             deployment.stop()
 
+        if topic == "decisions":  # the watchdog repeats a dispatch that was lost
+            sandbox.set(watchdog=True, watchdog_grace_ms=2_000)
         deployment.restart()
         assert set(deployment.remedies) <= allowed_remedies
         assert deployment.owner.stop() == 0

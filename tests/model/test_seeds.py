@@ -112,6 +112,7 @@ FAULTS_AND_ENDINGS = (
     "abort before the seal",
     "abort after the seal",
     "acknowledgement lost",
+    "an incomplete table is rebuilt",
     "commit delayed, and nobody left to hear of it",
     "commit without an answer",
     "compensator fails",

@@ -55,6 +55,7 @@ class Life:
     def start(self) -> PartitionTask:
         decoders, stored = build_event_decoders(NoLookup()), self.stored()
         recovered = Recovery(0, self.log, FACTS, self.parameters, decoders, OUTPUTS, (0,) * 4, store=stored).run()
+        assert not recovered.was_table_incomplete, "a checksum is wrong, and a rebuild would hide that"
         if recovered.rewrite is not None:
             for transaction in split_table_rewrite(recovered.rewrite):
                 for key, value in transaction:

@@ -27,6 +27,8 @@ class Chance:
         """Whether closed calls lie in a store. No throw of the dice: an old seed stays the run that it was."""
         self.sender_dice = random.Random(f"sender of {seed}") if seed % 5 == 4 else None
         """For a sender whose open transactions hide answers, if the run has one."""
+        self.operator_dice = random.Random(f"operator of {seed}") if seed % 3 == 0 else None
+        """For an operator who deletes the oldest records of the table, if the run has one."""
 
     def strikes(self, fault: str, probability: float, where: str = "") -> bool:
         """Whether this fault happens now."""

@@ -9,7 +9,9 @@ from typing import NamedTuple
 from epochfence.log.committed_decision import CommittedDecision, decode_committed
 from epochfence.log.interface import Bounds, CommittedRecord, LogRecord, TopicLayout
 from epochfence.log.sealed_records import SealFilter
-from epochfence.wire.codec import CHECKPOINT_KEY, NoLookup, OutputDecoder
+from epochfence.operations.repair import RepairPlanner
+from epochfence.protocol.admission import Parameters
+from epochfence.wire.codec import CHECKPOINT_KEY, NoLookup, OutputDecoder, build_event_decoders
 from tests.support.independent.log import Record
 
 _OFFSET = attrgetter("offset")
@@ -44,6 +46,7 @@ class SeededLog:
         """Those that count."""
         self.void = 0
         """Decisions that are visible and do not count."""
+        self.was_table_cut = False
         self._facts = facts
         self._records: dict[str, list[LogRecord]] = {name: [] for name in broker_of}
         """Up to the last stable offset."""
@@ -131,6 +134,23 @@ class SeededLog:
         table = self._records[self._facts.table_topic]
         ends = [place + 1 for place, record in enumerate(table) if _ends_a_write(record)]
         del table[ends[kept - 1] if kept else 0 :]
+
+    def cut_table(self, share: float) -> None:
+        """The epoch table loses this share of its records, oldest first, as by `kafka-delete-records`."""
+        table = self._records[self._facts.table_topic]
+        del table[: int(share * len(table))]
+        self.was_table_cut = True
+
+    def repair_table(self) -> None:
+        """As `epochfence repair`. A worker that has kept its own copy has no reason to complete the topic."""
+        planner = RepairPlanner(self._facts, Parameters(), build_event_decoders(NoLookup()), self._decoder)
+        plan = planner.plan(self.number, self, (0,) * 4, group_seq=0)
+        assert plan.unrepairable_reason is None, plan.unrepairable_reason
+        list(planner.write_transactions(plan, self, 0, self))
+
+    def write_table_row(self, partition: int, key: bytes, value: bytes | None) -> None:
+        """See Sink. Only for `repair_table`."""
+        self.append(self._facts.table_topic, key, value, 0)
 
     @property
     def table_transactions(self) -> int:

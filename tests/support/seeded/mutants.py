@@ -18,12 +18,13 @@ from unittest import mock
 
 from epochfence.clients import planner_call
 from epochfence.clients.gateway import ToolGateway
-from epochfence.engine import timeout_gate
+from epochfence.engine import startup_recovery, timeout_gate
 from epochfence.engine.task import PartitionTask
 from epochfence.engine.watchdog import Watchdog
 from epochfence.log.committed_decision import CommittedDecision, decode_committed
 from epochfence.log.interface import CommittedRecord, LogRecord
 from epochfence.protocol.conventions.start_election import find_winning_event_id
+from epochfence.protocol.table_checksum import Completeness
 from tests.support.mutants.catalogue import ENGINE
 from tests.support.mutants.swap import in_place
 from tests.support.seeded import processor
@@ -113,6 +114,9 @@ ROOM: dict[str, Callable[[], Any]] = {
         timeout_gate._BarrierQueue, "extend_to", _moves_the_barrier
     ),
     "a partition is kept without asking the log": lambda: mock.patch.object(Life, "is_unchanged", return_value=True),
+    "a table is trusted without its checksum": lambda: mock.patch.object(
+        startup_recovery, "judge_table", return_value=Completeness.COMPLETE
+    ),
     "the watchdog sleeps": lambda: mock.patch.object(Watchdog, "poll_due", return_value=[]),
 }
 """What is wrong, and what puts it in place."""

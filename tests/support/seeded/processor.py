@@ -23,7 +23,7 @@ from epochfence.protocol.events import Event
 from epochfence.wire.codec import NoLookup, OutputDecoder, build_event_decoders
 from tests.support.logs.memory_store import MemoryStore
 from tests.support.seeded.chance import Chance
-from tests.support.seeded.coordinators import AbortableError, Group, Member, Transaction, Transactions
+from tests.support.seeded.coordinators import REQUEST_COMES, AbortableError, Group, Member, Transaction, Transactions
 from tests.support.seeded.log import SeededLog
 
 GRACE_MS = 5_000
@@ -121,6 +121,8 @@ class Life:
             is_ours = room.group.is_of_now(self.member)
             if is_ours and self._chance.strikes("table is older than the decisions", 0.15, self.name):
                 log.age_table(self._chance.dice.randint(0, log.table_transactions))
+            if is_ours:
+                self._may_cut_table(log)
             await self._may_die("before it recovers")
             try:
                 task = await self._keep(earlier.get(number)) or await self._recover(number, group[number])
@@ -129,6 +131,12 @@ class Life:
             self.tasks[number] = task
             self._watchdogs[number] = Watchdog(GRACE_MS, task.unfinished_records, asyncio.get_running_loop().time())
         self.wake.set()  # what came meanwhile has woken nobody
+
+    def _may_cut_table(self, log: SeededLog) -> None:
+        dice = self._chance.operator_dice
+        if dice is not None and self._chance.faults and dice.random() < 0.3:
+            log.cut_table(dice.random())
+            self._chance.note(f"the table of partition {log.number} loses its oldest records")
 
     async def _keep(self, task: PartitionTask | None) -> PartitionTask | None:
         if task is None:
@@ -160,6 +168,10 @@ class Life:
             store=stored,
             group_seq=group.checkpoint_seq,
         ).run()
+        if recovered.was_table_incomplete:
+            self._chance.counts["an incomplete table is rebuilt"] += 1
+            if not (room.logs[number].was_table_cut or self._chance.counts[REQUEST_COMES]):
+                self._chance.problem(f"the table of partition {number} counts as incomplete, and has lost nothing")
         task = PartitionTask(number, room.facts, Parameters(), _DECODERS, recovered.state)
         room.restored(task)
         if recovered.rewrite is not None:

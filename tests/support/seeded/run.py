@@ -224,6 +224,9 @@ class _Scene:
 
     def _judge(self) -> None:
         """At rest the log proves itself, and the world is as it says."""
+        for log in self._cluster.logs:
+            if log.was_table_cut:
+                log.repair_table()
         proof = self._cluster.prove()
         void = sum(void.decisions for void in proof.void)
         if void != self._cluster.void_decisions:

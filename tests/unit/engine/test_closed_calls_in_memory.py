@@ -10,14 +10,17 @@ from epochfence.engine import closed_calls_in_memory
 from epochfence.engine.closed_calls_in_memory import MemoryCallStore
 from epochfence.engine.closed_calls_on_disk import has_lingering_effect
 from epochfence.errors import TableFaultError
+from epochfence.log.table_checksum import with_checksum
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Input
 from epochfence.protocol.ledgers import build_ledger_request, is_ledger_key
 from epochfence.protocol.partition import Partition, TableChanges
+from epochfence.protocol.table_checksum import TableChecksum
 from epochfence.protocol.vocabulary import Cause
 from epochfence.wire.codec import encode_record
 from tests.support.logs.builders import Log, call, compensation, result, timeout
 from tests.support.logs.decided_log import decided_log, start
+from tests.support.logs.memory_log import FACTS
 
 PARAMETERS = Parameters(retention_ms=5_000)
 CLOSED = Log(call(), result(1)).record
@@ -133,6 +136,8 @@ def test_a_start_refuses_a_wrong_row_until_a_later_one_replaces_it():
         start(log)
     log.write_table_row(0, b"9", None)  # Kafka has compacted its record away
     log.write_table_row(0, b"8", encode_record(replace(CLOSED, call_id="8")))
+    checkpoint = log.topics[FACTS.table_topic][2]
+    log.write_table_row(0, checkpoint.key, with_checksum(checkpoint.value, TableChecksum(2, 3 + CLOSED.seq)))
     log.commit()
     state = start(log).state
     assert (list(state.partition.calls), state.partition.get_record("8").call_id, state.call_count) == (["7"], "8", 2)
