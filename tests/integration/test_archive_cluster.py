@@ -17,7 +17,7 @@ from epochfence.audit.live_sources import ClusterSource, FileSource
 from epochfence.audit.verification.verifier import prove
 from epochfence.clients import Compensator, MemoryJournal, Planner, connect
 from epochfence.clients.ledgers import Ledgers
-from epochfence.errors import UsageError
+from epochfence.errors import LogError, UsageError
 from epochfence.operations.archiving.cluster import ClusterArchiver
 from epochfence.operations.importing.source import ImportSource
 from epochfence.operations.importing.to_cluster import ClusterImport
@@ -31,6 +31,7 @@ from tests.support.logs.file_clock import DAY_MS, FastLog, records_of
 from tests.support.logs.file_log import PATIENCE_S
 from tests.support.logs.personal_data import SECRET, give_up, personal_calls
 from tests.support.processes.verbs import run_verb
+from tests.support.servers import topic_damage
 from tests.support.servers.sandbox import Sandbox
 
 RETENTION_MS = 10 * DAY_MS
@@ -128,6 +129,29 @@ def test_a_cut_log_goes_on_and_can_build_its_table_again(sandbox):
     said = run_verb("doctor", *sandbox.where)
     assert said.returncode == 0, said.stdout
     assert assert_verified_without_bodies(open_cluster(sandbox.settings)).counts["calls"] == 20
+
+
+def test_an_incomplete_table_stops_the_archive_and_is_rebuilt_from_the_last_cut(sandbox):
+    young_id = sandbox.call_id_in(0, "young")
+    with past_of(sandbox) as log:
+        log.calls([sandbox.call_id_in(0, "old")])
+        log.now_ms += 95 * DAY_MS
+        personal_calls(log, "young", b"a young body")
+        log.calls([young_id])
+    move_and_start(sandbox)
+    assert archiver(sandbox, 50).run(wall_clock_ms()).segments
+    topic_damage.recreate(sandbox, "epoch-table")
+
+    with pytest.raises(LogError, match=r"epoch-table\[\d\] is incomplete.*`epochfence repair`"):
+        archiver(sandbox, 1).run(wall_clock_ms())
+    doctor = run_verb("doctor", *sandbox.where)
+    assert (doctor.returncode, b"it is incomplete" in doctor.stdout) == (1, True), doctor.stdout
+
+    sandbox.stop_all()
+    assert b"done: build epoch-table again" in run_verb("repair", "--apply", *sandbox.where).stdout
+    assert young_id.encode() in {row.key for row in sandbox.read("epoch-table")[0]}
+    assert run_verb("repair", *sandbox.where).returncode == 0
+    assert prove(ClusterSource(sandbox.settings, sandbox.bootstrap), at_rest=False).findings == []
 
 
 def test_a_stopped_run_is_repeated_and_an_open_call_holds_its_partition(sandbox):

@@ -23,6 +23,7 @@ from epochfence.settings import load_settings
 from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import NoLookup, OutputDecoder
 from epochfence.wire.schemas import TOPIC_BY_EVENT_CLASS
+from tests.releases.earlier_version import VERSION_0_8_0, EarlierProcessor, unpack_commit
 from tests.support.logs import builders
 from tests.support.logs.written_log import where
 from tests.support.processes.verbs import run_verb
@@ -260,3 +261,42 @@ def test_a_damaged_topic_ends_right_or_with_a_remedy_that_works(
                 deployment.repair()
             sandbox.check()
         record_property("ending", " and ".join(deployment.remedies) or "right")
+
+
+def test_a_table_that_is_recreated_under_the_processor_opens_no_call_again(cluster, prefix, tmp_path):
+    """One cell that every run has."""
+    with Sandbox(cluster, prefix, tmp_path, partitions=1, transaction_timeout_ms=60_000) as sandbox:
+        deployment = Deployment(sandbox.apply(), "plain")
+        deployment.start()
+        deployment.build_history()
+        topic_damage.recreate(sandbox, "epoch-table")
+        deployment.decide([call("later")], deployment.owner)
+        deployment.stop()
+        deployment.restart()
+        assert deployment.remedies == []
+        assert len(logged(deployment.owner, "the table is built again: it is incomplete")) == 1
+
+
+@pytest.mark.rotating(one_in=4)
+@pytest.mark.parametrize("setup", ["plain", "standby", "store", "standby+store"])
+def test_workers_of_the_last_release_and_of_this_one_load_each_others_tables(cluster, prefix, tmp_path, setup):
+    """Each slot is upgraded and downgraded, on its own store. No table is rebuilt, and no store is filled again."""
+    released = unpack_commit(VERSION_0_8_0, tmp_path / "released")
+    with Sandbox(cluster, prefix, tmp_path, partitions=1, transaction_timeout_ms=60_000) as sandbox:
+        deployment = Deployment(sandbox.apply(), setup)
+        workers = [sandbox.see_to(EarlierProcessor(cluster, prefix, tmp_path, slot=slot)) for slot in "ab"]
+        deployment.owner, deployment.standby = workers
+        for turn, packages in enumerate([(released, None), (None, released), (released, None), (None, None)]):
+            for worker, package in zip(workers, packages, strict=True):
+                worker.package = package
+            deployment.start()
+            if turn == 0:
+                deployment.build_history()
+            assert deployment.repeat_old_calls(deployment.owner)
+            if deployment.has_standby:
+                deployment.fail_over()
+                assert logged(deployment.standby, "restored")[-1]["promoted"]
+            deployment.stop()
+        for event in ("the table is built again", "the store is wrong"):
+            assert not any(logged(worker, event) for worker in workers if worker.has_started)
+        sandbox.check()
