@@ -156,10 +156,11 @@ class MemoryCallStore:
         else:
             self.put_closed(change.call_id, change.encode_body(), record.closed_at_ms, has_lingering_effect(record))
 
-    def put_closed(self, call_id: str, body: bytes, closed_at_ms: int, is_lingering: bool) -> None:
-        """Store a closed call. `body` is its Avro record without the frame header."""
+    def put_closed(self, call_id: str, body: bytes, closed_at_ms: int, is_lingering: bool) -> bytes:
+        """Store a closed call. `body` is its Avro record without the frame header. Return the replaced one, if any."""
         slots = self._slots
         slot = slots.find(call_id)
+        replaced = slots.bodies[slot]
         if slot != _NO_SLOT and slots.closed_at_ms[slot] <= closed_at_ms:
             slots.bodies[slot] = body
             slots.closed_at_ms[slot] = closed_at_ms
@@ -172,6 +173,7 @@ class MemoryCallStore:
             self._lingering_ids.add(call_id)
         elif self._lingering_ids:
             self._lingering_ids.discard(call_id)
+        return replaced
 
     def remove(self, call_id: str) -> None:
         slot = self._slots.find(call_id)

@@ -280,7 +280,7 @@ class Recovery:
         return None
 
     def _should_rebuild_unchecked_table(self, target: Checkpoint, bounds: Bounds) -> bool:
-        """Judge a table without a checksum by its first offset, which compaction never moves.
+        """Judge a table without a checksum by its first offset, which Kafka's compaction does not move.
 
         The table may have been rebuilt since that offset moved. So this is no reason to refuse it.
         """

@@ -117,8 +117,8 @@ class TableLoader:
         closed_at_ms = peek_closed_at_ms(self._reader, key, value) if self._is_compiled else None
         if closed_at_ms is not None and isinstance(store, MemoryCallStore):
             self._count(read_record_seq(value, FRAME_BYTES))
-            self._uncount(store.get_seq(call_id))
-            store.put_closed(call_id, value[FRAME_BYTES:], closed_at_ms, is_lingering=False)
+            if replaced_body := store.put_closed(call_id, value[FRAME_BYTES:], closed_at_ms, is_lingering=False):
+                self._uncount(read_record_seq(replaced_body, 0))
             return
         record = self._decoder.decode_record(value)
         self._count(record.seq)

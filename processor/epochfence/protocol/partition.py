@@ -92,7 +92,7 @@ class Partition:
         self._original_records: dict[str, CallRecord | None] = {}
         """The previous value of each changed record. None means that `abort` removes it from `calls`."""
         self._committed_state = _CommittedState(seq, stream_time_ms, parameters)
-        self._committed_checksum = self.checksum
+        self._committed_checksum: TableChecksum | None = EMPTY_TABLE
         self._removed_from_heap: list[tuple[int, str]] = []
         self._removed_from_queue: list[tuple[int, str]] = []
         self._appended_to_queue_count = 0
