@@ -12,7 +12,7 @@ from typing import Final
 from epochfence.engine.closed_calls_in_memory import MemoryCallStore
 from epochfence.engine.closed_calls_on_disk import StoredTable, TableStore, TransactionalCallStore
 from epochfence.engine.fused.reading import AvroReader
-from epochfence.engine.fused.rows import peek_closed_at_ms
+from epochfence.engine.fused.rows import peek_closed_at_ms, peek_seq
 from epochfence.engine.hot_path import is_compiled
 from epochfence.engine.table_writing import KeyValueRow
 from epochfence.errors import LogError, TableFaultError
@@ -116,7 +116,7 @@ class TableLoader:
         # Fast path: compiled code recognizes closed calls with no lingering side effect, and builds no CallRecord.
         closed_at_ms = peek_closed_at_ms(self._reader, key, value) if self._is_compiled else None
         if closed_at_ms is not None and isinstance(store, MemoryCallStore):
-            self._count(read_record_seq(value, FRAME_BYTES))
+            self._count(peek_seq(self._reader, value))
             if replaced_body := store.put_closed(call_id, value[FRAME_BYTES:], closed_at_ms, is_lingering=False):
                 self._uncount(read_record_seq(replaced_body, 0))
             return

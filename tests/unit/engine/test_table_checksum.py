@@ -83,6 +83,14 @@ def test_a_header_in_another_format_is_no_checksum(text):
     assert parse_checksum(text) is None
 
 
+def test_the_compiled_loader_counts_the_same_rows(monkeypatch):
+    log = build_log()
+    log.say(result(1, call_id="paid", incarnation=1))  # replaces a closed row
+    monkeypatch.setattr("epochfence.engine.table_topic.is_compiled", lambda: True)
+    recovered = recover(log)
+    assert (recovered.state.partition.checksum, recovered.rewrite) == ((4, 15), None)
+
+
 @pytest.mark.parametrize("lost", range(15))
 def test_a_table_that_has_lost_its_oldest_records_is_rebuilt_once(disk, lost):
     log = build_log()
@@ -203,7 +211,7 @@ class CompactedLog(MemoryLog):
 def test_every_checksum_that_a_task_writes_is_that_of_the_rows(disk, seed, fused):
     """With ledgers, expiry, aborts, deferred writes and compaction."""
     log, dice = CompactedLog(), random.Random(seed)
-    log.facts = FACTS
+    log.facts = FACTS  # for `recover`
     fill(log, seed, 400, ledgers=True)
     store = None if disk is None else StoredTable(0, disk, DECODER)
     state = Recovery(0, log, FACTS, PARAMETERS, DECODERS, DECODER, NO_GROUP, store=store).run().state

@@ -47,6 +47,14 @@ def peek_closed_at_ms(reader: AvroReader, key: bytes, value: bytes) -> int | Non
     return closed_at_ms
 
 
+def peek_seq(reader: AvroReader, value: bytes) -> i64:
+    """Return the `seq` of a row that `peek_closed_at_ms` has accepted."""
+    reader.reset(value, FRAME_BYTES)
+    reader.skip_bytes()  # call_id
+    _skip_optional_long(reader)  # incarnation
+    return reader.read_long()
+
+
 def _skip_state(reader: AvroReader) -> None:
     _skip_optional_long(reader)  # incarnation
     for _ in range(5):  # seq, call_seq, opened_at_ms, live_epoch, live_since_ms

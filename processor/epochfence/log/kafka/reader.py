@@ -129,7 +129,7 @@ class CommittedReader:
         rows = {}
         next_offsets = dict(self.eof_offsets)
         for partition, messages in by_partition.items():
-            rows[partition] = [_to_table_row(message) for message in messages]
+            rows[partition] = _to_table_rows(messages)
             next_offsets[partition] = max(next_offsets.get(partition, 0), _get_offset(messages[-1]) + 1)
         return rows, next_offsets
 
@@ -144,12 +144,19 @@ def to_committed_record(message: Message) -> CommittedRecord:
     return record
 
 
-def _to_table_row(message: Message) -> tuple[bytes, bytes | None]:
-    key, value = message.key() or b"", message.value()
-    if key != CHECKPOINT_KEY or value is None:
-        return key, value
+def _to_table_rows(messages: list[Message]) -> list[tuple[bytes, bytes | None]]:
+    rows: list[tuple[bytes, bytes | None]] = []
+    for message in messages:
+        key = message.key() or b""
+        rows.append((key, _read_checkpoint(message) if key == CHECKPOINT_KEY else message.value()))
+    return rows
+
+
+def _read_checkpoint(message: Message) -> bytes | None:
+    """Return the value of the table's checkpoint, with the checksum from its header."""
+    value = message.value()
     headers: Any = message.headers() or ()
-    return key, with_checksum(value, parse_checksum(dict(headers).get(CHECKSUM_HEADER)))
+    return None if value is None else with_checksum(value, parse_checksum(dict(headers).get(CHECKSUM_HEADER)))
 
 
 def _get_offset(message: Message) -> int:
@@ -283,8 +290,9 @@ class KafkaHistory:
         with closing(self._read_batches(topic, start, end)) as batches:
             for messages in batches:
                 for message in messages:
-                    value = _to_table_row(message)[1] if is_table else message.value()
-                    fields = message.offset(), message.timestamp()[1], message.key(), value
+                    key = message.key()
+                    value = _read_checkpoint(message) if is_table and key == CHECKPOINT_KEY else message.value()
+                    fields = message.offset(), message.timestamp()[1], key, value
                     record = _NEW_TUPLE(LogRecord, fields)
                     headers: Any = message.headers() if is_decisions else None
                     if headers and SNAPSHOT_HEADER in dict(headers):
@@ -295,8 +303,7 @@ class KafkaHistory:
         """Yield the rows of `epoch-table` in [start, end) in batches. Faster than `read` for millions of records."""
         with closing(self._read_batches(topic, start, end)) as batches:
             for messages in batches:
-                pairs = [_to_table_row(message) for message in messages]
-                yield KeyValueBatch(_get_offset(messages[0]), pairs)
+                yield KeyValueBatch(_get_offset(messages[0]), _to_table_rows(messages))
 
     def _read_batches(self, topic: str, start: int, end: int) -> Generator[list[Message], None, None]:
         """Yield the messages in [start, end) in non-empty batches."""
