@@ -83,6 +83,7 @@ def test_a_header_in_another_format_is_no_checksum(text):
     assert parse_checksum(text) is None
 
 
+@pytest.mark.interpreted
 def test_the_compiled_loader_counts_the_same_rows(monkeypatch):
     log = build_log()
     log.say(result(1, call_id="paid", incarnation=1))  # replaces a closed row
@@ -178,6 +179,7 @@ def test_a_cut_table_of_an_earlier_release_still_opens_if_it_cannot_be_rebuilt(d
     assert "it may lack calls" in caplog.text
 
 
+@pytest.mark.interpreted
 def test_a_store_that_an_earlier_release_has_advanced_is_counted_again(monkeypatch):
     log, disk = build_log(), MemoryStore()
     follow(log.topics[TABLE][:6], disk)
