@@ -21,7 +21,7 @@ from epochfence.protocol.ledgers import is_ledger_key
 from epochfence.protocol.partition import TableChanges
 from epochfence.protocol.records import CallRecord
 from epochfence.wire.bundled_codecs import get_decoder
-from epochfence.wire.codec import FRAME_BYTES, get_frame
+from epochfence.wire.codec import FRAME_BYTES, get_frame, read_record_seq
 from epochfence.wire.varint import read_long
 
 _NO_SLOT: Final = 0
@@ -134,6 +134,10 @@ class MemoryCallStore:
         slot = self._slots.find(call_id)
         return None if slot == _NO_SLOT else self._decode_slot(slot)
 
+    def get_seq(self, call_id: str) -> int | None:
+        slot = self._slots.find(call_id)
+        return None if slot == _NO_SLOT else read_record_seq(self._slots.bodies[slot], 0)
+
     def _decode_slot(self, slot: int) -> CallRecord:
         record: CallRecord = self._decode(self._slots.bodies[slot], 0)[0]
         return record
@@ -152,10 +156,11 @@ class MemoryCallStore:
         else:
             self.put_closed(change.call_id, change.encode_body(), record.closed_at_ms, has_lingering_effect(record))
 
-    def put_closed(self, call_id: str, body: bytes, closed_at_ms: int, is_lingering: bool) -> None:
-        """Store a closed call. `body` is its Avro record without the frame header."""
+    def put_closed(self, call_id: str, body: bytes, closed_at_ms: int, is_lingering: bool) -> bytes:
+        """Store a closed call. `body` is its Avro record without the frame header. Return the replaced one, if any."""
         slots = self._slots
         slot = slots.find(call_id)
+        replaced = slots.bodies[slot]
         if slot != _NO_SLOT and slots.closed_at_ms[slot] <= closed_at_ms:
             slots.bodies[slot] = body
             slots.closed_at_ms[slot] = closed_at_ms
@@ -168,6 +173,7 @@ class MemoryCallStore:
             self._lingering_ids.add(call_id)
         elif self._lingering_ids:
             self._lingering_ids.discard(call_id)
+        return replaced
 
     def remove(self, call_id: str) -> None:
         slot = self._slots.find(call_id)
