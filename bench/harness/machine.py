@@ -18,7 +18,7 @@ from bench.harness.processes import ROOT, cpu_s_of, family
 from bench.harness.report import cell
 from epochfence import __version__
 from epochfence.broker.java import find_java
-from epochfence.engine.hot_path import get_hot_path_mode
+from epochfence.engine.hot_path import get_hot_path_mode, is_compiled
 
 _POM = ROOT / "bench" / "processor" / "kafka-streams" / "pom.xml"
 _SAMPLE_S = 0.5
@@ -61,9 +61,9 @@ def was_quiet(busy_shares: Sequence[float]) -> bool:
 
 
 def conditions(busy_shares: Sequence[float], *versions: str, if_busy: str = "so rates and times are left out") -> str:
-    """The sentence that stands under a table."""
-    facts = [__version__, get_hot_path_mode(), f"{os.cpu_count()} cores ({_processor()})", *versions]
-    facts.append(f"other load {statistics.mean(busy_shares):.0%}")
+    """The sentence under a table: what can differ between the tables of a page. `section` names the machine."""
+    facts = [__version__] if is_compiled() else [__version__, get_hot_path_mode()]
+    facts += [*versions, f"other load {statistics.mean(busy_shares):.0%}"]
     if not was_quiet(busy_shares):
         facts.append(if_busy)
     return f"Version {', '.join(facts)}."
@@ -71,8 +71,8 @@ def conditions(busy_shares: Sequence[float], *versions: str, if_busy: str = "so 
 
 def section(rounds: int, few: bool) -> str:
     """For the page: what all tables of a run have in common."""
-    facts = [_processor(), f"SHA-256 at {cell(sha256_bytes_per_s() / 1e6)} MB/s", f"Python {platform.python_version()}"]
-    facts += [*kafka_versions(), f"LangChain {version('langchain')}"]
+    facts = [f"{os.cpu_count()} cores ({_processor()})", f"SHA-256 at {cell(sha256_bytes_per_s() / 1e6)} MB/s"]
+    facts += [f"Python {platform.python_version()}", *kafka_versions(), f"LangChain {version('langchain')}"]
     return f"Measured on {datetime.now(UTC).date()}: {', '.join(facts)}."
 
 
