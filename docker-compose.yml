@@ -74,7 +74,7 @@ services:
       context: .
       args:
         BASE_IMAGE: ${EPOCHFENCE_BASE_IMAGE:-python:3.11-slim}
-        # The same Python with a C compiler, which makes the processor three times as fast.
+        # The same Python with a C compiler, which makes the processor several times as fast.
         BUILD_IMAGE: ${EPOCHFENCE_BASE_IMAGE:-python:3.11}
     command: [topics, apply]
     depends_on:

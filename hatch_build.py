@@ -1,4 +1,6 @@
-"""Compiles the hot path to machine code while a wheel is built. That makes it three times as fast.
+"""Compiles the hot path to machine code while a wheel is built. That makes it several times as fast.
+
+docs/reference/performance.md measures the gain, under "Scale".
 
 mypyc compiles typed Python. HOT names the files: they handle each record between its fetch and its decision. The wheel
 has the Python files too, and Python prefers the machine code.

@@ -1,6 +1,6 @@
 """A planner and a view of its calls, as two Faust agents.
 
-    pip install '.[faust]'
+    EPOCHFENCE_COMPILE=0 pip install '.[faust]'
     epochfence topics apply
     epochfence run                                          # in a terminal of its own
     faust -A examples.faust_planner worker --without-web    # at the top of the repository
