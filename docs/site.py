@@ -156,7 +156,8 @@ def build(site: Path) -> int:
         write_commands(pages)
         shutil.copy(ROOT / "docs/site.css", pages)
         kinds = {**menu(ROOT), "Python API": write_api(pages)}
-        nav = [{"Home": "README.md"}, *({kind: entries} for kind, entries in kinds.items())]
+        nav = [{"Home": "README.md"}, {"Where to start": "docs/README.md"}]
+        nav += [{kind: entries} for kind, entries in kinds.items()]
         settings = _CONFIG | {"docs_dir": str(pages), "site_dir": str(site.resolve()), "nav": nav}
         config.write_text("".join(f"{key}: {json.dumps(value)}\n" for key, value in settings.items()) + _EXTENSIONS)
         return subprocess.call([sys.executable, "-m", "mkdocs", "build", "--strict", "--config-file", config])
