@@ -165,3 +165,23 @@ def test_the_troubleshooting_page_quotes_real_messages() -> None:
     messages = re.findall(r"`(.*?)`", " ".join(re.findall(r"^\| (.*?) \|", page, re.MULTILINE)))
     assert len(messages) > 30
     assert [message for message in messages if message not in source] == []
+
+
+def test_the_readme_quotes_both_paths_of_the_evaluation() -> None:
+    page = (ROOT / "docs/reference/evaluation.md").read_text("utf-8")
+    arms = [[cell.strip("*") for cell in row] for row in rows(page, "| path | fence |")]
+    completed, seconds, escalated = ([arm[column] for arm in arms] for column in (2, 7, 8))
+    readme = (ROOT / "README.md").read_text("utf-8")
+    assert f"completed {completed[1]} of 66 tasks with fenced Python tools and {completed[0]} without" in readme
+    assert completed[2] == completed[3]
+    assert f"Through MCP it completed {completed[3]} either way" in readme
+    assert f"escalated {escalated[1]} calls (MCP: {escalated[3]})" in readme
+    assert f"{seconds[1]} seconds instead of {seconds[0]} (MCP: {seconds[3]} instead of {seconds[2]})" in readme
+
+
+@pytest.mark.parametrize(("log", "place"), [("file", "a file"), ("Kafka", "Kafka")])
+def test_the_readme_quotes_the_range_of_a_turn(log: str, place: str) -> None:
+    page = (ROOT / "docs/reference/performance.md").read_text("utf-8")
+    turns = [row for row in rows(page, "| log | program |") if row[0] == log and "alone" not in row[1]]
+    medians_ms = sorted((row[4] for row in turns), key=float)
+    assert f"{medians_ms[0]} to {medians_ms[-1]} ms on {place}" in (ROOT / "README.md").read_text("utf-8")
