@@ -1,4 +1,4 @@
-"""A running system goes from 0.1.0, 0.6.0 or 0.7.1 to this version, slot by slot, while agents call tools."""
+"""A running system goes from 0.1.0, 0.6.0, 0.7.1 or 0.8.0 to this version, slot by slot, while agents call tools."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ import pytest
 from epochfence.agents import Fence
 from epochfence.settings import load_settings
 from tests.releases import earlier_version, upgrade_replica
-from tests.releases.earlier_version import VERSION_0_6_0, VERSION_0_7_1, environment_of, unpack_commit
+from tests.releases.earlier_version import VERSION_0_6_0, VERSION_0_7_1, VERSION_0_8_0, environment_of, unpack_commit
+from tests.releases.publishers import Publishers
+from tests.releases.replicas import Fleet
 from tests.releases.rolling_upgrade import SOME_CALLS, agent, restart, rules_of, slot
 from tests.support.processes.verbs import environment, run_verb
 from tests.support.servers.cluster import Cluster
@@ -78,17 +80,43 @@ def test_an_upgrade_loses_and_doubles_no_call(cluster: Cluster, prefix: str, ear
         assert "rules 3" in old.excerpt()
 
 
+def list_orders():
+    return sorted(row.name.partition(".")[0] for row in upgrade_replica.ROWS.iterdir())
+
+
+async def check_backend(sandbox, outcomes):
+    settings = load_settings(bootstrap_servers=sandbox.bootstrap, topic_prefix=sandbox.prefix)
+    confirmed = sorted(order for order, outcome in outcomes.items() if outcome == "done")
+    async with Fence.open(upgrade_replica.TOOLS, connection=settings) as fence:
+        await asyncio.to_thread(until, lambda: set(list_orders()) <= set(confirmed), "the last undos")
+        with fence.step("old0-timely-0", step=1, tool_call_id="a"):
+            assert await upgrade_replica.timely("old0-timely-0") == "booked"
+        assert list_orders() == confirmed
+        for order in ("old0-timely-0", "old1-lost-0"):
+            await fence.rollback(order)
+            confirmed.remove(order)
+    assert list_orders() == confirmed
+
+
+def leave_an_undo_waiting(fleet, released):
+    old = fleet.start(released)
+    assert old.ask("in_step('late', queued, 'ghost')").startswith("NotDone")
+    until(lambda: fleet.has_landed("ghost"), "the late effect")
+    old.kill()
+    assert fleet.items() == ["ghost"]
+
+
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("release", [VERSION_0_6_0, VERSION_0_7_1])
+@pytest.mark.parametrize("release", [VERSION_0_6_0, VERSION_0_7_1, VERSION_0_8_0])
 def test_a_rolling_upgrade_leaves_exactly_the_confirmed_orders(release, cluster, prefix, tmp_path, monkeypatch):
-    """The steps of docs/guides/upgrade.md. They allow any order, so processors and replicas take turns."""
+    """The steps of docs/guides/upgrade.md. They allow any order, so processors and replicas take turns.
+
+    From 0.8.0, two publishers are upgraded too, and an old replica dies while its last undo is waiting.
+    """
     monkeypatch.chdir(tmp_path)
     released = unpack_commit(release, tmp_path / "released")
     where = ("--bootstrap-servers", cluster.bootstrap_servers, "--prefix", prefix)
     outcomes = {}
-
-    def list_orders():
-        return sorted(row.name.partition(".")[0] for row in upgrade_replica.ROWS.iterdir())
 
     def start_replica(name, variables):
         return stack.enter_context(agent(name, tmp_path, sandbox.bootstrap, prefix, variables, "upgrade_replica.py"))
@@ -96,19 +124,6 @@ def test_a_rolling_upgrade_leaves_exactly_the_confirmed_orders(release, cluster,
     def wait_for_calls():
         for replica in replicas:
             replica.wait_for(SOME_CALLS)
-
-    async def check_backend():
-        settings = load_settings(bootstrap_servers=sandbox.bootstrap, topic_prefix=prefix)
-        confirmed = sorted(order for order, outcome in outcomes.items() if outcome == "done")
-        async with Fence.open(upgrade_replica.TOOLS, connection=settings) as fence:
-            await asyncio.to_thread(until, lambda: set(list_orders()) <= set(confirmed), "the last undos")
-            with fence.step("old0-timely-0", step=1, tool_call_id="a"):
-                assert await upgrade_replica.timely("old0-timely-0") == "booked"
-            assert list_orders() == confirmed
-            for order in ("old0-timely-0", "old1-lost-0"):
-                await fence.rollback(order)
-                confirmed.remove(order)
-        assert list_orders() == confirmed
 
     with Sandbox(cluster, prefix, tmp_path, partitions=2) as sandbox, ExitStack() as stack:
         apply = [sys.executable, "-m", "epochfence", "topics", "apply", "--partitions", "2", *where]
@@ -118,18 +133,31 @@ def test_a_rolling_upgrade_leaves_exactly_the_confirmed_orders(release, cluster,
             restart(processor, released)
         replicas = [start_replica(f"old{index}", environment_of(released)) for index in range(2)]
         wait_for_calls()
+        publishers = stack.enter_context(Publishers(sandbox))
+        fleet = stack.enter_context(Fleet(tmp_path, **publishers.where))
+        has_publishers = release == VERSION_0_8_0
+        if has_publishers:
+            for index in range(2):
+                publishers.restart(index, environment_of(released))
+            leave_an_undo_waiting(fleet, released)
 
         for index, processor in enumerate(slots):
             outcomes |= replicas[index].stop()
             replicas[index] = start_replica(f"new{index}", environment())
             wait_for_calls()
             restart(processor, None)
+            if has_publishers:
+                publishers.restart(index, environment())
             wait_for_calls()
         for replica in replicas:
             outcomes |= replica.stop()
 
         assert {order.split("-")[1] for order, outcome in outcomes.items() if outcome == "not_done"} == {"late"}
-        asyncio.run(check_backend())
+        asyncio.run(check_backend(sandbox, outcomes))
+        if has_publishers:
+            fleet.start()
+            until(lambda: fleet.items() == [], "the undo that was waiting", 120)
+            publishers.wait_until_equal_to_the_log()
         for processor in slots:
             assert processor.stop() == 0
         verified = run_verb("audit", "verify", *where)

@@ -43,6 +43,11 @@ def lost(item: str) -> str:
     threading.Timer(3, add, (this_call().idempotency_key, item)).start()
     raise TimeoutError
 
+@fenced(undo=remove, **known(timeout=1, settle=40))
+def queued(item: str) -> str:
+    threading.Timer(3, add, (this_call().idempotency_key, item)).start()
+    raise TimeoutError
+
 @fenced(undo=remove, **known(timeout=1, max_timeout=2, settle=1, in_doubt="finish"))
 def slow(item: str) -> str:
     add(this_call().idempotency_key, item)
@@ -65,7 +70,7 @@ def in_transaction(name, tool, item):
     with fence.transaction(name):
         return tool(item)
 
-with Fence.start([book, visa, lost, slow, seal]) as fence:
+with Fence.start([book, visa, lost, queued, slow, seal]) as fence:
     print("ready", flush=True)
     for line in sys.stdin:
         try:
@@ -96,8 +101,9 @@ class Replica:
         return self._errors.read_text()
 
     def kill(self):
-        self._process.kill()
-        self._process.communicate()
+        if self._process.returncode is None:
+            self._process.kill()
+            self._process.communicate()
 
 
 class Fleet(ExitStack):

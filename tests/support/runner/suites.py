@@ -103,6 +103,7 @@ TESTS_OF_COMPILED = [
             "engine/test_recovery",
             "engine/test_call_counts",
             "engine/test_closed_calls_on_disk",
+            "engine/test_table_checksum",
             "engine/test_task",
             "engine/test_transactions",
             "protocol/test_values",
