@@ -52,9 +52,9 @@ class Publishers(ExitStack):
             return list_outcomes(self._read("outcomes")) == logged
 
         def has_all_decisions():
-            decided = {(one["partition"], one["seq"]) for one in self._run("decisions") if one["call_id"] in call_ids}
+            decided = {(one["call_id"], one["seq"]) for one in self._run("decisions") if one["call_id"] in call_ids}
             assert decided
-            return decided <= {(one["partition"], one["seq"]) for one in self._read("published-decisions")}
+            return decided <= {(one["call_id"], one["seq"]) for one in self._read("published-decisions")}
 
         until(are_equal, "the outcomes equal the log", 60)
         call_ids = {one["call_id"] for one in self._read("outcomes")}
