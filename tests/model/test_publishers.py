@@ -49,6 +49,10 @@ def test_the_topic_equals_the_log(first):
     assert {seed: faults[0] for seed in range(first, first + 20) if (faults := play(seed).faults)} == {}
 
 
+def test_a_topic_that_is_recreated_while_a_publisher_reads_it():
+    assert play(646).faults == []
+
+
 @pytest.mark.parametrize(("mutant", "first_seed"), MUTANTS.values(), ids=MUTANTS)
 def test_each_rule_is_needed(mutant, first_seed):
     with mutant:

@@ -253,17 +253,22 @@ class OutcomePublisher:
         topic, topic_id = self._topic.name, self._topic.described_ids.target
         positions = self._store.load_record_positions(topic_id)
         config = reader_config(self._settings, self._bootstrap)
+
+        def should_stop() -> bool:
+            self._election.poll()
+            self._topic.check_if_due()  # a recreated topic would never reach the old one's end
+            return self._should_stop()
+
         try:
             for partition in range(self._topic.partition_count):
-                history = KafkaHistory(partition, self._admin, config, self._should_stop)
+                history = KafkaHistory(partition, self._admin, config, should_stop)
                 first, end = history.bounds(topic)
                 records = history.read(topic, max(first, positions.get(partition, 0)), end)
-                while batch := [
-                    (one.offset, parse_record_head(one.value or b"")) for one in islice(records, _BATCH_SIZE)
-                ]:
-                    self._election.poll()
+                parsed = ((record.offset, parse_record_head(record.value or b"")) for record in records)
+                while batch := list(islice(parsed, _BATCH_SIZE)):
                     heads = [head for _, head in batch if head is not None]
-                    self._store.add_records(heads, topic_id, partition, next_offset=batch[-1][0] + 1)
+                    last_offset, _ = batch[-1]
+                    self._store.add_records(heads, topic_id, partition, next_offset=last_offset + 1)
         except AccessError:
             consequence = "a call with a reused id may overwrite the record of an archived effect"
             target.warn_of_missing_acl(consequence, f"READ on the topic {topic}")
