@@ -34,6 +34,7 @@ URLS = [
     "file:///calls",
     "S3://bucket/calls",
     "s3:/bucket/calls",  # after pathlib or os.path.normpath
+    "s3:bucket/calls",  # as rclone writes it
     "s3:///calls",  # after an empty $BUCKET
     " s3://bucket/calls",
     "postgresql+psycopg://ada:secret@127.0.0.1:9/journal",

@@ -11,8 +11,11 @@ from pathlib import Path
 
 from epochfence.errors import UsageError
 
-_URL_START = re.compile(r"[^/]{2,}:(?=/)")
-"""One slash suffices, because pathlib folds `//`. A single letter before the colon is a Windows drive."""
+_URL_START = re.compile(r"[^/]{2,}:(?=/)|(s3a?|gc?s|az|abfss?):[^/]+")
+"""One slash suffices, because pathlib folds `//`. A single letter before the colon is a Windows drive.
+
+The names of object stores count without a slash too, which is how rclone writes them.
+"""
 
 
 def is_url(path: str | os.PathLike[str]) -> bool:

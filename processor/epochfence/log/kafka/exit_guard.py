@@ -143,7 +143,7 @@ def _silence_clients() -> None:
         _park_thread(admin, deadline_s)
     if _is_renewal_near():
         _wait_until(lambda: not _is_renewal_near(), _MAX_EXIT_S + _RENEWAL_LATENESS_S)
-        time.sleep(_POLL_S)  # for the last callback to return
+        _sleep(_POLL_S)  # for the last callback to return
 
 
 def _park_thread(admin: AdminClient, deadline_s: float) -> None:
@@ -179,13 +179,19 @@ def _list_alive(objects: "WeakValueDictionary[int, Client]") -> list[Client]:
 def _wait_until(condition: Callable[[], bool], timeout_s: float) -> bool:
     deadline_s = time.monotonic() + timeout_s
     while not condition() and time.monotonic() < deadline_s:
-        time.sleep(_POLL_S)
+        _sleep(_POLL_S)
     return condition()
+
+
+def _sleep(seconds: float) -> None:
+    """gevent's `sleep` would run the program's greenlets after its exit handlers."""
+    monkey = sys.modules.get("gevent.monkey")
+    (time.sleep if monkey is None else monkey.get_original("time", "sleep"))(seconds)
 
 
 def _sleep_forever() -> NoReturn:
     while True:
-        time.sleep(3_600)
+        _sleep(3_600)
 
 
 def _forget_inherited_clients() -> None:
