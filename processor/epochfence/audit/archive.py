@@ -36,6 +36,8 @@ class Extent(NamedTuple):
     """Whether the epoch table (the calls' latest states) is included. An export that stops early omits it."""
     table_seq: int | None = None
     """The minimum seq that the epoch table must have reached. None for a live log, whose topic is checked instead."""
+    is_table_optional: bool = False
+    """Whether an absent table is normal, as in a backup, whose import builds it."""
 
 
 class Archive(Protocol):

@@ -67,12 +67,26 @@ class ContainerWriter:
         metadata = {b"avro.schema": schema_json, b"avro.codec": CODEC.encode()}
         entries = b"".join(_encode_bytes(key) + _encode_bytes(value) for key, value in metadata.items())
         self._write(_MAGIC + write_long(len(metadata)) + entries + write_long(0) + self._sync_marker)
+        self._reported = self._size_bytes, 0  # the size and the records at the last `end_blocks`
 
     def append(self, datum: bytes) -> None:
         self._block.append(datum)
         self._block_bytes += len(datum)
         if self._block_bytes >= _BLOCK_BYTES:
             self._flush()
+
+    def append_blocks(self, blocks: bytes, records: int) -> None:
+        """Append whole blocks of another file with the same schema."""
+        self._flush()
+        self._write(blocks)
+        self._records += records
+
+    def end_blocks(self) -> tuple[int, int, int]:
+        """End the current block. Return the position, size and record count of the blocks since the last call."""
+        self._flush()
+        position, earlier_records = self._reported
+        self._reported = self._size_bytes, self._records
+        return position, self._size_bytes - position, self._records - earlier_records
 
     def finish(self) -> FileStats:
         self._flush()
@@ -189,6 +203,7 @@ VALUE_SCHEMAS: dict[str, tuple[str, ...]] = {
 
 _NULL_BRANCH = write_long(0)
 _BYTES_BRANCH = write_long(1)
+_NO_VALUE = write_long(0) + _NULL_BRANCH  # `value_bytes` and `value`
 
 
 def build_record_schema(topic: str) -> dict[str, Any]:
@@ -254,6 +269,12 @@ class RecordEncoder:
             round_trips = value.startswith(header) and value[FRAME_BYTES:] == body
             return None if round_trips else value, branch, body
         return value, _NULL_BRANCH, b""
+
+
+def encode_raw_record(record: LogRecord) -> bytes:
+    """Encode a record as a datum with a null `value`, which no change of the log's schemas affects."""
+    metadata = write_long(record.offset) + write_long(record.timestamp_ms) + _encode_nullable(record.key)
+    return b"".join((metadata, _encode_nullable(record.value), _NO_VALUE))
 
 
 def _encode_nullable(data: bytes | None) -> bytes:

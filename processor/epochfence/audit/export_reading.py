@@ -3,6 +3,8 @@
 from pathlib import Path
 
 from epochfence.audit.archive import LogSource
+from epochfence.audit.backups.reading import is_backup, open_backup
+from epochfence.audit.backups.stores import open_store
 from epochfence.audit.export_manifest import MANIFEST_FILE_NAME
 from epochfence.audit.export_source import ExportSource
 from epochfence.audit.live_sources import ClusterSource, FileSource, open_source_log
@@ -59,10 +61,17 @@ def open_cluster(settings: Settings | None = None) -> LogSource:
 
 
 def open_export(directory: Path | str) -> LogSource:
-    """Open an export, or a directory of archive segments. No cluster is needed.
+    """Open an export, a directory of archive segments, or the location of a backup. No cluster is needed.
+
+    A backup is read up to its newest whole point, with a warning if that is not its newest.
 
     Raises UsageError if this version cannot read the export, LogError if a file is incomplete.
     """
+    if is_backup(directory):
+        backup = open_backup(open_store(directory))
+        if backup.damage:
+            log.warning("the newest points of this backup are left out", why=backup.describe_damage())
+        return backup
     directory = to_local_path("directory", directory)
     is_archive = not (directory / MANIFEST_FILE_NAME).exists() and list_segments(directory)
     return SegmentedArchive(directory) if is_archive else ExportSource(directory)

@@ -19,13 +19,13 @@ _MAX_EXAMPLES = 3
 
 def count_skipped_offsets(manifest: Manifest) -> int:
     """Count the input offsets occupied by transaction markers and aborted records."""
-    return sum(file.next_offset - file.records for file in _get_input_files(manifest))
+    return sum(file.next_offset - file.first_offset - file.records for file in _get_input_files(manifest))
 
 
 def find_kafka_import_blocker(export: LogSource, manifest: Manifest) -> str | None:
     """Return why Kafka cannot take the export, or None. It can reproduce any gap except a first record at offset 1."""
     for file in _get_input_files(manifest):
-        if file.records != file.next_offset:
+        if file.first_offset == 0 and file.records != file.next_offset:
             records = export.partition(file.partition).read(manifest.prefix + file.topic, 0, 2)
             if next((record.offset for record in records), file.next_offset) == 1:
                 name = _format_topic_partition(file)

@@ -15,6 +15,8 @@ from typing import Annotated
 import typer
 
 from epochfence.audit.archive import LogSource
+from epochfence.audit.backups.reading import is_backup, open_backup
+from epochfence.audit.backups.stores import open_store
 from epochfence.audit.escalated_calls import find_tools_without_undo
 from epochfence.audit.export_reading import attach_archive, open_export
 from epochfence.audit.live_sources import open_source_log
@@ -22,6 +24,7 @@ from epochfence.audit.search import read_tool_names, require_known_tool
 from epochfence.audit.time_ranges import TIME_FORMATS_HELP, TimeRange, parse_time_ms
 from epochfence.broker import find_log
 from epochfence.cli._options import blame_option
+from epochfence.cli._streams import notify
 from epochfence.errors import AccessError, EpochfenceError, UsageError
 from epochfence.log.discovery import format_log_options
 from epochfence.log.file.database import LogFile
@@ -35,9 +38,11 @@ from epochfence.text.printable import shell_quote
 _LOG_LOCATION_VARIABLES = ("EPOCHFENCE_LOG", "EPOCHFENCE_BOOTSTRAP_SERVERS", "EPOCHFENCE_TOPIC_PREFIX")
 
 FromDir = Annotated[
-    Path | None,
+    str | None,  # not a Path, which would drop a slash of a URL
     typer.Option(
-        "--from", metavar="DIR", help="Read the files that `audit export` or `archive` wrote, instead of a cluster."
+        "--from",
+        metavar="LOCATION",
+        help="Read what `backup`, `audit export` or `archive` wrote, instead of a cluster.",
     ),
 ]
 
@@ -73,9 +78,9 @@ def format_current_options(bootstrap_servers: str | None, prefix: str | None) ->
     return " ".join(f"{name} {shell_quote(value)}" for name, value in options.items() if value is not None)
 
 
-def format_source_options(bootstrap_servers: str | None, prefix: str | None, from_dir: Path | None) -> str:
+def format_source_options(bootstrap_servers: str | None, prefix: str | None, from_dir: str | None) -> str:
     """Like `format_current_options`, for a suggested `audit` command, which can also read the export."""
-    return f"--from {shell_quote(str(from_dir))}" if from_dir else format_current_options(bootstrap_servers, prefix)
+    return f"--from {shell_quote(from_dir)}" if from_dir else format_current_options(bootstrap_servers, prefix)
 
 
 def format_portable_options(bootstrap_servers: str | None, prefix: str | None) -> str:
@@ -108,15 +113,19 @@ def require_existing_log(settings: Settings) -> None:
         LogFile(resolve_log_path(settings.log)).close()
 
 
-def open_log(bootstrap_servers: str | None, prefix: str | None, from_dir: Path | None) -> LogSource:
+def open_log(bootstrap_servers: str | None, prefix: str | None, from_dir: str | None) -> LogSource:
     if from_dir is None:
         return open_live_log(bootstrap_servers, prefix)
     if bootstrap_servers is not None or prefix is not None:
         raise UsageError("--from reads files: leave out --bootstrap-servers and --prefix")
-    is_time = re.fullmatch(r"\d+[smhdw]|\d\d?:\d\d|\d{4}-\d\d-\d\d(T.*)?", str(from_dir))
+    is_time = re.fullmatch(r"\d+[smhdw]|\d\d?:\d\d|\d{4}-\d\d-\d\d(T.*)?", from_dir)
     if is_time and not os.path.lexists(from_dir):
         raise UsageError(f"--from takes an export's directory, and {from_dir} is not one. For a time, use --since")
-    return open_export(from_dir)
+    if not is_backup(from_dir):
+        return open_export(expand_home(Path(from_dir)))
+    backup = open_backup(open_store(from_dir))
+    notify(backup.describe_damage() if backup.damage else f"reading the backup up to {backup.describe_point()}")
+    return backup
 
 
 def open_live_log(bootstrap_servers: str | None, prefix: str | None) -> LogSource:

@@ -1,20 +1,24 @@
-"""`epochfence import`: restores an export into an empty log."""  # noqa: N999 - named after the subcommand
+"""`epochfence import`: restores a backup or an export into an empty log."""  # noqa: N999 - named after the subcommand
 
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from epochfence.audit.backups.reading import BackupSource, is_backup, open_backup
+from epochfence.audit.backups.stores import Store, open_store
 from epochfence.cli._file_arguments import SEND_ADVICE
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._progress import show_progress
-from epochfence.errors import UsageError
+from epochfence.cli._streams import notify
+from epochfence.errors import LogError, UsageError
 from epochfence.log.discovery import find_log
 from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.operations.importing.source import ImportSource
 from epochfence.operations.importing.to_cluster import ClusterImport
-from epochfence.operations.importing.to_file import import_to_file, require_empty_log
+from epochfence.operations.importing.to_file import import_to_file, require_empty_log, require_unpruned
 from epochfence.settings import load_settings
+from epochfence.text.input import expand_home
 from epochfence.text.printable import printable
 
 
@@ -23,20 +27,31 @@ def register(app: typer.Typer) -> None:
 
 
 def import_command(
-    directory: Annotated[Path, typer.Argument(metavar="DIR", help="The files that `audit export` wrote.")],
+    location: Annotated[
+        str, typer.Argument(metavar="LOCATION", help="The folder or URL of a backup, or the files of `audit export`.")
+    ],
+    accept_loss: Annotated[
+        bool,
+        typer.Option(
+            "--accept-loss", help="If a backup is damaged: restore its newest whole point, and lose the rest."
+        ),
+    ] = False,
     bootstrap_servers: BootstrapServers = None,
     prefix: Prefix = None,
 ) -> None:
-    """Restore a full export into a new file or empty topics.
+    """Restore a backup or a full export into a new file or empty topics.
 
-    Stop all processors and clients first. The export is verified before anything is written. Safe to rerun after an
+    Stop all processors and clients first. The records are verified before anything is written. Safe to rerun after an
     interruption.
 
     Exit codes:
 
     - 2: the export has no readable manifest or is only a part of a log, or the log is in use or not empty.
-    - 4: the export is damaged.
+    - 3: the store or the cluster does not answer.
+    - 4: the backup or the export is damaged.
     """
+    directory = expand_home(Path(location))
+    store = open_store(location) if is_backup(location) else None
     if directory.suffix in (".jsonl", ".ndjson") and directory.is_file():
         raise UsageError(
             f"{directory} is not a directory: `import` restores what `epochfence audit export DIR` wrote. "
@@ -48,17 +63,24 @@ def import_command(
     if cluster_import is None:
         require_empty_log(resolve_log_path(address))
     with show_progress() as progress:
-        source = ImportSource(directory, settings.topic_prefix, progress)
+        backup = None if store is None else _open_restorable(store, cluster_import, accept_loss=accept_loss)
+        source = ImportSource(backup or directory, settings.topic_prefix, progress)
         if cluster_import is None:
             import_to_file(source, resolve_log_path(address))
         else:
             cluster_import.run(source)
     typer.echo(printable(f"imported {source.call_count:,} calls into {address}. Do not use the old log again."))
+    if backup is not None:
+        typer.echo(f"It ends at {backup.describe_point()}. Reconcile the calls that were made since then.")
+        typer.echo("Back up the new log to a new location.")
     if source.running_call_count:
         typer.echo(f"{source.running_call_count:,} calls were running. The processor will time them out.")
     if cluster_import is not None:
         typer.echo("Start the processor, and wait until it is ready, before you start a client.")
-        if source.manifest.registry_schemas:
+        if source.manifest.registry_schemas and backup is not None:
+            ids = ", ".join(sorted(source.manifest.registry_schemas, key=int))
+            typer.echo(f"Its schema registry must have the old schemas under the ids {ids}.")
+        elif source.manifest.registry_schemas:
             typer.echo("Its schema registry must have the ids and schemas that manifest.json of the export lists.")
         if source.retention_ms > settings.retention_ms:
             typer.echo(
@@ -66,3 +88,20 @@ def import_command(
                 f"{settings.retention_ms:,} here. The old log kept them longer: set retention_ms before you start it."
             )
     typer.echo("Existing journals stay valid, and read the new log from its beginning. Rebuild any views.")
+
+
+def _open_restorable(store: Store, cluster_import: ClusterImport | None, *, accept_loss: bool) -> BackupSource:
+    """Refuse what can be known before the verification, which takes long."""
+    backup = open_backup(store)
+    if cluster_import is None:
+        require_unpruned(backup.cuts)
+    else:
+        cluster_import.require_partition_count(backup.facts.partition_count)
+    if backup.damage and not accept_loss:
+        raise LogError(
+            f"{backup.describe_damage()}. Restore the object, or add --accept-loss to import that point. Nothing was "
+            "written"
+        )
+    if backup.damage:
+        notify(backup.describe_damage())
+    return backup

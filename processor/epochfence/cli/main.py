@@ -52,8 +52,9 @@ COMMAND_GROUPS = {
         "run": "Run the processor: it reads every event and writes one decision for each, until SIGTERM or Ctrl-C.",
     },
     "Maintain the log": {
+        "backup": "Copy what is new in the log to a folder or a bucket, as a recovery point that `import` restores.",
         "archive": "Move old calls to an archive directory to shrink the log. Their keys no longer deduplicate.",
-        "import": "Restore a full export into a new file or empty topics.",
+        "import": "Restore a backup or a full export into a new file or empty topics.",
         "compact": "Migrate a 0.2.0 file log to the compact format. No record is lost, but 0.2.0 can no "
         "longer open it.",
         "repair": "Diagnose a partition on which the processor cannot start, and repair it with --apply.",

@@ -37,6 +37,7 @@ Role = Literal[
     "repair",
     "publisher",
     "archiver",
+    "backup",
 ]
 
 

@@ -25,6 +25,7 @@ from epochfence.audit.verification.findings import (
 )
 from epochfence.audit.verification.table import TableChecker
 
+START_IS_MISSING: Final = "the decisions before are missing"
 _MAX_SCHEMAS_SHOWN: Final = 3
 
 
@@ -91,6 +92,8 @@ def _report_table_without_checkpoint(
 ) -> None:
     if not table.readable:
         return  # already reported
+    if table.is_optional and not table.record_count:
+        return
     if end.seq:
         reason = "has no checkpoint" if table.exists else "was not exported, since the range ends before the log"
         findings.add_unverified(f"{table_topic}[{end.partition}] {reason}: it was not compared")
@@ -112,8 +115,8 @@ def record_unverified(
     if end.start_seq:
         findings.mark_partly_checked(set(FindingKind))
         findings.add_unverified(
-            f"{decisions_topic}[{end.partition}] is verified after seq {end.start_seq} only: the decisions before are "
-            f"missing, and {calls.opened_before_count} calls that opened before were not folded again"
+            f"{decisions_topic}[{end.partition}] is verified after seq {end.start_seq} only: {START_IS_MISSING}, "
+            f"and {calls.opened_before_count} calls that opened before were not folded again"
         )
     if not end.seq and end.earliest_offset:
         findings.mark_partly_checked(set(FindingKind))

@@ -49,6 +49,7 @@ class TableChecker:
         self._report = report
         self._decoder = OutputDecoder(log.lookup)
         self.exists = log.partitions[partition].has_table
+        self.is_optional = log.partitions[partition].is_table_optional
         self._seq_in_export_manifest = log.partitions[partition].table_seq  # None for a live log
         self._history = log.partition(partition)
         self._topic = log.facts.table_topic

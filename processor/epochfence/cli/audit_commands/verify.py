@@ -17,6 +17,8 @@ import typer
 from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
 
+from epochfence.audit.archive import LogSource
+from epochfence.audit.backups.reading import BackupSource, JoinedPoint
 from epochfence.audit.verification.findings import CLAIMS, Finding, FindingKind, Proof
 from epochfence.audit.verification.verifier import prove, verify_in_parallel
 from epochfence.cli import _log_options
@@ -58,7 +60,7 @@ def verify(
     - 0: everything is verified. Events that are not decided yet are counted.
     - 1: a part could not be verified, or a sender answered before it had read its dispatch. The output says which.
     - 2: topics are missing, or the log needs a newer version of this program.
-    - 4: the log is inconsistent. Standard error names the first place.
+    - 4: the log is inconsistent, or an object of a backup is missing or damaged. Standard error names the first place.
     """
     log = _log_options.open_log(bootstrap_servers, prefix, from_dir)
     if partition is not None and partition not in log.partitions:
@@ -67,7 +69,9 @@ def verify(
     partitions = list(log.partitions) if partition is None else [partition]
     with _show_progress(len(partitions)) as progress:
         if workers > 1 and len(partitions) > 1:
-            reopen_log = partial(_log_options.open_log, bootstrap_servers, prefix, from_dir)
+            reopen_log: Callable[[], LogSource] = partial(_log_options.open_log, bootstrap_servers, prefix, from_dir)
+            if isinstance(log, BackupSource):  # the same point, without another download
+                reopen_log = partial(JoinedPoint, log.directory)
             proof = verify_in_parallel(workers, log, reopen_log, partitions, progress)
         else:
             reduce_gc_frequency()
@@ -75,11 +79,13 @@ def verify(
     if proof.contradiction is None:
         warn_of_stray_records(log)  # in partitions that were added to a topic later, and are never read
         warn_of_rejected_successes(log, _log_options.format_current_options(bootstrap_servers, prefix))
-    report_proof(proof, as_json)
+    report_proof(proof, as_json, log.describe_damage() if isinstance(log, BackupSource) and log.damage else None)
 
 
-def report_proof(proof: Proof, as_json: bool) -> None:
-    """Print the result. Raises LogError for a contradiction, and EpochfenceError for client faults or gaps."""
+def report_proof(proof: Proof, as_json: bool, backup_damage: str | None = None) -> None:
+    """Print the result. Raises LogError for a contradiction or damage, EpochfenceError for client faults or gaps."""
+    if backup_damage is not None:
+        proof.unverified.append(backup_damage)
     printer = LinePrinter()
     if as_json:
         print_json(proof.to_json())
@@ -88,6 +94,8 @@ def report_proof(proof: Proof, as_json: bool) -> None:
     printer.flush()
     if proof.contradiction is not None:
         raise LogError(_describe_contradiction(proof.contradiction))
+    if backup_damage is not None:
+        raise LogError(backup_damage)
     if proof.findings:
         raise EpochfenceError(_describe_client_faults(proof))
     if not proof.complete:

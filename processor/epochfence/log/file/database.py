@@ -23,7 +23,7 @@ import struct
 import time
 import uuid
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from hashlib import sha256
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -428,6 +428,10 @@ class LogFile:
     def end_offset(self, topic: str, partition: int) -> int:
         with translate_file_errors(self.path):
             return self._records.end_offset(topic, partition)
+
+    def read_snapshot(self) -> AbstractContextManager[None]:
+        """Within this block, all reads see the log at one moment."""
+        return self._records.read_transaction()
 
     def read_rows(
         self, topic: str, partition: int, start: int, end: int, *, fail_if_archived: bool = False

@@ -46,6 +46,7 @@ ROLES: Mapping[Role, str] = {
     "repair": "`repair --apply`, and all that an operator does",
     "publisher": "`publish`",
     "archiver": "`archive --apply`",
+    "backup": "`backup`",
 }
 """The commands and classes that run under each role."""
 assert tuple(ROLES) == get_args(Role)
@@ -74,7 +75,7 @@ def get_required_acls(role: Role, prefix: str) -> list[Acl]:
     roles: set[str] = {role}
     if role == "repair":
         roles.add("operator")
-    elif role == "archiver":
+    elif role in ("archiver", "backup"):
         roles.add("auditor")
     return [*_iter_log_topic_acls(roles, prefix), *_iter_other_acls(roles, prefix)]
 

@@ -48,7 +48,7 @@ from epochfence.log.retention_needs import RetentionNeed
 from epochfence.log.topics import SCHEMAS
 from epochfence.logger import Logger
 from epochfence.operations.archiving.claims import Claim, build_next_claim, find_winner, parse_claims
-from epochfence.operations.archiving.continuity import RecordedArchive, read_end_offsets
+from epochfence.operations.archiving.continuity import RecordedArchive, parse_first_seqs, read_end_offsets
 from epochfence.operations.archiving.cuts import Cut, CutFinder
 from epochfence.operations.archiving.segments import (
     ArchiveResult,
@@ -99,13 +99,18 @@ class ClusterArchiver:
         self._validate_directory()
 
     def _validate_directory(self) -> None:
-        self._claim = find_winner(self._fetch_claims())
+        schemas = self._fetch_schemas()
+        self._claim = find_winner(parse_claims(self._topic_layout, schemas))
         self._recorded_directory = fetch_archive_directory(self._admin, self._reader_config, self._topic_layout)
-        self._segments.validate_directory(RecordedArchive(self._recorded_directory, self._claim.end_offsets))
+        first_seqs = parse_first_seqs(self._topic_layout, schemas)
+        recorded = RecordedArchive(self._recorded_directory, self._claim.end_offsets, first_seqs)
+        self._segments.validate_directory(recorded)
+
+    def _fetch_schemas(self) -> Mapping[str, str]:
+        return read_schemas(self._admin, self._reader_config, self._log.prefix + SCHEMAS)
 
     def _fetch_claims(self) -> list[Claim]:
-        schemas = read_schemas(self._admin, self._reader_config, self._log.prefix + SCHEMAS)
-        return parse_claims(self._topic_layout, schemas)
+        return parse_claims(self._topic_layout, self._fetch_schemas())
 
     @contextmanager
     def _explain_concurrent_run(self) -> Iterator[None]:

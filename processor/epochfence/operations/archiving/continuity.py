@@ -5,7 +5,7 @@ empty directory at the right path.
 """
 
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
@@ -16,6 +16,7 @@ from epochfence.audit.export_manifest import read_manifest
 from epochfence.audit.export_source import ExportSource
 from epochfence.audit.segmented_archive import list_segments, parse_segment_number
 from epochfence.errors import UsageError
+from epochfence.log.interface import TopicLayout
 from epochfence.wire.codec import OutputDecoder
 from epochfence.wire.errors import DecodeError
 
@@ -28,6 +29,20 @@ class RecordedArchive(NamedTuple):
 
     directory: Path | None
     end_offsets: Mapping[int, int]  # of `decisions`: another run may still delete up to here (claims.py)
+    first_seqs: Sequence[int] = ()  # by partition, if the log was restored from a pruned backup
+
+
+def _get_first_seqs_key(layout: TopicLayout) -> str:
+    return f"first seqs of {layout.decisions_topic_id}"
+
+
+def encode_first_seqs(layout: TopicLayout, first_seqs: Sequence[int]) -> tuple[bytes, bytes]:
+    """Return the record of `schemas` which says that this log never had earlier decisions."""
+    return _get_first_seqs_key(layout).encode(), " ".join(map(str, first_seqs)).encode()
+
+
+def parse_first_seqs(layout: TopicLayout, schemas: Mapping[str, str]) -> list[int]:
+    return [int(word) for word in schemas.get(_get_first_seqs_key(layout), "").split() if word.isdecimal()]
 
 
 def read_end_offsets(segment: LogSource) -> dict[int, int]:
@@ -70,7 +85,7 @@ def _require_new_archive(log: LogSource, directory: Path, recorded: RecordedArch
         evidence = f"this log was archived to {recorded.directory}"
     elif recorded.end_offsets:
         evidence = "another run has started this log's archive"
-    elif any(_lacks_first_decision(log, partition) for partition in log.partitions):
+    elif any(_lacks_first_decision(log, partition, recorded) for partition in log.partitions):
         evidence = "the first decisions of this log were archived or deleted"
     else:
         return
@@ -108,12 +123,13 @@ def _find_oldest_segment(log: LogSource, directory: Path | None) -> Path | None:
     return None
 
 
-def _lacks_first_decision(log: LogSource, partition: int) -> bool:
+def _lacks_first_decision(log: LogSource, partition: int, recorded: RecordedArchive) -> bool:
     """The offset alone does not tell, because an imported log can begin at any."""
     history, topic = log.partition(partition), log.facts.decisions_topic
     bounds = history.bounds(topic)
     first = next(history.read(topic, *bounds), None) if bounds.earliest else None
+    first_seq = dict(enumerate(recorded.first_seqs)).get(partition, 1)
     try:
-        return first is not None and OutputDecoder(log.lookup).peek(first.value).seq > 1
+        return first is not None and OutputDecoder(log.lookup).peek(first.value).seq > first_seq
     except DecodeError:
         return True

@@ -4,5 +4,5 @@
 
 `source.py` verifies the export, and adds a timeout for each call in flight so that its tool does not run again.
 `to_cluster.py` then writes it to Kafka, or `to_file.py` to SQLite. Events keep their offsets, because fencing tokens
-are derived from them.
+are derived from them. A backup arrives as an export without a current table, which `tables.py` builds.
 """

@@ -5,26 +5,40 @@ rewritten, which is safe because the hash chain does not cover them. Events keep
 derived from them stay valid.
 """
 
+from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
+from typing import NamedTuple
 
 from epochfence.audit.archive import read_checkpointed_records
+from epochfence.audit.backups.reading import BackupSource
 from epochfence.audit.erasure import NOT_RECOMPUTED
 from epochfence.audit.export_manifest import read_manifest
 from epochfence.audit.export_source import ExportSource
 from epochfence.audit.import_warnings import find_kafka_import_blocker
 from epochfence.audit.missing_data import describe_missing_data
+from epochfence.audit.verification.final_checks import START_IS_MISSING
+from epochfence.audit.verification.findings import FindingKind, Proof
 from epochfence.audit.verification.verifier import prove
 from epochfence.errors import LogError, UsageError
+from epochfence.log.archive_marks import TIMEOUTS_INDEX, build_noop_timeout, read_cut_checkpoints
 from epochfence.log.file.history import REGISTRY_KEY_PREFIX
 from epochfence.log.interface import LogRecord, TopicLayout
-from epochfence.log.topics import DECISIONS, EPOCH_TABLE, SCHEMAS
-from epochfence.protocol.decisions import Checkpoint, Decision
-from epochfence.protocol.events import Timeout
+from epochfence.log.topics import DECISIONS, EPOCH_TABLE, INPUT_TOPICS, SCHEMAS
+from epochfence.operations.importing.tables import RebuiltTables
+from epochfence.protocol.decisions import Checkpoint
+from epochfence.protocol.events import Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause, Status
 from epochfence.wire.bundled_codecs import checkpoint_encoders
-from epochfence.wire.codec import CHECKPOINT_KEY, FRAME_BYTES, OutputDecoder, encode_checkpoint, encode_event
+from epochfence.wire.codec import (
+    CHECKPOINT_KEY,
+    FRAME_BYTES,
+    OutputDecoder,
+    build_event_decoders,
+    encode_checkpoint,
+    encode_event,
+)
 
 ProgressCallback = Callable[[str], None]
 _AVRO_MARKER_BYTES = 2
@@ -32,70 +46,132 @@ _PROGRESS_EVERY = 2_000
 _MAX_OFFSET = 1 << 62
 
 
-class ImportSource:
-    """A verified export. Raises UsageError if it is partial or has another topic prefix, or LogError if corrupt."""
+class _RunningCall(NamedTuple):
+    call_id: str
+    epoch: int
+    incarnation: int | None
 
-    def __init__(self, directory: Path, prefix: str, progress: ProgressCallback) -> None:
+
+class ImportSource:
+    """A verified export, or a backup's point.
+
+    Raises UsageError if it is partial or has another topic prefix, or LogError if corrupt.
+    """
+
+    def __init__(self, origin: Path | BackupSource, prefix: str, progress: ProgressCallback) -> None:
+        self._backup = origin if isinstance(origin, BackupSource) else None
+        directory, name = (origin.directory, origin.location) if isinstance(origin, BackupSource) else (origin, origin)
+        self._name = str(name)
         self.manifest = read_manifest(directory)
-        self._export = ExportSource(directory)
-        self._progress = progress
+        self._export = self._backup or ExportSource(directory)
+        self.report_progress = progress
         self.topic_metadata = self._export.facts
         self.decoder = OutputDecoder(self._export.lookup)
         if self.manifest.prefix != prefix:
             raise UsageError(
-                f"{directory} was exported with the topic prefix {self.manifest.prefix!r}, but topic_prefix is "
+                f"{name} was exported with the topic prefix {self.manifest.prefix!r}, but topic_prefix is "
                 f"{prefix!r}. An import cannot rename topics: pass --prefix {self.manifest.prefix!r}"
             )
-        self._require_complete(directory, describe_missing_data(self._export, self._export.partitions))
-        proof = prove(
-            self._export,
-            at_rest=False,  # the export may have inputs that were not decided yet
-            on_disk=True,  # use temporary files to save memory
-            progress=lambda partition, done, total: progress(f"partition {partition}: verified {done:,} of {total:,}"),
-        )
-        if proof.contradiction is not None:
-            raise LogError(f"{directory} is damaged: {proof.contradiction}. Nothing was written")
-        # Decisions that were archived without their bodies cannot be fully verified, but may be imported.
-        self._require_complete(directory, [part for part in proof.unverified if NOT_RECOMPUTED not in part])
+        self.cuts = {} if self._backup is None else self._backup.cuts
+        """The checkpoint after which each partition of a pruned backup begins."""
+        if self._backup is None:
+            self._require_complete(describe_missing_data(self._export, self._export.partitions))
+        proof = self._verify()
         self.kafka_import_blocker = find_kafka_import_blocker(self._export, self.manifest)
         self.call_count = proof.counts["calls"]
         self.retention_ms = 0  # the highest among the partitions' final checkpoints
         self._timeouts = {partition: self._build_timeout_records(partition) for partition in self._export.partitions}
         self.running_call_count = sum(map(len, self._timeouts.values()))
+        self._tables = None if self._backup is None else RebuiltTables(self._backup, progress)
 
-    def _require_complete(self, directory: Path, missing: list[str]) -> None:
+    def _verify(self) -> Proof:
+        proof = prove(
+            self._export,
+            at_rest=False,  # the export may have inputs that were not decided yet
+            on_disk=True,  # use temporary files to save memory
+            progress=lambda number, done, total: self.report_progress(
+                f"partition {number}: verified {done:,} of {total:,}"
+            ),
+        )
+        if proof.findings_by_kind[FindingKind.TABLE] and self._backup is not None and self._backup.drop_tables():
+            return self._verify()  # the log's table was damaged when it was copied, and a replay can replace it
+        if proof.contradiction is not None:
+            raise LogError(f"{self._name} is damaged: {proof.contradiction}. Nothing was written")
+        # Decisions that were archived without their bodies cannot be fully verified, but may be imported.
+        accepted = (NOT_RECOMPUTED, START_IS_MISSING) if self.cuts else (NOT_RECOMPUTED,)
+        self._require_complete([part for part in proof.unverified if not any(text in part for text in accepted)])
+        return proof
+
+    def _require_complete(self, missing: list[str]) -> None:
         if missing:
-            raise UsageError(f"{directory} is not a complete export: {'; '.join(missing)}. Nothing was written")
+            raise UsageError(f"{self._name} is not a complete export: {'; '.join(missing)}. Nothing was written")
+
+    def get_start_offset(self, topic: str, partition: int) -> int:
+        """Return the offset at which the target's topic must begin. `topic` has no prefix."""
+        cut = self.cuts.get(partition)
+        if cut is None:
+            return 0
+        # Decisions are renumbered. Any offset but 0 tells the processor that the earlier ones were deleted.
+        return 1 if topic == DECISIONS else cut.inputs[INPUT_TOPICS.index(topic)].next_offset
 
     def _build_timeout_records(self, partition: int) -> list[LogRecord]:
         """Build a Timeout for each in-flight call, so that no gateway runs its tool again in the new log.
 
         Also updates `retention_ms` from this partition's final checkpoint.
         """
-        running: dict[str, Decision] = {}
+        running: dict[str, _RunningCall] = {}
         last_checkpoint: Checkpoint | None = None
         for record in self._read_decisions(partition):
             decision = self.decoder.decode_decision(record.value)
             last_checkpoint = decision.checkpoint or last_checkpoint
             if decision.status is Status.INFLIGHT:
-                running[decision.call_id] = decision
+                running[decision.call_id] = _RunningCall(decision.call_id, decision.live_epoch, decision.incarnation)
             elif decision.status is not None:
                 running.pop(decision.call_id, None)
-        if last_checkpoint is None:
-            return []
-        self.retention_ms = max(self.retention_ms, last_checkpoint.retention_ms)
+        next_offsets = [0] * len(INPUT_TOPICS)
+        latest_ms = 0
+        if last_checkpoint is not None:
+            self.retention_ms = max(self.retention_ms, last_checkpoint.retention_ms)
+            next_offsets = [position.next_offset for position in last_checkpoint.inputs]
+            latest_ms = last_checkpoint.stream_time_ms
+        if self._backup is not None:
+            running = self._find_undecided_calls(partition, next_offsets[0]) | running
         if not running:
             return []
         history = self._export.partition(partition)
-        latest_ms = last_checkpoint.stream_time_ms
         # Timestamp the timeouts after all undecided inputs, so that a pending result is processed first.
-        for position in last_checkpoint.inputs:
-            last_decided_offset = max(0, position.next_offset - 1)
-            for record in history.read(position.topic, last_decided_offset, _MAX_OFFSET):
+        for topic, next_offset in zip(self.topic_metadata.input_topics, next_offsets, strict=True):
+            for record in history.read(topic, max(0, next_offset - 1), _MAX_OFFSET):
                 latest_ms = max(latest_ms, record.timestamp_ms)
         first_offset = history.bounds(self._export.prefix + "timeouts").high_watermark
         calls = enumerate(running.values(), first_offset)
-        return [_build_timeout_record(decision, offset, latest_ms + 1) for offset, decision in calls]
+        return [_build_timeout_record(call, offset, latest_ms + 1) for offset, call in calls]
+
+    def _find_undecided_calls(self, partition: int, next_offset: int) -> dict[str, _RunningCall]:
+        """The lost log went on after the point, so it has most likely opened these calls, and their tools have run."""
+        decode = build_event_decoders(self._export.lookup)[0]
+        calls: dict[str, _RunningCall] = {}
+        history = self._export.partition(partition)
+        for offset, _, key, value in history.read(self.topic_metadata.input_topics[0], next_offset, _MAX_OFFSET):
+            event = decode(key, value)
+            is_call = isinstance(event, ToolCall) and event.max_epochs > 0  # and no request to a ledger
+            if is_call and event is not None and key == event.call_id.encode():
+                calls.setdefault(event.call_id, _RunningCall(event.call_id, epoch=1, incarnation=offset))
+        return calls
+
+    def _build_cut_record(self, partition: int, target_metadata: TopicLayout) -> LogRecord:
+        """Restate the archive's cut with the target's topic ids, so that its table can be rebuilt from there."""
+        history, topic = self._export.partition(partition), self._export.prefix + "timeouts"
+        cut, added = self.cuts[partition], self._timeouts[partition]
+        earlier = [*deque(history.read(topic, *history.bounds(topic)), maxlen=1), *added]
+        timestamp_ms = max([cut.stream_time_ms, *(record.timestamp_ms for record in earlier)])
+        # A manifest's checkpoint lacks the fields that only link it to its predecessor, so take the archiver's own.
+        decode = build_event_decoders(self._export.lookup)[TIMEOUTS_INDEX]
+        marked = read_cut_checkpoints(history, self.topic_metadata, decode, self.decoder)
+        cut = _replace_topic_ids(next((one for one in marked if one.chain == cut.chain), cut), target_metadata)
+        event = build_noop_timeout(partition, target_metadata.partition_count, timestamp_ms, cut)
+        offset = history.bounds(topic).high_watermark + len(added)
+        return LogRecord(offset, timestamp_ms, event.call_id.encode(), encode_event(event))
 
     def _read_decisions(self, partition: int) -> Iterator[LogRecord]:
         bounds = self._export.partition(partition).bounds(self.topic_metadata.decisions_topic)
@@ -105,17 +181,21 @@ class ImportSource:
         """Yield the records to write to the target, skipping decisions that never committed. `topic` has no prefix."""
         for count, record in enumerate(self._read_adapted_records(topic, partition, target_metadata)):
             if count % _PROGRESS_EVERY == 0:
-                self._progress(f"partition {partition}: {count:,} of {topic}")
+                self.report_progress(f"partition {partition}: {count:,} of {topic}")
             yield record
 
     def _read_adapted_records(self, topic: str, partition: int, target_metadata: TopicLayout) -> Iterator[LogRecord]:
         if topic == DECISIONS:
-            for offset, (_, timestamp_ms, key, value) in enumerate(self._read_decisions(partition)):
+            decisions = enumerate(self._read_decisions(partition), self.get_start_offset(topic, partition))
+            for offset, (_, timestamp_ms, key, value) in decisions:
                 yield LogRecord(offset, timestamp_ms, key, self._rewrite_decision(value or b"", target_metadata))
             return
         history = self._export.partition(partition)
         name = self._export.prefix + topic
-        for record in history.read(name, *history.bounds(name)):
+        records = history.read(name, *history.bounds(name))
+        if topic == EPOCH_TABLE and self._tables is not None:
+            records = self._tables.read(partition)
+        for record in records:
             if topic == EPOCH_TABLE and record.key == CHECKPOINT_KEY and record.value is not None:
                 checkpoint = _replace_topic_ids(self.decoder.decode_checkpoint(record.value), target_metadata)
                 yield record._replace(value=encode_checkpoint(checkpoint))
@@ -123,6 +203,8 @@ class ImportSource:
                 yield record
         if topic == "timeouts":
             yield from self._timeouts[partition]
+            if partition in self.cuts:
+                yield self._build_cut_record(partition, target_metadata)
 
     def read_schemas(self) -> dict[bytes, bytes]:
         """Return the writer schemas by record key, except those from a schema registry, which are in the manifest."""
@@ -158,8 +240,8 @@ def _replace_topic_ids(checkpoint: Checkpoint, target_metadata: TopicLayout) -> 
     )
 
 
-def _build_timeout_record(decision: Decision, offset: int, timestamp_ms: int) -> LogRecord:
-    call_id, epoch = decision.call_id, decision.live_epoch
-    event_id = f"{call_id}@{decision.incarnation}:import:{epoch}"
-    timeout = Timeout(event_id, call_id, epoch, decision.incarnation, Cause.WATCHDOG, "import", timestamp_ms)
+def _build_timeout_record(call: _RunningCall, offset: int, timestamp_ms: int) -> LogRecord:
+    call_id, epoch, incarnation = call
+    event_id = f"{call_id}@{incarnation}:import:{epoch}"
+    timeout = Timeout(event_id, call_id, epoch, incarnation, Cause.WATCHDOG, "import", timestamp_ms)
     return LogRecord(offset, timestamp_ms, call_id.encode(), encode_event(timeout))

@@ -6,17 +6,22 @@
    topic checks rejects decisions whose events are missing.
 3. Switch the topics back to LogAppendTime.
 
+A pruned backup begins in the middle of each topic, and Kafka cannot skip offsets. So step 2 first writes empty *filler*
+records up to there, and deletes them at its end.
+
 After a crash, the next run finds CreateTime still set, compares the topics with the export, and writes the rest.
 """
 
-from collections.abc import Iterator
-from itertools import islice
+from collections.abc import Iterator, Mapping
+from itertools import chain, islice
 
+from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, ResourceType
 
 from epochfence.audit.import_warnings import count_skipped_offsets
-from epochfence.errors import UsageError
+from epochfence.errors import AccessError, UsageError
 from epochfence.log.interface import LogRecord
+from epochfence.log.kafka.acls_by_role import is_authorized
 from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, call_kafka, wait_for_response
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config
@@ -24,9 +29,10 @@ from epochfence.log.kafka.propagation import wait_for_every_broker
 from epochfence.log.kafka.reader import KafkaHistory
 from epochfence.log.kafka.topic_metadata import fetch_topic_metadata
 from epochfence.log.topics import DECISIONS, EPOCH_TABLE, INPUT_TOPICS, SCHEMAS
+from epochfence.operations.archiving.continuity import encode_first_seqs
 from epochfence.operations.consumer_group_lag import has_members
 from epochfence.operations.importing.source import ImportSource
-from epochfence.operations.importing.writer import ImportWriter, WriteStep, plan_write_steps
+from epochfence.operations.importing.writer import ImportWriter, WriteStep, build_filler, plan_write_steps
 from epochfence.settings import Settings
 from epochfence.text.formatting import pluralize
 
@@ -81,29 +87,57 @@ class ClusterImport:
         partitions = range(self._topic_metadata.partition_count)
         has_gaps = count_skipped_offsets(source.manifest) > 0
         writer = ImportWriter(self._settings, self._bootstrap, self._admin, has_gaps=has_gaps)
+        starts = {
+            (topic, partition): source.get_start_offset(topic, partition)
+            for topic in _TIMESTAMPED_TOPICS
+            for partition in source.cuts
+        }
+        self._require_delete_acls(starts)
         steps_by_topic = {
             topic: {partition: self._plan_remaining_steps(source, topic, partition) for partition in partitions}
             for topic in _TIMESTAMPED_TOPICS
         }
         self._set_timestamp_type("CreateTime")
         # All schemas go to partition 0. `append` ignores the records' offsets and timestamps.
-        writer.append(self._prefix + SCHEMAS, 0, (LogRecord(0, 0, *pair) for pair in source.read_schemas().items()))
+        schemas = source.read_schemas()
+        if source.cuts:
+            first_seqs = [source.cuts[number].seq + 1 if number in source.cuts else 1 for number in partitions]
+            schemas.update([encode_first_seqs(self._topic_metadata, first_seqs)])
+        writer.append(self._prefix + SCHEMAS, 0, (LogRecord(0, 0, *pair) for pair in schemas.items()))
+        for (topic, partition), start in starts.items():
+            end = self._histories[partition].bounds(self._prefix + topic).high_watermark
+            writer.fill(self._prefix + topic, partition, range(end, start - 1), source.report_progress)
         for topic, steps_by_partition in steps_by_topic.items():
             writer.run_steps(self._prefix + topic, steps_by_partition)
         # The table is keyed, so writing it again after an interruption is harmless.
         for partition in partitions:
             records = source.read_records(EPOCH_TABLE, partition, self._topic_metadata)
             writer.append(self._prefix + EPOCH_TABLE, partition, records)
+        for (topic, partition), start in starts.items():
+            self._delete_filler(self._prefix + topic, partition, start)
         self._set_timestamp_type("LogAppendTime")
 
-    def _validate_source(self, source: ImportSource) -> None:
-        count = source.topic_metadata.partition_count
+    def _require_delete_acls(self, starts: Mapping[tuple[str, int], int]) -> None:
+        for name in {self._prefix + topic for (topic, _), start in starts.items() if start}:
+            if not is_authorized(self._admin, "DELETE", name):
+                raise AccessError(f"a pruned backup needs DELETE on the topic {name}: grant it. Nothing was written")
+
+    def _delete_filler(self, name: str, partition: int, start: int) -> None:
+        if start > self._histories[partition].bounds(name).earliest:
+            delete_before = [TopicPartition(name, partition, start)]
+            [future] = self._admin.delete_records(delete_before, request_timeout=RESPONSE_TIMEOUT_S).values()
+            wait_for_response(f"delete the filler of {name}[{partition}]", future, f"DELETE on the topic {name}")
+
+    def require_partition_count(self, count: int) -> None:
         if count != self._topic_metadata.partition_count:
             raise UsageError(
                 f"the export has {pluralize(count, 'partition')}, "
                 f"but the topics have {self._topic_metadata.partition_count}: "
                 f"create them with `epochfence topics apply --partitions {count}`. Nothing was written"
             )
+
+    def _validate_source(self, source: ImportSource) -> None:
+        self.require_partition_count(source.topic_metadata.partition_count)
         if source.kafka_import_blocker is not None:
             raise UsageError(f"{source.kafka_import_blocker}: import the export into a file. Nothing was written")
 
@@ -111,16 +145,24 @@ class ClusterImport:
         """Plan the writes, skipping what an earlier attempt wrote. Raises UsageError if the topic has other records."""
         history = self._histories[partition]
         name = self._prefix + topic
-        end = history.bounds(name).high_watermark
-        expected = source.read_records(topic, partition, self._topic_metadata)
+        earliest, end = history.bounds(name)
+        # The last filler is a step like any record, since a transaction's marker may have to follow it.
+        start = source.get_start_offset(topic, partition)
+        last_filler = [build_filler(start - 1)] if start > earliest else []
+        first_offset = start - len(last_filler)
+        if earliest < min(end, first_offset) and next(history.read(name, earliest, end), None) != build_filler(
+            earliest
+        ):
+            raise self._not_empty_error(topic)
+        expected = chain(last_filler, source.read_records(topic, partition, self._topic_metadata))
         written_count = 0
-        for actual in history.read(name, 0, end):
+        for actual in history.read(name, max(earliest, first_offset), end):
             if actual != next(expected, None):
                 raise self._not_empty_error(topic)
             written_count += 1
         # Use a fresh, lazy iterator. Reusing `expected` would keep the files of all topics open at once.
-        records = source.read_records(topic, partition, self._topic_metadata)
-        return plan_write_steps(islice(records, written_count, None), end)
+        records = chain(last_filler, source.read_records(topic, partition, self._topic_metadata))
+        return plan_write_steps(islice(records, written_count, None), max(end, first_offset))
 
     def _set_timestamp_type(self, value: str) -> None:
         names = [self._prefix + topic for topic in _TIMESTAMPED_TOPICS]

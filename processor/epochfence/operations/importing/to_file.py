@@ -1,6 +1,6 @@
 """`epochfence import` for SQLite. The log is built under a temporary name and renamed, so the import is atomic."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
@@ -16,6 +16,7 @@ from epochfence.log.interface import LogRecord
 from epochfence.log.topics import DECISIONS, EPOCH_TABLE
 from epochfence.operations.compaction import exclusive_access
 from epochfence.operations.importing.source import ImportSource
+from epochfence.protocol.decisions import Checkpoint
 from epochfence.system.clock import wall_clock_ms
 from epochfence.system.files import sync_to_disk
 
@@ -35,8 +36,17 @@ def require_empty_log(path: Path) -> None:
                 )
 
 
+def require_unpruned(cuts: Mapping[int, Checkpoint]) -> None:
+    if cuts:
+        raise UsageError(
+            "this backup begins at an archive's cut, and a file log cannot: restore it to Kafka. To read it, use "
+            "`epochfence audit` with --from. Nothing was written"
+        )
+
+
 def import_to_file(source: ImportSource, path: Path) -> None:
     """Write the export to `path`. Raises UsageError if that log is in use or not empty, and LogFile's errors."""
+    require_unpruned(source.cuts)
     temp_path = path.with_name(f"{path.name}-importing")
     with exclusive_access(path), translate_file_errors(path):
         require_empty_log(path)

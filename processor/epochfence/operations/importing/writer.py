@@ -11,7 +11,7 @@ Transactions cost several round trips, so each one serves all partitions of the 
 """
 
 import time
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from enum import Enum, auto
 from functools import partial
 from itertools import chain, pairwise
@@ -29,6 +29,9 @@ from epochfence.text.formatting import pluralize
 
 _TIMEOUT_S = 120.0
 _MARKER_POLL_S = 0.002
+_FILLER_TIMESTAMP_MS = 1
+"""So old that the first real record starts a new segment, and the broker can free the filler's. 0 would mean now."""
+_FILLER_BATCH_RECORDS = 50_000  # within the producer's queue
 _LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
 
 
@@ -44,6 +47,10 @@ class WriteStep(NamedTuple):
     mode: WriteMode
     record: LogRecord
     offsets: range
+
+
+def build_filler(offset: int) -> LogRecord:
+    return LogRecord(offset, _FILLER_TIMESTAMP_MS, None, None)
 
 
 def plan_write_steps(records: Iterable[LogRecord], end_offset: int) -> Iterator[WriteStep]:
@@ -91,6 +98,25 @@ class ImportWriter:
         for record in records:
             self._send(self._producer, topic, partition, record._replace(timestamp_ms=0), offset=None)
         self._flush(self._producer, topic)
+
+    def fill(self, topic: str, partition: int, offsets: range, progress: Callable[[str], None]) -> None:
+        """Write filler at `offsets`. A callback for each record would halve the speed, so a batch's last has one."""
+        produce = partial(self._producer.produce, topic, None, None, partition, timestamp=_FILLER_TIMESTAMP_MS)
+
+        def produce_all(count: int) -> None:
+            for _ in range(count):
+                try:
+                    produce()
+                except BufferError:
+                    self._flush(self._producer, topic)
+                    produce()
+
+        for first in offsets[::_FILLER_BATCH_RECORDS]:
+            progress(f"partition {partition}: {first:,} of {offsets.stop:,} offsets before the cut of {topic}")
+            last = min(first + _FILLER_BATCH_RECORDS, offsets.stop) - 1
+            call_kafka(f"write to {topic}", partial(produce_all, last - first))
+            self._send(self._producer, topic, partition, build_filler(last), last)
+            self._flush(self._producer, topic)
 
     def run_steps(self, topic: str, steps: Mapping[int, Iterator[WriteStep]]) -> None:
         """Advance every partition to its next gap, fill those gaps together, and repeat until all steps are done."""

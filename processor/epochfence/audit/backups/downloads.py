@@ -1,0 +1,111 @@
+"""Fetches a backup's objects to the local disk, and joins their pieces into the files of an export.
+
+Every object is an Avro container with one schema and one sync marker, so pieces are joined without decoding them.
+"""
+
+import os
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from hashlib import sha256
+from itertools import accumulate
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import NamedTuple, TypeVar
+
+from epochfence.audit.backups.points import DamagedObjectError, Piece, StoredObject, parse_point_number
+from epochfence.audit.backups.stores import Store
+from epochfence.audit.export_files import ContainerWriter
+from epochfence.audit.export_manifest import ExportedFile, get_file_path
+from epochfence.errors import LogError
+from epochfence.log.interface import Bounds
+
+RECORD_SCHEMA = {
+    "type": "record",
+    "name": "epochfence.backup.Record",
+    "fields": [
+        {"name": "offset", "type": "long"},
+        {"name": "timestamp_ms", "type": "long"},
+        {"name": "key", "type": ["null", "bytes"]},
+        {"name": "raw", "type": ["null", "bytes"]},
+        {"name": "value_bytes", "type": "long"},
+        {"name": "value", "type": ["null"]},
+    ],
+}
+"""An export's record with the value always in `raw`. It must never change, because the sync marker is its hash."""
+_PARALLEL_REQUESTS = 16
+
+_Item = TypeVar("_Item")
+_Result = TypeVar("_Result")
+
+
+def map_in_parallel(request: Callable[[_Item], _Result], items: Iterable[_Item]) -> list[_Result]:
+    """Raises the error of the first item that fails."""
+    with ThreadPoolExecutor(_PARALLEL_REQUESTS) as pool:
+        return list(pool.map(request, items))
+
+
+def create_scratch_directory() -> TemporaryDirectory[str]:
+    """/var/tmp comes before /tmp, which is often in memory."""
+    candidates = os.environ.get("TMPDIR"), "/var/tmp"
+    parent = next((path for path in candidates if path and os.access(path, os.W_OK)), None)
+    return TemporaryDirectory(prefix="epochfence-backup-", dir=parent)
+
+
+class LocalPiece(NamedTuple):
+    piece: Piece
+    position: int  # in the file of the download
+
+
+class Download:
+    """Verified copies of objects, in one file of `directory`. Raises DamagedObjectError, or OSError for that file."""
+
+    def __init__(self, store: Store, objects: list[StoredObject], directory: Path) -> None:
+        self._store, self._directory = store, directory
+        self._path = directory / "download"
+        self._path.write_bytes(b"")
+        positions = accumulate((stored.size_bytes for stored in objects), initial=0)
+        placed = list(zip(objects, positions, strict=False))
+        map_in_parallel(lambda pair: self._fetch(*pair), placed)
+        self.pieces: dict[tuple[str, int], list[LocalPiece]] = defaultdict(list)
+        """By topic and partition, in the order of their offsets."""
+        for stored, position in placed:
+            for piece in stored.pieces:
+                self.pieces[piece.topic, piece.partition].append(LocalPiece(piece, position + piece.position))
+        for pieces in self.pieces.values():
+            pieces.sort(key=lambda local: local.piece.first_offset)
+
+    def _fetch(self, stored: StoredObject, position: int) -> None:
+        data = self._store.read(stored.name)
+        if data is None or sha256(data).hexdigest() != stored.sha256:
+            point_number = parse_point_number(stored.name) or 0
+            raise DamagedObjectError(self._store, stored.name, point_number, is_missing=data is None)
+        with self._path.open("r+b") as file:
+            file.seek(position)
+            file.write(data)
+
+    def join(self, topic: str, partition: int, bounds: Bounds, pieces: Iterable[LocalPiece]) -> ExportedFile:
+        """Write an export's file. Raises LogError unless the pieces cover exactly `bounds`."""
+        path = self._directory / get_file_path(topic, partition)
+        path.parent.mkdir(exist_ok=True)
+        next_offset = bounds.earliest
+        with self._path.open("rb") as source, path.open("wb") as file:
+            container = ContainerWriter(file, RECORD_SCHEMA)
+            for piece, position in pieces:
+                if piece.first_offset != next_offset:
+                    break
+                source.seek(position)
+                container.append_blocks(source.read(piece.size_bytes), piece.records)
+                next_offset = piece.next_offset
+            stats = container.finish()
+        if next_offset != bounds.high_watermark:
+            raise LogError(
+                f"the points of {self._store.location} do not continue each other at {topic}[{partition}]@"
+                f"{next_offset}: it has objects of another backup"
+            )
+        return ExportedFile(
+            topic=topic, partition=partition, first_offset=bounds.earliest, next_offset=next_offset, **stats._asdict()
+        )
+
+    def discard(self) -> None:
+        self._path.unlink()

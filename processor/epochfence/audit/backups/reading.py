@@ -1,0 +1,154 @@
+"""Opens the newest whole point of a backup, as an export in a temporary directory.
+
+The audit and the importer then read one file for each topic-partition, however many points there were.
+"""
+
+from collections.abc import Mapping
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+from epochfence.audit.archive import Extent
+from epochfence.audit.backups.downloads import Download, create_scratch_directory, map_in_parallel
+from epochfence.audit.backups.points import (
+    DIRECTORIES,
+    Base,
+    DamagedObjectError,
+    Point,
+    iter_point_numbers,
+    read_base,
+    read_point,
+)
+from epochfence.audit.backups.stores import Store
+from epochfence.audit.export_manifest import ExportedPartition, Manifest, RequestedRange, write_manifest
+from epochfence.audit.export_source import ExportSource
+from epochfence.audit.time_ranges import format_timestamp
+from epochfence.errors import LogError, UsageError
+from epochfence.log.interface import Bounds
+from epochfence.log.topics import EPOCH_TABLE, SCHEMAS
+from epochfence.text.input import expand_home
+from epochfence.text.local_paths import is_url
+
+
+def is_backup(location: str | Path) -> bool:
+    """Whether to read `location` as a backup, and not as an export or an archive. Sends no request."""
+    return is_url(location) or any(_is_directory(expand_home(Path(location)) / name) for name in DIRECTORIES[:2])
+
+
+def _is_directory(path: Path) -> bool:
+    try:
+        return path.is_dir()
+    except OSError:
+        return False  # the reader of exports explains it
+
+
+class JoinedPoint(ExportSource):
+    """The export that was joined from a point. Its table is old or absent, because the importer builds the current."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__(directory)
+        self.directory = directory
+        self.partitions: Mapping[int, Extent] = {
+            partition: extent._replace(has_table=True, is_table_optional=True)
+            for partition, extent in self.partitions.items()
+        }
+
+
+class BackupSource(JoinedPoint):
+    """A `LogSource` that owns its temporary directory. `damage` is why the newer points were left out, if any were."""
+
+    def __init__(self, location: str, scratch: TemporaryDirectory[str], point: Point, damage: list[str]) -> None:
+        super().__init__(Path(scratch.name))
+        self._scratch = scratch
+        self.location = location
+        self.point = point
+        self.damage = damage
+        self.cuts = {number: extent.begins_after for number, extent in self.partitions.items() if extent.begins_after}
+        """The checkpoint after which each pruned partition begins."""
+
+    def drop_tables(self) -> bool:
+        """Read on as if the backup had no copy of `epoch-table`. Return False if it had none."""
+        tables = [key for key in self._files if key[0] == EPOCH_TABLE]
+        for key in tables:
+            del self._files[key]
+        return bool(tables)
+
+    def describe_point(self) -> str:
+        return f"point {self.point.number:,} of {format_timestamp(self.point.time_ms)}"
+
+    def describe_damage(self) -> str:
+        return f"{'; '.join(self.damage)}. The newest whole point is {self.describe_point()}"
+
+
+def open_backup(store: Store) -> BackupSource:
+    """Raises UsageError if the location has no point, LogError if none is whole, and the store's errors."""
+    try:
+        scratch = create_scratch_directory()
+        point, damage = _join_newest_whole_point(store, Path(scratch.name))
+    except OSError as error:
+        raise UsageError(
+            f"cannot write a temporary file ({error.strerror}): set TMPDIR to a directory with free space"
+        ) from None
+    return BackupSource(store.location, scratch, point, damage)
+
+
+def _join_newest_whole_point(store: Store, directory: Path) -> tuple[Point, list[str]]:
+    newest = next(iter_point_numbers(store), None)
+    if newest is None:
+        raise UsageError(f"{store.location} has no recovery point: check the location, or run `epochfence backup`")
+    damage: list[str] = []
+    number: int | None = newest
+    while number is not None:
+        point = None
+        try:
+            point = read_point(store, number)
+            _join_point(store, point, directory)
+        except DamagedObjectError as error:
+            # Pruning deletes objects only after it has written a point with another base.
+            latest = next(iter_point_numbers(store), newest)
+            if latest > newest and (point is None or read_point(store, latest).base != point.base):
+                number, newest, damage = latest, latest, []
+                continue
+            damage.append(str(error))
+            first_lost = min(number, error.point_number)
+            number = next((older for older in iter_point_numbers(store) if older < first_lost), None)
+        else:
+            return point, damage
+    raise LogError(f"{damage[0]}, and no earlier point is whole: restore that object, such as from an older version")
+
+
+def _join_point(store: Store, point: Point, directory: Path) -> None:
+    base = read_base(store, point)
+    earlier = range(base.first_point, point.number)
+    object_lists = map_in_parallel(lambda number: read_point(store, number).objects, earlier)
+    objects = [*base.objects, *base.tables, *(stored for some in object_lists for stored in some), *point.objects]
+    download = Download(store, [*objects, point.schemas], directory)
+    bounds = {
+        (topic, partition): Bounds(copied.first_offset, copied.next_offset)
+        for partition, copied_partition in enumerate(point.partitions)
+        for topic, copied in copied_partition.ranges.items()
+    }
+    for (topic, partition), pieces in download.pieces.items():
+        if topic in (SCHEMAS, EPOCH_TABLE):
+            bounds[topic, partition] = Bounds(pieces[0].piece.first_offset, pieces[-1].piece.next_offset)
+    manifest = Manifest(
+        program_version=point.program_version,
+        rules_version=point.rules_version,
+        prefix=point.prefix,
+        partition_count=len(point.partitions),
+        topic_ids=point.topic_ids,
+        asked=RequestedRange(),
+        registry_schemas={key: text for stored in objects for key, text in stored.registry_schemas.items()},
+        partitions=[_describe_partition(point, base, partition) for partition in range(len(point.partitions))],
+        files=[download.join(*key, bounds[key], download.pieces[key]) for key in bounds],
+    )
+    download.discard()
+    write_manifest(directory, manifest)
+
+
+def _describe_partition(point: Point, base: Base, partition: int) -> ExportedPartition:
+    return ExportedPartition(
+        number=partition,
+        begins_after=base.cuts.get(partition),
+        ends_at=point.partitions[partition].head,
+        table_seq=base.table_seqs.get(partition),
+    )

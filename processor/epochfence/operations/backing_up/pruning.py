@@ -1,0 +1,137 @@
+"""Removes from a backup what `epochfence archive` has moved out of a Kafka log.
+
+1. `find_archive_cuts` finds where the log now begins. The archive has promised that no remembered call is older.
+2. `fold_points` describes the backup from there on, in a new base. An object with an archived record is left out, and
+   its other records are copied into a new one. So a partition that cannot be archived holds no other back.
+3. The run creates its point, which names that base.
+4. Only then does `delete_unused` delete. It takes the old bases last, so a later run sees if it was killed.
+
+A reader that loses an object in step 4 starts again from the new point.
+"""
+
+from collections.abc import Iterator
+from itertools import takewhile
+from pathlib import Path
+
+from epochfence.audit.archive import LogSource
+from epochfence.audit.backups.downloads import Download, LocalPiece, create_scratch_directory, map_in_parallel
+from epochfence.audit.backups.points import (
+    BASES,
+    DATA,
+    SNAPSHOTS,
+    Base,
+    Point,
+    StoredObject,
+    format_point_name,
+    iter_point_numbers,
+    parse_point_number,
+    read_base,
+    read_point,
+)
+from epochfence.audit.backups.stores import Store
+from epochfence.audit.export_records import ExportFileReader
+from epochfence.log.archive_marks import TIMEOUTS_INDEX, read_cut_checkpoints
+from epochfence.log.interface import Bounds
+from epochfence.log.topics import DECISIONS
+from epochfence.operations.backing_up.live_logs import Offsets
+from epochfence.operations.backing_up.objects import ObjectWriter
+from epochfence.protocol.decisions import Checkpoint
+from epochfence.wire.codec import OutputDecoder, build_event_decoders
+from epochfence.wire.errors import DecodeError
+
+_POINTS_PER_BATCH = 64
+
+
+def find_archive_cuts(log: LogSource, log_starts: Offsets, backup_starts: Offsets) -> dict[int, Checkpoint]:
+    """Return the cuts that are newer than the backup's start, where the log begins exactly at one.
+
+    Otherwise an archive is still deleting, or something else has deleted decisions, and the backup may be their only
+    copy.
+    """
+    decoder, decode_timeout = OutputDecoder(log.lookup), build_event_decoders(log.lookup)[TIMEOUTS_INDEX]
+    cuts = {}
+    for partition in log.partitions:
+        start = log_starts[DECISIONS, partition]
+        if start <= backup_starts[DECISIONS, partition]:
+            continue
+        history, topic = log.partition(partition), log.facts.decisions_topic
+        first = next(history.read(topic, start, history.bounds(topic).high_watermark), None)
+        try:
+            first_seq = decoder.peek(None if first is None else first.value).seq
+        except DecodeError:
+            continue
+        for cut in read_cut_checkpoints(history, log.facts, decode_timeout, decoder):
+            if cut.seq == first_seq - 1:
+                cuts[partition] = cut
+    return cuts
+
+
+def fold_points(store: Store, base: Base, newest: int, starts: Offsets, writer: ObjectWriter) -> Base:
+    """Return `base` with the records from `starts` on, and without a need for the points that reach further back."""
+    objects, first_point = list(base.objects), base.first_point
+    for point in _iter_points(store, range(base.first_point, newest + 1)):
+        objects += point.objects
+        first_point = point.number + 1
+        if all(
+            point.partitions[number].ranges[topic].next_offset >= start for (topic, number), start in starts.items()
+        ):
+            break
+    kept, mixed = [], []
+    for stored in objects:
+        if all(piece.first_offset >= starts[piece.topic, piece.partition] for piece in stored.pieces):
+            kept.append(stored)
+        elif any(piece.next_offset > starts[piece.topic, piece.partition] for piece in stored.pieces):
+            mixed.append(stored)
+    _copy_unarchived(store, mixed, starts, writer)
+    return base.model_copy(update={"first_point": first_point, "objects": kept + writer.finish()})
+
+
+def _iter_points(store: Store, numbers: range) -> Iterator[Point]:
+    for index in range(0, len(numbers), _POINTS_PER_BATCH):
+        yield from map_in_parallel(lambda number: read_point(store, number), numbers[index : index + _POINTS_PER_BATCH])
+
+
+def _copy_unarchived(store: Store, objects: list[StoredObject], starts: Offsets, writer: ObjectWriter) -> None:
+    for stored in objects:
+        writer.registry_schemas.update((int(number), text) for number, text in stored.registry_schemas.items())
+    with create_scratch_directory() as directory:
+        download = Download(store, objects, Path(directory))
+        for key, pieces in download.pieces.items():
+            for run in _group_adjacent([local for local in pieces if local.piece.next_offset > starts[key]]):
+                bounds = Bounds(run[0].piece.first_offset, run[-1].piece.next_offset)
+                reader = ExportFileReader(Path(directory), download.join(*key, bounds, run))
+                unarchived = bounds._replace(earliest=max(bounds.earliest, starts[key]))
+                writer.write(*key, unarchived, reader.read(*unarchived))
+
+
+def _group_adjacent(pieces: list[LocalPiece]) -> list[list[LocalPiece]]:
+    runs: list[list[LocalPiece]] = []
+    for local in pieces:
+        if not runs or runs[-1][-1].piece.next_offset != local.piece.first_offset:
+            runs.append([])
+        runs[-1].append(local)
+    return runs
+
+
+def delete_unused(store: Store, point: Point) -> int:
+    """Delete what neither this point nor a later one can need, and return the number of objects.
+
+    A name has the number of the point that its run was writing. So the objects of a run that can still win are safe.
+    """
+    base_number = parse_point_number(point.base) or 0
+    old_bases = [name for name in _list_objects(store, BASES, base_number) if name != point.base]
+    if not old_bases:
+        return 0
+    base = read_base(store, point)
+    used = {stored.name for stored in (*base.objects, *base.tables, point.schemas)}
+    candidates = _list_objects(store, DATA, base.first_point - 1) + _list_objects(store, SNAPSHOTS, base_number)
+    old_points = takewhile(lambda number: number < base.first_point, iter_point_numbers(store, newest_first=False))
+    unused = [*map(format_point_name, old_points), *(name for name in candidates if name not in used)]
+    store.delete(unused)
+    store.delete(old_bases)
+    return len(unused) + len(old_bases)
+
+
+def _list_objects(store: Store, directory: str, last_point: int) -> list[str]:
+    names = (f"{directory}/{name}" for name in store.list_names(directory))
+    return [name for name in names if (parse_point_number(name) or last_point + 1) <= last_point]

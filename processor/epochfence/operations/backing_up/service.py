@@ -1,0 +1,135 @@
+"""`epochfence backup --every`: repeats the run, and serves its probes and metrics.
+
+An error in the first run ends the command, because it is most likely a wrong setting. A later one is logged, and the
+next run tries again: the age of the recovery point then grows until it raises the alert.
+"""
+
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
+
+from prometheus_client import CollectorRegistry, ProcessCollector
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.exposition import choose_encoder
+from prometheus_client.registry import Collector
+
+from epochfence.audit.backups.points import iter_point_numbers
+from epochfence.audit.backups.stores import Store
+from epochfence.engine.process.health import HealthStatus, LoopHeartbeat
+from epochfence.engine.process.status_server import StatusServer, parse_worker_address
+from epochfence.errors import EpochfenceError, UsageError
+from epochfence.log.kafka.reader import Stopped
+from epochfence.logger import Logger
+from epochfence.operations.backing_up.live_logs import LiveLog
+from epochfence.operations.backing_up.run import BackupResult, OvertakenError, back_up
+from epochfence.system.clock import wall_clock_ms
+
+log = Logger()
+
+DEFAULT_ADDRESS = "127.0.0.1:9462"  # below the publisher's port
+_STUCK_AFTER_S = 900.0
+_LATE_AFTER_S = 60.0  # beyond two intervals
+_STOP_POLL_S = 0.1
+
+
+class BackupStatus(LoopHeartbeat, Collector):
+    """Written by the loop, and read by the server's threads."""
+
+    def __init__(self, interval_s: float) -> None:
+        super().__init__()
+        self.interval_s = interval_s
+        self.current_at_ms = wall_clock_ms()  # until the first run has ended, the age counts from the start
+        self.failure: str | None = "its first run has not ended yet"
+        self.failure_count = 0
+        self._registry = CollectorRegistry()
+        self._registry.register(self)
+        ProcessCollector(registry=self._registry)
+
+    @property
+    def age_s(self) -> float:
+        return (wall_clock_ms() - self.current_at_ms) / 1000
+
+    def live(self) -> HealthStatus:
+        """An outage of the cluster or the store passes, since a restart would not help."""
+        if self.heartbeat_age_s > _STUCK_AFTER_S:
+            return HealthStatus(False, {"live": False, "why": f"its loop has stopped for {_STUCK_AFTER_S:.0f} s"})
+        return HealthStatus(True, {"live": True})
+
+    def ready(self) -> HealthStatus:
+        reasons = [self.failure] if self.failure else []
+        if self.age_s > 2 * self.interval_s + _LATE_AFTER_S:
+            reasons.append(f"no run has succeeded for {self.age_s:.0f} s")
+        return HealthStatus(False, {"ready": False, "why": reasons}) if reasons else HealthStatus(True, {"ready": True})
+
+    def collect(self) -> Iterable[Metric]:
+        help_text = "Time since the newest recovery point last had the whole log: what losing the log now would cost."
+        yield GaugeMetricFamily("epochfence_backup_age_seconds", help_text, self.age_s)
+        yield GaugeMetricFamily("epochfence_backup_interval_seconds", "The value of --every.", self.interval_s)
+        yield CounterMetricFamily("epochfence_backup_failures", "Runs that have failed.", self.failure_count)
+
+    def render_metrics(self, accept: str) -> tuple[bytes, str]:
+        encode, content_type = choose_encoder(accept)
+        return encode(self._registry), content_type
+
+
+@contextmanager
+def serve_status(status: BackupStatus, address: str | None) -> Iterator[None]:
+    """None selects the default address, and "" no server. Raises UsageError if a given address cannot be bound."""
+    server = None
+    if address != "":
+        host, port = parse_worker_address(address or DEFAULT_ADDRESS, index=0)
+        try:
+            server = StatusServer(host, port, status, status.render_metrics)
+        except OSError as error:
+            reason = f"{host}:{port} cannot be bound ({error.strerror or error}): choose another --metrics-address"
+            if address:
+                raise UsageError(reason) from None
+            log.warning("no metrics", why=reason)
+        else:
+            server.start()
+            log.info("serving", host=host, port=server.port)
+    try:
+        yield
+    finally:
+        if server is not None:
+            server.close()
+
+
+def back_up_continuously(
+    open_log: Callable[[Callable[[], bool]], LiveLog],
+    store: Store,
+    status: BackupStatus,
+    should_stop: Callable[[], bool],
+    *,
+    prune: bool,
+) -> None:
+    """Run until `should_stop`. The log is opened for each run, since another may have taken its name."""
+    should_stop = status.with_heartbeat(should_stop)
+
+    def stop_if_asked(message: str) -> None:
+        if should_stop():
+            raise Stopped
+
+    last: BackupResult | None = None
+    with suppress(Stopped):
+        while not should_stop():
+            next_run_s = time.monotonic() + status.interval_s
+            try:
+                if last is not None and next(iter_point_numbers(store), 0) < last.point.number:
+                    raise UsageError(f"{store.location} has lost point {last.point.number:,}: mount or restore it")
+                with closing(open_log(should_stop)) as source:
+                    last = back_up(source, store, prune=prune, progress=stop_if_asked)
+            except OvertakenError as error:
+                log.warning("another backup writes to this location", why=str(error))
+                continue  # at once, to learn how current the other's point is
+            except EpochfenceError as error:
+                if last is None:
+                    raise
+                status.failure, status.failure_count = str(error), status.failure_count + 1
+                log.error("the backup has failed, and tries again", why=str(error))
+            else:
+                status.current_at_ms, status.failure = last.current_at_ms, None
+                if last.is_new or last.deleted_count:
+                    log.info("backed up", point=last.point.number, deleted_objects=last.deleted_count)
+            while time.monotonic() < next_run_s and not should_stop():
+                time.sleep(_STOP_POLL_S)
