@@ -22,7 +22,7 @@ from epochfence.audit.verification.final_checks import START_IS_MISSING
 from epochfence.audit.verification.findings import FindingKind, Proof
 from epochfence.audit.verification.verifier import prove
 from epochfence.errors import LogError, UsageError
-from epochfence.log.archive_marks import TIMEOUTS_INDEX, build_noop_timeout, read_cut_checkpoints
+from epochfence.log.archive_marks import build_noop_timeout
 from epochfence.log.file.history import REGISTRY_KEY_PREFIX
 from epochfence.log.interface import LogRecord, TopicLayout
 from epochfence.log.topics import DECISIONS, EPOCH_TABLE, INPUT_TOPICS, SCHEMAS
@@ -165,10 +165,7 @@ class ImportSource:
         cut, added = self.cuts[partition], self._timeouts[partition]
         earlier = [*deque(history.read(topic, *history.bounds(topic)), maxlen=1), *added]
         timestamp_ms = max([cut.stream_time_ms, *(record.timestamp_ms for record in earlier)])
-        # A manifest's checkpoint lacks the fields that only link it to its predecessor, so take the archiver's own.
-        decode = build_event_decoders(self._export.lookup)[TIMEOUTS_INDEX]
-        marked = read_cut_checkpoints(history, self.topic_metadata, decode, self.decoder)
-        cut = _replace_topic_ids(next((one for one in marked if one.chain == cut.chain), cut), target_metadata)
+        cut = _replace_topic_ids(cut, target_metadata)
         event = build_noop_timeout(partition, target_metadata.partition_count, timestamp_ms, cut)
         offset = history.bounds(topic).high_watermark + len(added)
         return LogRecord(offset, timestamp_ms, event.call_id.encode(), encode_event(event))
