@@ -1,4 +1,4 @@
-# The pipeline on one machine: Apache Kafka, the topics, the processor and the publisher.
+# The pipeline on one machine: Apache Kafka, the topics, the processor, the publisher and the backup.
 #
 #   docker compose up                         then, on this machine: EPOCHFENCE_BOOTSTRAP_SERVERS=127.0.0.1:9092
 #   docker compose --profile monitoring up    adds the console (port 9470), Prometheus (9090) and Grafana (3000)
@@ -6,6 +6,7 @@
 #   docker compose --profile monitoring down --volumes    ends it all and forgets the data
 #
 # EPOCHFENCE_CONSOLE_TOKEN   the console's password, of 16 characters or more. Without it the console does not start
+# BACKUP_LOCATION            an s3:// URL for the backup, if not a volume on this machine. Set the AWS_ variables below too
 # EPOCHFENCE_KAFKA_IMAGE     another image with the contract of apache/kafka
 # EPOCHFENCE_KAFKA_PORT      the port on 127.0.0.1, if not 9092
 # EPOCHFENCE_BASE_IMAGE      what the processor's image is built on, if not python:3.11-slim
@@ -97,6 +98,23 @@ services:
       - publisher-state:/var/lib/epochfence
     healthcheck: *healthcheck
 
+  backup:
+    <<: *epochfence
+    command: [backup, "${BACKUP_LOCATION:-/var/lib/epochfence/backup}", --every, 1m, --metrics-address, "0.0.0.0:9464"]
+    restart: on-failure
+    environment:
+      <<: *environment
+      # Passed on only if they are set.
+      AWS_ACCESS_KEY_ID:
+      AWS_SECRET_ACCESS_KEY:
+      AWS_SESSION_TOKEN:
+      AWS_REGION:
+      AWS_ENDPOINT_URL:
+      AWS_ALLOW_HTTP:
+    volumes:
+      - backup-data:/var/lib/epochfence
+    healthcheck: *healthcheck
+
   console:
     <<: *epochfence
     command: [console, --listen, "0.0.0.0:9470"]
@@ -144,3 +162,4 @@ services:
 volumes:
   kafka-data:
   publisher-state:
+  backup-data:

@@ -1,5 +1,5 @@
 # Alert rules for Prometheus. Name this file under `rule_files`. Scrape the processors as the job `epochfence`, the
-# publisher as `epochfence-publisher`, and the agents as `epochfence-agents`.
+# publisher as `epochfence-publisher`, the backup as `epochfence-backup`, and the agents as `epochfence-agents`.
 # Each `command` shows the cause. Run one with `curl` where Prometheus' targets can be reached.
 # docs/guides/operate.md says what to do about each alert.
 groups:
@@ -155,6 +155,28 @@ groups:
         labels: {severity: page}
         annotations:
           summary: The publisher does not answer, so its topics may be stale.
+          command: curl -sS http://{{ $labels.instance }}/ready
+
+  - name: epochfence-backup
+    rules:
+      - alert: EpochfenceBackupStale
+        expr: bottomk by (job) (1, epochfence_backup_age_seconds - 2 * epochfence_backup_interval_seconds) > 0
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: The newest recovery point is old, so losing the log now would lose more calls than planned.
+          command: curl -sS http://{{ $labels.instance }}/ready
+
+      # The second half notices a pod that is gone, and stays silent if you run no backup.
+      - alert: EpochfenceBackupAway
+        expr: >-
+          topk by (job) (1, up{job="epochfence-backup"}) == 0
+          or on (job) (topk by (job) (1, last_over_time(epochfence_backup_age_seconds[1d]))
+          unless on (job) epochfence_backup_age_seconds)
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: The backup does not answer, so it may add no recovery points.
           command: curl -sS http://{{ $labels.instance }}/ready
 
   - name: epochfence-agents

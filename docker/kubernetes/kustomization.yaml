@@ -6,6 +6,7 @@ resources:
   - topics.yaml
   - processor.yaml
   - publisher.yaml
+  - backup.yaml
 # No image is published. Build the Dockerfile, push it, and name it here.
 images:
   - name: epochfence

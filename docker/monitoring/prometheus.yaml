@@ -14,6 +14,10 @@ scrape_configs:
     static_configs:
       - targets: ["publisher:9464"]
 
+  - job_name: epochfence-backup
+    static_configs:
+      - targets: ["backup:9464"]
+
   # List your agents: "my-service:8000" in this Compose project, or "host.docker.internal:8000" on the host.
   # On Linux, a container cannot reach a port that the host binds only to 127.0.0.1.
   - job_name: epochfence-agents

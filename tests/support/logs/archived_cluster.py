@@ -35,13 +35,13 @@ def read_rows(records):
 
 
 class _Partition(MemoryLog):
-    def __init__(self, number, facts):
+    def __init__(self, number, facts, prefix, retention_ms):
         super().__init__(facts)
         self.starts = Counter()
         self.tables = {0: {}}  # by seq
-        self.topics[PREFIX + "schemas"] = own_schema_records()
-        self.end_offsets[PREFIX + "schemas"] = len(self.topics[PREFIX + "schemas"])
-        parameters = Parameters(retention_ms=DAY_MS)
+        self.topics[prefix + "schemas"] = own_schema_records()
+        self.end_offsets[prefix + "schemas"] = len(self.topics[prefix + "schemas"])
+        parameters = Parameters(retention_ms=retention_ms)
         state = TaskState(Partition(parameters), RunningChain(), [0] * len(INPUT_TOPICS))
         self.task = PartitionTask(number, facts, parameters, build_event_decoders(NoLookup()), state)
 
@@ -58,13 +58,13 @@ class ArchivedCluster:
     """`between_requests` is called before each partition's end offset is taken, as if each had its own broker."""
 
     is_file = False
-    prefix = PREFIX
     lookup = NoLookup()
 
-    def __init__(self, partition_count=3):
-        self.facts = build_memory_metadata(PREFIX, partition_count)
+    def __init__(self, partition_count=3, prefix=PREFIX, retention_ms=DAY_MS):
+        self.prefix = prefix
+        self.facts = build_memory_metadata(prefix, partition_count)
         self.partitions = default_extents(self.facts)
-        self._partitions = [_Partition(number, self.facts) for number in self.partitions]
+        self._partitions = [_Partition(number, self.facts, prefix, retention_ms) for number in self.partitions]
         self.events = FastLog(Path("unused"), 400)  # builds events, and has the clock
         self.archive_directory = None
         self.between_requests = lambda: None
@@ -76,14 +76,14 @@ class ArchivedCluster:
         return self.facts
 
     def fetch_start_offsets(self):
-        return {(topic, n): self.partition(n).starts[PREFIX + topic] for topic in TOPICS for n in self.partitions}
+        return {(topic, n): self.partition(n).starts[self.prefix + topic] for topic in TOPICS for n in self.partitions}
 
     def fetch_end_offsets(self):
         ends = {}
         for topic in (*INPUT_TOPICS, DECISIONS):
             for number in self.partitions:
                 self.between_requests()
-                ends[topic, number] = self.partition(number).end_offsets[PREFIX + topic]
+                ends[topic, number] = self.partition(number).end_offsets[self.prefix + topic]
         return ends
 
     def close(self):
@@ -95,9 +95,9 @@ class ArchivedCluster:
         number = partition_for_key(key, self.facts.partition_count)
         partition = self.partition(number)
         self.events.now_ms += 1
-        offset = partition.end_offsets[PREFIX + topic]
-        partition.append(PREFIX + topic, offset, self.events.now_ms, key, value)
-        partition.end_offsets[PREFIX + topic] += skipped_offsets
+        offset = partition.end_offsets[self.prefix + topic]
+        partition.append(self.prefix + topic, offset, self.events.now_ms, key, value)
+        partition.end_offsets[self.prefix + topic] += skipped_offsets
         partition.task.merge.offer(INPUT_TOPICS.index(topic), self.events.now_ms, offset, key, value)
         return number
 

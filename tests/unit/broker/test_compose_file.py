@@ -53,7 +53,7 @@ def test_the_processor_waits_for_the_topics_and_the_topics_for_the_broker(servic
 
 def test_one_default_service_builds_the_image_and_its_other_users_wait_for_it(services: dict[str, Any]) -> None:
     default = [name for name, service in services.items() if "profiles" not in service]
-    assert default == ["kafka", "topics", "processor", "publisher"]
+    assert default == ["kafka", "topics", "processor", "publisher", "backup"]
     assert [name for name, service in services.items() if "build" in service] == ["topics"]
     for name, service in services.items():
         if service["image"] == services["topics"]["image"]:
@@ -70,5 +70,5 @@ def test_the_mounted_files_exist_and_prometheus_scrapes_the_ports_that_are_serve
     assert all((ROOT / source).is_file() for source in sources if source.startswith("."))
     jobs = yaml.safe_load((ROOT / "docker/monitoring/prometheus.yaml").read_text())["scrape_configs"]
     targets = dict(target.split(":") for job in jobs for target in job["static_configs"][0]["targets"])
-    for name in ("processor", "publisher"):
+    for name in ("processor", "publisher", "backup"):
         assert services[name]["command"][-2:] == ["--metrics-address", f"0.0.0.0:{targets[name]}"]

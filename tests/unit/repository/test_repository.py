@@ -75,7 +75,8 @@ THIRD_PARTY = {
     "broker": {"confluent_kafka", "kafka"},
     # rocksdict: only where a table is larger than memory (`epochfence[store]`).
     "engine": {"confluent_kafka", "prometheus_client", "rocksdict", "librt", "mypy_extensions"},
-    "audit": {"jinja2", "markupsafe", "pydantic"},
+    # obstore: only for a backup in a bucket (`epochfence[backup]`).
+    "audit": {"jinja2", "markupsafe", "obstore", "pydantic"},
     # sqlalchemy: only where a user's database is (`epochfence[sql]`).
     # faust: in its own module (`epochfence[faust]`), which nothing here imports.
     # pydantic: users' models as arguments and answers.

@@ -19,6 +19,7 @@ from epochfence.text.local_paths import is_url
 
 _VARIABLE_PREFIXES = {"s3": "AWS_", "gs": "GOOGLE_", "az": "AZURE_"}
 _BUCKET_URL = re.compile(r"(s3|gs|az)://[A-Za-z0-9][A-Za-z0-9._-]*(/[A-Za-z0-9._=-]+)*/?")
+_ENDPOINT_VARIABLE = re.compile(r"AWS_ENDPOINT(_URL(_S3)?)?|AZURE_(STORAGE_)?ENDPOINT")
 _HTTP_STATUS = re.compile(r"status code: (\d{3})")
 _ERROR_CODE = re.compile(r"<Code>([A-Za-z]{1,60})</Code>")
 _MAX_RETRIES = 4
@@ -114,6 +115,17 @@ class FolderStore:
                 (self._path / name).unlink(missing_ok=True)
 
 
+def _validate_variables(prefix: str) -> None:
+    """obstore would panic at these values. A line break is common in a secret that was read from a file."""
+    for name, value in os.environ.items():
+        if not name.startswith(prefix) or value.lstrip().startswith("{"):  # Google's key is JSON
+            continue
+        if value != value.strip():
+            raise UsageError(f"{name} begins or ends with a space or a line break: remove it")
+        if _ENDPOINT_VARIABLE.fullmatch(name) and not re.fullmatch(r"https?://\S+", value):
+            raise UsageError(f"{name} must begin with https:// or http://: correct it, or unset it")
+
+
 class BucketStore:
     """obstore reads the endpoint and the credentials from the environment."""
 
@@ -125,13 +137,18 @@ class BucketStore:
                 "environment. For a folder, write its path"
             )
         self.location = url.rstrip("/")
-        self._variables = f"the variables {_VARIABLE_PREFIXES[url[:2]]}*"
+        self._prefix = _VARIABLE_PREFIXES[url[:2]]
+        self._variables = f"the variables {self._prefix}*"
+        _validate_variables(self._prefix)
         try:
+            from obstore.exceptions import BaseError
             from obstore.store import from_url
         except ImportError:
             raise UsageError(f"a URL needs the extra `backup`: run {format_install_command('backup')}") from None
-        with self._translate_errors("open"):
+        try:
             self._store = from_url(url, retry_config={"max_retries": _MAX_RETRIES, "retry_timeout": _RETRY_TIMEOUT})
+        except (BaseError, OSError, ValueError):
+            raise UsageError(f"cannot open {self.location}: one of {self._variables} is missing or invalid") from None
 
     @contextmanager
     def _translate_errors(self, action: str) -> Iterator[None]:
@@ -152,7 +169,7 @@ class BucketStore:
         if status:
             return ClusterError(f"{answer}. Check the store, and the endpoint and region in {self._variables}")
         if "BadScheme" in text:
-            return UsageError(f"{failure}: its endpoint is not https. Use https, or allow http in {self._variables}")
+            return UsageError(f"{failure}: its endpoint is not https. Use https, or set {self._prefix}ALLOW_HTTP=true")
         return ClusterError(
             f"{failure}: the store or the source of its credentials gave no answer. Check the network, and the "
             f"endpoint, region and credentials in {self._variables}"

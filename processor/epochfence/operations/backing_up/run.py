@@ -145,6 +145,8 @@ class _Run:
             schemas=schemas,
             objects=objects,
         )
+        if previous is not None:
+            points.read_point(self._store, previous.number)  # a volume may have gone since, or this run was frozen
         if not create_once(self._store, points.format_point_name(self._number), points.encode_description(point)):
             raise self._build_overtaken_error()
         return BackupResult(point, is_new=True, current_at_ms=ends.time_ms)
