@@ -19,7 +19,7 @@ from bench.calls import catch_up, file_log, fleet, mcp_latency, release_comparis
 from bench.calls.durable import compare
 from bench.harness import earlier_release, java_program, machine, report, stage
 from bench.harness.workload import HUGE, LARGE, SMALL
-from bench.processor import latency, publishing, rebalance, release, scale, standby_cost, throughput
+from bench.processor import backups, latency, publishing, rebalance, release, scale, standby_cost, throughput
 from bench.turns import counts
 from bench.turns import latency as turn_latency
 from epochfence.engine.hot_path import is_compiled
@@ -51,6 +51,8 @@ SECTIONS = {
     "huge": Section(partial(throughput.section, HUGE), 1),
     "scale": Section(scale.section, 1),
     "publish": Section(publishing.section, 1),
+    "backup": Section(backups.section, 3),
+    "restore": Section(backups.million_section, 1),
     "rebalance": Section(rebalance.section, 5),
     "standby": Section(standby_cost.section, 5),
     "fleet": Section(fleet.section, 3),

@@ -5,8 +5,8 @@ namespace: epochfence
 resources:
   - topics.yaml
   - processor.yaml
-  - publisher.yaml
   - backup.yaml
+  - publisher.yaml
 # No image is published. Build the Dockerfile, push it, and name it here.
 images:
   - name: epochfence

@@ -55,6 +55,7 @@ class Site:
         self.sandbox = sandbox
         self.port = free_port_pair()
         self.ports = {"epochfence": self.port, "epochfence-publisher": self.port + 1, "epochfence-agents": 0}
+        self.ports["epochfence-backup"] = self.port + 1  # never at the same time as the publisher
         self.processor = sandbox.held_processor("fetched")
         self.settings = load_settings(bootstrap_servers=sandbox.bootstrap, topic_prefix=sandbox.prefix)
         self.variables = environment() | {
@@ -125,6 +126,18 @@ class Site:
             try:
                 until(lambda: self.scrape("epochfence-publisher"), "the publisher serves")
                 yield
+            finally:
+                process.kill()
+
+    @contextmanager
+    def backup(self):
+        """Gives its folder."""
+        folder, address = self.sandbox.directory / new_id(), f"127.0.0.1:{self.ports['epochfence-backup']}"
+        command = command_line("backup", str(folder), "--every", "1s", "--metrics-address", address)
+        with subprocess.Popen(command, env=self.variables) as process:
+            try:
+                until(lambda: get(self.ports["epochfence-backup"], "/ready")[0] == 200, "the backup has a point")
+                yield folder
             finally:
                 process.kill()
 
@@ -344,6 +357,26 @@ def _(site):
 def _(site):
     job = "epochfence-publisher"
     with site.publisher():
+        before = site.scrape(job)
+    yield Cause(before, site.scrape(job), "Failed to connect", job=job)
+
+
+# ---- the backup -----------------------------------------------------------------------------------------------------
+
+
+@stages("BackupStale")
+def _(site):
+    job, metric = "epochfence-backup", "epochfence_backup_age_seconds"
+    with site.backup() as folder:
+        before = site.scrape(job)
+        folder.rename(folder.with_suffix(".unmounted"))
+        yield Cause(before, site.scrape_above(metric, 3, job), "has lost point", metric, job)
+
+
+@stages("BackupAway")
+def _(site):
+    job = "epochfence-backup"
+    with site.backup():
         before = site.scrape(job)
     yield Cause(before, site.scrape(job), "Failed to connect", job=job)
 

@@ -24,7 +24,7 @@ from tests.support.processes import tutorial
 from tests.support.processes.alert_rules import ALERTS, RULES, program
 from tests.support.processes.status import asked, get, samples
 from tests.support.processes.verbs import ROOT, environment
-from tests.support.servers import secure
+from tests.support.servers import seaweed, secure
 from tests.support.servers.cluster import free_port_pair
 from tests.support.servers.pods import WORKLOADS, Pod, config_maps_and_secrets
 from tests.support.waiting import until
@@ -42,9 +42,15 @@ def broker(tmp_path_factory):
 
 
 @pytest.fixture(scope="module")
-def pods(broker, tmp_path_factory):
-    """The processors, and then the publisher. All have passed their probes."""
-    stored = config_maps_and_secrets(broker)
+def store(tmp_path_factory):
+    with seaweed.provide(tmp_path_factory.mktemp("seaweed")) as store:
+        yield store
+
+
+@pytest.fixture(scope="module")
+def pods(broker, store, tmp_path_factory):
+    """The processors, the backup, and then the publisher. All have passed their probes."""
+    stored = config_maps_and_secrets(broker, store)
     directory = tmp_path_factory.mktemp("pods")
     with Pod("epochfence-topics", 0, stored, directory) as job:
         job.process.wait(120)
@@ -160,8 +166,9 @@ def test_each_query_of_the_dashboard_and_each_metric_of_the_alerts_has_data(brok
                     return
                 await asyncio.sleep(0.5)
 
-    *processors, publisher = (pod.port for pod in pods)
+    *processors, backup, publisher = (pod.port for pod in pods)
     ports = {"epochfence": processors, "epochfence-publisher": [publisher], "epochfence-agents": [agent_port]}
+    ports["epochfence-backup"] = [backup]
     with prometheus(ports, tmp_path) as has_data:
         asyncio.run(book_until_all_have_data(has_data))
     assert empty == set()

@@ -324,7 +324,9 @@ def test_each_role_does_its_work_with_its_rights(
     archiver._older_than_ms = 0  # no record is a day old
     with topics.without("archiver", on("decisions", "DELETE")), pytest.raises(AccessError, match="DELETE on the topic"):
         archiver.run(wall_clock_ms())
+    good("backup", "backup", str(tmp_path / "backup"))
     archiver.run(wall_clock_ms())
+    good("backup", "backup", str(tmp_path / "backup"), "--prune")
 
 
 # ---- without a right ----------------------------------------------------------------------------------------------

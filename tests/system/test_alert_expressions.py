@@ -31,6 +31,12 @@ def publisher(lag_s, instance="a", metric="lag_seconds"):
     return {f'epochfence_publisher_{metric}{{job="epochfence-publisher", instance="{instance}"}}': lag_s}
 
 
+def backup(age_s, interval_s=60, instance="a"):
+    labels = f'{{job="epochfence-backup", instance="{instance}"}}'
+    intervals = f"{interval_s}x5 stale" if "stale" in age_s else f"{interval_s}x20"
+    return {f"epochfence_backup_age_seconds{labels}": age_s, f"epochfence_backup_interval_seconds{labels}": intervals}
+
+
 def target(job, up, instance="a"):
     return {f'up{{job="epochfence-{job}", instance="{instance}"}}': up}
 
@@ -64,6 +70,10 @@ CASES = {
     "one of two agents is gone": (replica("1x5 stale") | replica("1x20", "b", "billing"), ["AgentAway"]),
     "no replica has ever answered": (target("agents", "0x20"), ["AgentAway"]),
     "no agent and no publisher is run": ({}, []),
+    "a backup that fails": (backup("0+60x20"), ["BackupStale"]),
+    "an hourly backup": (backup("0+60x20", 3_600), []),
+    "one of two backups fails": (backup("0+60x20") | backup("30x20", instance="b"), []),
+    "the backup is gone": (backup("30x5 stale"), ["BackupAway"]),
     "a healthy publisher": (publisher("2x20"), []),
     "a short outage of the publisher": (publisher("2x16 90 150 2 2"), []),
     "a stuck publisher": (publisher("0+60x20"), ["PublisherLag"]),

@@ -16,16 +16,17 @@ RESOURCES = [one for name in KUSTOMIZATION["resources"] for one in yaml.safe_loa
 WORKLOADS = {one["metadata"]["name"]: one["spec"] for one in RESOURCES if "template" in one["spec"]}
 
 
-def config_maps_and_secrets(broker):
+def config_maps_and_secrets(broker, seaweed):
     """The files of each, by its name, as the guide has its reader make them for a secure broker."""
     (generated,) = KUSTOMIZATION["configMapGenerator"]
     (file,) = generated["files"]
     stored = {generated["name"]: {file: (FOLDER / file).read_text().replace("kafka.example:9093", broker.bootstrap)}}
-    for role in ("admin", "processor", "publisher"):
+    for role in ("admin", "processor", "publisher", "backup"):
         kafka = broker.settings(role).kafka
         credentials = {name: kafka[name] for name in ("sasl.username", "sasl.password")}
         stored[f"epochfence-{role}"] = {"kafka.json": json.dumps(credentials) + "\n"}
     stored["epochfence-kafka-ca"] = {"ca.crt": (broker.directory / kafka["ssl.ca.location"]).read_text()}
+    stored["epochfence-backup-store"] = {"BACKUP_LOCATION": seaweed.create_url(), **seaweed.variables}
     return stored
 
 
@@ -43,7 +44,10 @@ class Pod:
     def __enter__(self):
         self._mount()
         variables = {one["name"]: self._value_of(one) for one in self._container["env"]}
-        command = command_line(*map(self._localized, self._container["args"]))
+        for source in self._container.get("envFrom", []):
+            variables |= self._stored[source["secretRef"]["name"]]
+        arguments = (re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], one) for one in self._container["args"])
+        command = command_line(*map(self._localized, arguments))
         self.process = subprocess.Popen(command, env=environment() | variables, cwd=self._root)
         return self
 

@@ -1,89 +1,14 @@
-"""A real S3 server for backups: SeaweedFS on loopback, with dummy credentials and without telemetry."""
+"""The bench's S3 server, for the tests of backups."""
 
-import json
-import os
 import shutil
-import subprocess
-import uuid
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager
 from pathlib import Path
 
-from obstore.exceptions import BaseError
-from obstore.store import S3Store
-
-from tests.support.servers.cluster import free_port_pair, skip_or_fail
-from tests.support.waiting import until
-
-BUCKET, ACCESS_KEY, SECRET = "backups", "dummy-access-key", "dummy-secret"
-MISSING = "`weed` is not on the PATH: install the package seaweedfs from conda-forge"
-_CLOUD_PREFIXES = ("AWS_", "AZURE_", "GOOGLE_")
+from bench.harness.seaweed import MISSING, Seaweed, serving
+from tests.support.servers.cluster import skip_or_fail
 
 
-class Seaweed:
-    def __init__(self, port: int) -> None:
-        self.endpoint = f"http://127.0.0.1:{port}"
-        self.variables = {
-            "AWS_ENDPOINT_URL": self.endpoint,
-            "AWS_ALLOW_HTTP": "true",
-            "AWS_ACCESS_KEY_ID": ACCESS_KEY,
-            "AWS_SECRET_ACCESS_KEY": SECRET,
-        }
-        """With credentials and an endpoint, obstore asks no other host."""
-
-    def create_url(self) -> str:
-        return f"s3://{BUCKET}/{uuid.uuid4().hex[:8]}/log"
-
-    @contextmanager
-    def in_environment(self) -> Iterator[None]:
-        """Replace all cloud settings of this process, and of those that it starts."""
-        before = {name: os.environ.pop(name) for name in list(os.environ) if name.startswith(_CLOUD_PREFIXES)}
-        os.environ.update(self.variables)
-        try:
-            yield
-        finally:
-            for name in self.variables:
-                os.environ.pop(name, None)
-            os.environ.update(before)
-
-    def can_write(self) -> bool:
-        """The first write creates the bucket."""
-        with suppress(BaseError, OSError):
-            S3Store(BUCKET, retry_config={"max_retries": 0}).put("ready", b"x")
-            return True
-        return False
-
-
-@contextmanager
-def provide(directory: Path) -> Iterator[Seaweed]:
-    """Within this block, the environment names the server."""
+def provide(directory: Path) -> AbstractContextManager[Seaweed]:
     if shutil.which("weed") is None:
         skip_or_fail(MISSING)
-    identity = {
-        "name": "test",
-        "credentials": [{"accessKey": ACCESS_KEY, "secretKey": SECRET}],
-        "actions": ["Admin", "Read", "Write", "List"],
-    }
-    (directory / "s3.json").write_text(json.dumps({"identities": [identity]}))
-    command = ["weed", "server", f"-dir={directory}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false"]
-    command += ["-s3", "-s3.ip.bind=127.0.0.1", "-s3.port.iceberg=0", f"-s3.config={directory / 's3.json'}"]
-    command += ["-master.volumeSizeLimitMB=256", "-volume.max=64", "-volume.minFreeSpace=0"]
-    ports: dict[str, int] = {}
-    while len(ports) < 4:
-        port = free_port_pair()
-        if all(abs(port - other) > 1 for other in ports.values()):
-            ports[("master", "volume", "filer", "s3")[len(ports)]] = port
-    for part, port in ports.items():
-        command += [f"-{part}.port={port}", f"-{part}.port.grpc={port + 1}"]
-    server, log_path = Seaweed(ports["s3"]), directory / "weed.log"
-    with (
-        server.in_environment(),
-        log_path.open("wb") as log,
-        subprocess.Popen(command, cwd=directory, stdout=log, stderr=log) as process,
-    ):
-        try:
-            until(lambda: process.poll() is not None or server.can_write(), "SeaweedFS answers", 120)
-            assert process.poll() is None, log_path.read_text()[-2_000:]
-            yield server
-        finally:
-            process.kill()
+    return serving(directory)

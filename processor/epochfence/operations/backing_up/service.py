@@ -13,7 +13,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 
-from epochfence.audit.backups.points import iter_point_numbers
+from epochfence.audit.backups.points import iter_point_numbers, read_point
 from epochfence.audit.backups.stores import Store
 from epochfence.engine.process.health import HealthStatus, LoopHeartbeat
 from epochfence.engine.process.status_server import StatusServer, parse_worker_address
@@ -38,7 +38,7 @@ class BackupStatus(LoopHeartbeat, Collector):
     def __init__(self, interval_s: float) -> None:
         super().__init__()
         self.interval_s = interval_s
-        self.current_at_ms = wall_clock_ms()  # until the first run has ended, the age counts from the start
+        self.current_at_ms = wall_clock_ms()  # in a location without a point, the age counts from the start
         self.failure: str | None = "its first run has not ended yet"
         self.failure_count = 0
         self._registry = CollectorRegistry()
@@ -110,6 +110,8 @@ def back_up_continuously(
         if should_stop():
             raise Stopped
 
+    if (newest := next(iter_point_numbers(store), None)) is not None:
+        status.current_at_ms = read_point(store, newest).time_ms  # or each restart would reset the age
     last: BackupResult | None = None
     with suppress(Stopped):
         while not should_stop():
