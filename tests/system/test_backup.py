@@ -13,6 +13,7 @@ from threading import Barrier
 import fastavro
 import pytest
 
+from bench.harness.registry import RegistryLookup, encode_with_id
 from epochfence.audit import open_export
 from epochfence.audit.backups.points import format_point_name, iter_point_numbers
 from epochfence.audit.backups.stores import FolderStore, open_store
@@ -20,7 +21,10 @@ from epochfence.broker.local import free_port
 from epochfence.errors import AccessError, ClusterError, LogError, UsageError
 from epochfence.operations.backing_up.live_logs import LiveFile
 from epochfence.operations.backing_up.run import OvertakenError, back_up
-from tests.support.logs.file_clock import DAY_MS, FastLog
+from epochfence.operations.importing.source import ImportSource
+from epochfence.operations.importing.to_file import import_to_file
+from tests.support.logs.archived_cluster import ArchivedCluster, read_rows
+from tests.support.logs.file_clock import DAY_MS, PREFIX, FastLog
 from tests.support.logs.file_log import end_processors, proof_of
 from tests.support.logs.imported_log import go_on, used_log
 from tests.support.logs.interrupted_store import InterruptedStore
@@ -108,6 +112,56 @@ def test_a_lost_answer_to_the_last_write_is_no_lost_race(log, tmp_path):
     assert run(log.path, Retrying(tmp_path / "backup")).is_new
 
 
+def test_a_refused_write_that_has_not_landed_adds_no_point(log, tmp_path):
+    class Conflicting(FolderStore):
+        def create(self, name, data):
+            return not name.startswith("data/") and super().create(name, data)
+
+    with pytest.raises(ClusterError, match="refused to create data/"):
+        run(log.path, Conflicting(tmp_path / "backup"))
+    assert not (tmp_path / "backup/points").exists()
+
+
+def test_a_run_notices_that_the_oldest_objects_have_expired(log, tmp_path):
+    run(log.path, str(tmp_path / "backup"))
+    next((tmp_path / "backup/bases").iterdir()).unlink()
+    with pytest.raises(LogError, match=r"bases/.* is missing"):
+        run(log.path, str(tmp_path / "backup"))
+
+
+def test_a_log_without_calls_is_restored(tmp_path):
+    with FastLog(tmp_path / "log") as log:
+        run(log.path, str(tmp_path / "backup"))
+    import_to_file(ImportSource(open_export(tmp_path / "backup"), PREFIX, lambda words: None), tmp_path / "new")
+    assert proof_of(tmp_path / "new").complete
+
+
+def test_a_table_that_was_damaged_when_it_was_copied_is_built_again(tmp_path):
+    cluster = ArchivedCluster(1)
+    cluster.call("old")
+    cluster.events.now_ms += 3 * DAY_MS
+    cluster.call("young")
+    cluster.archive()
+    rows = cluster.partition(0).topics[cluster.facts.table_topic]
+    rows[:] = [row for row in rows if row.key != b"young"]
+    back_up(cluster, FolderStore(tmp_path / "backup"), prune=True)
+    source = ImportSource(open_export(tmp_path / "backup"), PREFIX, lambda words: None)
+    assert read_rows(source.read_records("epoch-table", 0, cluster.facts)).keys() == {b"young"}
+
+
+def test_the_schemas_of_a_registry_survive_pruning(tmp_path, monkeypatch):
+    monkeypatch.setattr("tests.support.logs.archived_cluster.encode_event", encode_with_id)
+    monkeypatch.setattr(ArchivedCluster, "lookup", RegistryLookup())
+    cluster = ArchivedCluster(1)
+    cluster.call("old")
+    cluster.events.now_ms += 3 * DAY_MS
+    cluster.call("young")
+    back_up(cluster, FolderStore(tmp_path / "backup"))
+    cluster.archive()
+    assert back_up(cluster, FolderStore(tmp_path / "backup"), prune=True).deleted_count
+    assert ImportSource(open_export(tmp_path / "backup"), PREFIX, lambda words: None).call_count == 1
+
+
 def test_a_store_without_conditional_writes_is_refused(log, tmp_path):
     class Overwriting(FolderStore):
         def create(self, name, data):
@@ -126,7 +180,7 @@ def test_the_requests_of_a_run_do_not_grow_and_an_idle_run_writes_nothing(log, t
         store = InterruptedStore(folder)
         run(log.path, store)
         counts.add(len(store.requests))
-    assert counts == {9}
+    assert counts == {10}
     assert list(iter_point_numbers(store)) == list(range(106, 0, -1))
     store = InterruptedStore(folder)
     run(log.path, store)

@@ -32,7 +32,9 @@ from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.logger import configure_logs, configure_logs_lazily
 from epochfence.settings import Settings, load_settings
 from epochfence.stories.sentences import matches_tool_name
+from epochfence.text.formatting import pluralize
 from epochfence.text.input import CONFIG_VARIABLE, expand_home
+from epochfence.text.local_paths import disambiguate
 from epochfence.text.printable import shell_quote
 
 _LOG_LOCATION_VARIABLES = ("EPOCHFENCE_LOG", "EPOCHFENCE_BOOTSTRAP_SERVERS", "EPOCHFENCE_TOPIC_PREFIX")
@@ -122,9 +124,12 @@ def open_log(bootstrap_servers: str | None, prefix: str | None, from_dir: str | 
     if is_time and not os.path.lexists(from_dir):
         raise UsageError(f"--from takes an export's directory, and {from_dir} is not one. For a time, use --since")
     if not is_backup(from_dir):
-        return open_export(expand_home(Path(from_dir)))
+        return open_export(disambiguate(expand_home(Path(from_dir))))
     backup = open_backup(open_store(from_dir))
-    notify(backup.describe_damage() if backup.damage else f"reading the backup up to {backup.describe_point()}")
+    topics = f"{pluralize(backup.facts.partition_count, 'partition')} with the topic prefix {backup.prefix!r}"
+    notify(f"reading {topics}, up to {backup.describe_point()}")
+    if backup.damage:
+        notify(backup.describe_damage())
     return backup
 
 

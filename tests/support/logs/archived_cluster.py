@@ -43,7 +43,7 @@ class _Partition(MemoryLog):
         self.end_offsets[prefix + "schemas"] = len(self.topics[prefix + "schemas"])
         parameters = Parameters(retention_ms=retention_ms)
         state = TaskState(Partition(parameters), RunningChain(), [0] * len(INPUT_TOPICS))
-        self.task = PartitionTask(number, facts, parameters, build_event_decoders(NoLookup()), state)
+        self.task = PartitionTask(number, facts, parameters, build_event_decoders(ArchivedCluster.lookup), state)
 
     def bounds(self, topic):
         return Bounds(self.starts[topic], self.end_offsets[topic])
