@@ -1,4 +1,4 @@
-"""Calls, backups, kills, rival runs, archives and pruning in a seeded order. Each restore equals the log at its point."""
+"""Calls, backups, kills, rivals, archives and pruning in a seeded order. Each restore equals the log at its point."""
 
 import random
 from collections import Counter

@@ -14,7 +14,7 @@ from typer.main import get_command
 from typer.testing import CliRunner
 
 from epochfence import Fence
-from epochfence.audit import open_export, write_pages
+from epochfence.audit import write_pages
 from epochfence.broker import LocalBroker
 from epochfence.cli.main import app
 from epochfence.clients import FileJournal
@@ -181,7 +181,6 @@ PYTHON_USES = {
     "LocalBroker directory": LocalBroker,
     "Trace.read path": Trace.read,
     "Trace.write path": lambda url: Trace("empty", ()).write(url),
-    "open_export directory": open_export,
     "write_pages file": lambda url: write_pages(None, None, url),
     "write_pages timelines": lambda url: write_pages(None, None, Path("report.html"), url),
 }
@@ -205,6 +204,7 @@ def test_every_public_argument_that_is_a_path_is_tried():
         with suppress(TypeError, ValueError):  # not a function
             parameters = inspect.signature(function).parameters.values()
             found |= {f"{name} {each.name}" for each in parameters if re.search(r"\bPath(Like)?\b", str(each))}
+    found.remove("open_export directory")  # it also takes the URL of a backup
     assert found - {"RunningBroker directory", "RunningBroker clients"} == set(PYTHON_USES)
 
 
