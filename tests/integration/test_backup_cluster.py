@@ -5,14 +5,15 @@ import json
 import os
 import shutil
 import signal
+import subprocess
+import sys
 from collections import Counter
-from contextlib import closing, suppress
-from itertools import count
+from contextlib import closing
 
 import pytest
 from confluent_kafka import Producer, TopicPartition
 
-from epochfence.agents import Fence, NotDone, fenced, this_call
+from epochfence.agents import Fence
 from epochfence.audit import open_export
 from epochfence.audit.backups.points import iter_point_numbers
 from epochfence.audit.backups.stores import open_store
@@ -33,7 +34,8 @@ from epochfence.wire.codec import encode_event
 from tests.support.logs.archived_cluster import ArchivedCluster, read_rows
 from tests.support.logs.file_clock import DAY_MS, records_of
 from tests.support.logs.personal_data import SECRET
-from tests.support.processes.verbs import run_verb, start_verb
+from tests.support.processes.verbs import ROOT, environment, run_verb, start_verb
+from tests.support.programs.paying_agent import Bank
 from tests.support.servers import seaweed
 from tests.support.servers.cluster import START_TIMEOUT_S, Cluster, skip_or_fail
 from tests.support.servers.sandbox import Sandbox
@@ -66,91 +68,48 @@ def run(sandbox, location, **options):
         return back_up(source, open_store(str(location)), **options)
 
 
-class Bank:
-    """The backend, which outlives the cluster. Its refunds fail until it is repaired."""
-
-    def __init__(self):
-        self.runs, self.payments, self.answered_at_ms = Counter(), {}, {}
-        self.can_refund = False
-
-        def refund(undo):
-            if not self.can_refund:
-                raise ConnectionError("down")
-            self.payments.pop(undo.uuid, None)
-
-        @fenced(undo=refund, key="order", timeout=60, settle=0)
-        async def pay(order: str) -> str:
-            self.runs[order] += 1
-            self.payments[this_call().uuid] = order
-            if order == "doubtful":
-                raise TimeoutError("the answer is lost")
-            return f"receipt of {order}"
-
-        self.pay = pay
+def work_until_the_loss(broker, old, bank_path, url):
+    """Kill the broker, and with it everything else, while an agent pays."""
+    bank, processor, store = Bank(bank_path, can_refund=False), start(old), open_store(url)
+    command = sys.executable, "-m", "tests.support.programs.paying_agent", bank_path, old.bootstrap, old.prefix
+    with (
+        subprocess.Popen(command, env=environment(), cwd=ROOT) as agent,
+        start_verb("backup", url, "--every", "1s", "--metrics-address", "", *old.where) as backup,
+    ):
+        try:
+            until(lambda: len(bank.read("answer")) > 30 and "doubtful" in dict(bank.read("payment")), "it pays", 120)
+            enough = next(iter_point_numbers(store), 0) + 3
+            until(lambda: next(iter_point_numbers(store), 0) >= enough, "three more points are written", 120)
+            os.kill(broker.status().pid, signal.SIGKILL)
+        finally:
+            for process in (agent, backup, processor):
+                process.kill()
+        assert b"has failed" not in backup.stderr.read().rpartition(b"backed up")[0]
 
 
 def test_the_drill(cluster, prefix, server, tmp_path):
     """Under load, destroy the cluster, restore into another, and repeat every request."""
-    broker, bank, url = LocalBroker(tmp_path / "broker"), Bank(), server.create_url()
+    broker, url = LocalBroker(tmp_path / "broker"), server.create_url()
     if missing := broker.missing():
         skip_or_fail(missing)
-
-    async def work_until_the_loss(old, processor):
-        orders = count()
-
-        async def customer():
-            while True:
-                order = f"order-{next(orders)}"
-                await bank.pay(order)
-                bank.answered_at_ms[order] = wall_clock_ms()
-
-        async def doubtful():
-            with suppress(NotDone):
-                await bank.pay("doubtful")
-
-        async def count_points():
-            return await asyncio.to_thread(lambda: next(iter_point_numbers(open_store(url)), 0))
-
-        async with Fence.open([bank.pay], connection=old.settings):
-            tasks = [asyncio.create_task(work()) for work in (doubtful, customer, customer, customer)]
-            await eventually(lambda: len(bank.answered_at_ms) > 30 and bank.runs["doubtful"])
-            enough = await count_points() + 3
-            async with asyncio.timeout(120):
-                while await count_points() < enough:
-                    await asyncio.sleep(0.2)
-            assert not any(task.done() for task in tasks[1:])
-            os.kill(broker.status().pid, signal.SIGKILL)
-            processor.kill()
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
-
     try:
         doomed = Cluster(broker.start(timeout_s=START_TIMEOUT_S).bootstrap_servers, "local")
-        with (
-            open_sandbox(doomed, prefix, tmp_path / "old") as old,
-            start_verb("backup", url, "--every", "1s", "--metrics-address", "", *old.where) as backup,
-        ):
-            try:
-                asyncio.run(work_until_the_loss(old, start(old)))
-            finally:
-                backup.kill()
-            assert b"has failed" not in backup.stderr.read().rpartition(b"backed up")[0]
+        with open_sandbox(doomed, prefix, tmp_path / "old") as old:
+            work_until_the_loss(broker, old, tmp_path / "bank", url)
     finally:
         broker.stop()
     shutil.rmtree(tmp_path / "broker")
 
     assert run_verb("audit", "verify", "--from", url).returncode == 0
-    point_ms, runs_before = open_export(url).point.time_ms, bank.runs.copy()
-    before_the_point = [order for order, at_ms in bank.answered_at_ms.items() if at_ms < point_ms]
-    assert len(before_the_point) > 30
-    assert "doubtful" in bank.payments.values()
-    bank.can_refund = True
+    bank, point_ms = Bank(tmp_path / "bank", can_refund=True), open_export(url).point.time_ms
+    before_the_point = [order for order, at_ms in bank.read("answer") if int(at_ms) < point_ms]
+    assert (len(before_the_point) > 30, bank.read("refund")) == (True, [])
 
     async def repeat_every_request(new):
+        payments = dict(bank.read("payment"))
         async with Fence.open([bank.pay], connection=new.settings):
-            await eventually(lambda: "doubtful" not in bank.payments.values(), 120)
-            orders = sorted(runs_before.keys() - {"doubtful"})
+            await eventually(lambda: ("doubtful", payments["doubtful"]) in bank.read("refund"), 120)
+            orders = sorted(payments.keys() - {"doubtful"})
             answers = await asyncio.gather(*map(bank.pay, orders), return_exceptions=True)
             return dict(zip(orders, answers, strict=True))
 
@@ -160,8 +119,9 @@ def test_the_drill(cluster, prefix, server, tmp_path):
         start(new)
         answers = asyncio.run(repeat_every_request(new))
         assert [answers[order] for order in before_the_point] == [f"receipt of {order}" for order in before_the_point]
-        assert {bank.runs[order] for order in before_the_point} == {1}
-        assert set(before_the_point) <= set(bank.payments.values())
+        runs = Counter(order for order, _ in bank.read("payment"))
+        assert {runs[order] for order in before_the_point} == {1}
+        assert not set(before_the_point) & dict(bank.read("refund")).keys()
         verified = run_verb("audit", "verify", *new.where)
         assert verified.returncode == 0, verified.stderr
         with pytest.raises(UsageError, match="backup of another log"):

@@ -243,6 +243,8 @@ def test_only_the_readers_of_the_log_use_the_seal() -> None:
         "log.snapshots",  # searches backwards for the last snapshot that counts
         "replay.sealed_runs",  # decodes each decision, and also gives the void ones
         "engine.decisions_topic",  # searches backwards for the last checkpoint
+        "operations.backing_up.consistent_ends",  # the same, but never reads past a stable offset
+        "operations.backing_up.run",  # copies void decisions too, and checks that the others continue its head
         "clients.faust_progress",  # Faust fetches the records
         "simulation.seal_model",  # checks the rule itself
     }
