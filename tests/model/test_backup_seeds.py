@@ -1,6 +1,7 @@
 """Calls, backups, kills, rivals, archives and pruning in a seeded order. Each restore equals the log at its point."""
 
 import random
+import shutil
 from collections import Counter
 from contextlib import closing, suppress
 from itertools import count
@@ -168,6 +169,36 @@ def test_the_first_seeds_reach_every_kind_of_event_on_a_cluster(tmp_path):
 @pytest.mark.parametrize("seed", range(4, 24))
 def test_each_restore_of_a_cluster_equals_the_log_at_its_point(seed, tmp_path):
     run_on_a_cluster(seed, tmp_path / "backup")
+
+
+def test_pruning_that_is_killed_at_any_request_is_finished_by_the_next_run(tmp_path):
+    scenario = ClusterScenario(0, tmp_path / "first")
+    for _ in range(2):
+        scenario.log.events.now_ms += 3 * DAY_MS
+        scenario.work()
+        back_up(scenario.log, FolderStore(scenario.folder))
+    scenario.log.archive()
+    for after in count():
+        scenario.folder = shutil.copytree(tmp_path / "first", tmp_path / str(after))
+        with suppress(Killed):
+            assert back_up(scenario.log, InterruptedStore(scenario.folder, after), prune=True).deleted_count > 3
+            break
+        assert open_backup(FolderStore(scenario.folder)).damage == []
+        back_up(scenario.log, FolderStore(scenario.folder), prune=True)
+        scenario.assert_archived_calls_are_gone()
+
+
+def test_decisions_that_no_archive_has_moved_are_not_pruned(tmp_path):
+    log, store = ArchivedCluster(1), FolderStore(tmp_path)
+    for name in ("archived", "deleted by hand", "young"):
+        log.events.now_ms += 3 * DAY_MS
+        last = log.call(name)
+        if name == "deleted by hand":
+            log.archive(stop_after=0)
+    back_up(log, store)
+    log.partition(0).starts[log.facts.decisions_topic] = log.partition(0).topics[log.facts.decisions_topic][-1].offset
+    assert not back_up(log, store, prune=True).is_new
+    assert (open_backup(store).cuts, open_backup(store).partitions[0].ends_at.seq) == ({}, last.seq)
 
 
 @pytest.mark.rotating(one_in=3)

@@ -1,5 +1,6 @@
 """`epochfence backup` of a file log, to a folder and to a real S3 server, and what reads it."""
 
+import gc
 import json
 import shutil
 import signal
@@ -160,6 +161,16 @@ def test_the_schemas_of_a_registry_survive_pruning(tmp_path, monkeypatch):
     cluster.archive()
     assert back_up(cluster, FolderStore(tmp_path / "backup"), prune=True).deleted_count
     assert ImportSource(open_export(tmp_path / "backup"), PREFIX, lambda words: None).call_count == 1
+
+
+def test_a_download_lasts_as_long_as_one_of_its_readers(log, tmp_path, monkeypatch):
+    run(log.path, str(tmp_path / "backup"))
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    histories = [open_export(tmp_path / "backup").partition(number) for number in range(4)]
+    assert sum(len(list(history.read(f"{PREFIX}decisions", 0, 9))) for history in histories) == 2
+    del histories
+    gc.collect()
+    assert not list(tmp_path.glob("epochfence-backup-*"))
 
 
 def test_a_store_without_conditional_writes_is_refused(log, tmp_path):

@@ -51,6 +51,7 @@ class ExportFileReader:
         self._path = directory / manifest_entry.path
         self._manifest_entry = manifest_entry
         self.bounds = Bounds(manifest_entry.first_offset, manifest_entry.next_offset)
+        self.directory_owner: object = None  # keeps a temporary directory from being deleted
         self._container: ContainerReader | None = None
         self._block_index: list[_BlockStart] = []  # the blocks seen so far, so that later reads can seek
         try:

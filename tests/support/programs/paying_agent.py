@@ -23,7 +23,7 @@ class Bank:
         def refund(undo):
             if not can_refund:
                 raise ConnectionError("down")
-            self.note("refund", undo.arguments["order"], undo.uuid)
+            self.note("refund", undo.args["order"], undo.uuid)
 
         @fenced(undo=refund, key="order", timeout=60, settle=0)
         async def pay(order: str) -> str:

@@ -4,20 +4,23 @@ Every object is an Avro container with one schema and one sync marker, so pieces
 """
 
 import os
+import shutil
+import weakref
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from hashlib import sha256
 from itertools import accumulate
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import mkdtemp
 from typing import NamedTuple, TypeVar
 
 from epochfence.audit.backups.points import DamagedObjectError, Piece, StoredObject, parse_point_number
 from epochfence.audit.backups.stores import Store
 from epochfence.audit.export_files import ContainerWriter
 from epochfence.audit.export_manifest import ExportedFile, get_file_path
-from epochfence.errors import LogError
+from epochfence.errors import LogError, UsageError
 from epochfence.log.interface import Bounds
 
 RECORD_SCHEMA = {
@@ -45,11 +48,27 @@ def map_in_parallel(request: Callable[[_Item], _Result], items: Iterable[_Item])
         return list(pool.map(request, items))
 
 
-def create_scratch_directory() -> TemporaryDirectory[str]:
-    """/var/tmp comes before /tmp, which is often in memory."""
-    candidates = os.environ.get("TMPDIR"), "/var/tmp"
-    parent = next((path for path in candidates if path and os.access(path, os.W_OK)), None)
-    return TemporaryDirectory(prefix="epochfence-backup-", dir=parent)
+class ScratchDirectory:
+    """A private temporary directory. `close` deletes it, and so do garbage collection and the program's exit."""
+
+    def __init__(self) -> None:
+        candidates = os.environ.get("TMPDIR"), "/var/tmp"  # before /tmp, which is often in memory
+        parent = next((path for path in candidates if path and os.access(path, os.W_OK)), None)
+        self.path = Path(mkdtemp(prefix="epochfence-backup-", dir=parent))
+        self._delete = weakref.finalize(self, shutil.rmtree, self.path, ignore_errors=True)
+
+    def close(self) -> None:
+        self._delete()
+
+
+@contextmanager
+def translate_scratch_errors() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise UsageError(
+            f"cannot write a temporary file ({error.strerror}): set TMPDIR to a directory with free space"
+        ) from None
 
 
 class LocalPiece(NamedTuple):

@@ -5,10 +5,9 @@ The audit and the importer then read one file for each topic-partition, however 
 
 from collections.abc import Mapping
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 from epochfence.audit.archive import Extent
-from epochfence.audit.backups.downloads import Download, create_scratch_directory, map_in_parallel
+from epochfence.audit.backups.downloads import Download, ScratchDirectory, map_in_parallel, translate_scratch_errors
 from epochfence.audit.backups.points import (
     DIRECTORIES,
     Base,
@@ -56,9 +55,10 @@ class JoinedPoint(ExportSource):
 class BackupSource(JoinedPoint):
     """A `LogSource` that owns its temporary directory. `damage` is why the newer points were left out, if any were."""
 
-    def __init__(self, location: str, scratch: TemporaryDirectory[str], point: Point, damage: list[str]) -> None:
-        super().__init__(Path(scratch.name))
-        self._scratch = scratch
+    def __init__(self, location: str, scratch: ScratchDirectory, point: Point, damage: list[str]) -> None:
+        super().__init__(scratch.path)
+        for file in self._files.values():
+            file.directory_owner = scratch  # a caller may keep only a partition, or an iterator
         self.location = location
         self.point = point
         self.damage = damage
@@ -81,13 +81,9 @@ class BackupSource(JoinedPoint):
 
 def open_backup(store: Store) -> BackupSource:
     """Raises UsageError if the location has no point, LogError if none is whole, and the store's errors."""
-    try:
-        scratch = create_scratch_directory()
-        point, damage = _join_newest_whole_point(store, Path(scratch.name))
-    except OSError as error:
-        raise UsageError(
-            f"cannot write a temporary file ({error.strerror}): set TMPDIR to a directory with free space"
-        ) from None
+    with translate_scratch_errors():
+        scratch = ScratchDirectory()
+        point, damage = _join_newest_whole_point(store, scratch.path)
     return BackupSource(store.location, scratch, point, damage)
 
 

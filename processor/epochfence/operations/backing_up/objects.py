@@ -2,11 +2,12 @@
 
 import pickle
 from collections.abc import Iterable
+from contextlib import closing
 from io import BytesIO
 from tempfile import TemporaryFile
 
 from epochfence.audit.archive import LogSource
-from epochfence.audit.backups.downloads import RECORD_SCHEMA, create_scratch_directory
+from epochfence.audit.backups.downloads import RECORD_SCHEMA, ScratchDirectory
 from epochfence.audit.backups.points import Piece, StoredObject, create_object_name
 from epochfence.audit.backups.stores import Store, create_once
 from epochfence.audit.export_files import ContainerWriter, encode_raw_record
@@ -105,7 +106,7 @@ def copy_table(source: LogSource, partition: int, writer: ObjectWriter) -> int |
     newest_offsets: dict[bytes | None, int] = {}
     checkpoint_bytes = None
     count = 0
-    with create_scratch_directory() as directory, TemporaryFile(dir=directory) as spool:
+    with closing(ScratchDirectory()) as scratch, TemporaryFile(dir=scratch.path) as spool:
         for record in history.read(topic, *history.bounds(topic)):
             newest_offsets.pop(record.key, None)
             if record.key == CHECKPOINT_KEY:

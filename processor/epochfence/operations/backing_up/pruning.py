@@ -10,11 +10,11 @@ A reader that loses an object in step 4 starts again from the new point.
 """
 
 from collections.abc import Iterator
+from contextlib import closing
 from itertools import takewhile
-from pathlib import Path
 
 from epochfence.audit.archive import LogSource
-from epochfence.audit.backups.downloads import Download, LocalPiece, create_scratch_directory, map_in_parallel
+from epochfence.audit.backups.downloads import Download, LocalPiece, ScratchDirectory, map_in_parallel
 from epochfence.audit.backups.points import (
     BASES,
     DATA,
@@ -94,12 +94,12 @@ def _iter_points(store: Store, numbers: range) -> Iterator[Point]:
 def _copy_unarchived(store: Store, objects: list[StoredObject], starts: Offsets, writer: ObjectWriter) -> None:
     for stored in objects:
         writer.registry_schemas.update((int(number), text) for number, text in stored.registry_schemas.items())
-    with create_scratch_directory() as directory:
-        download = Download(store, objects, Path(directory))
+    with closing(ScratchDirectory()) as scratch:
+        download = Download(store, objects, scratch.path)
         for key, pieces in download.pieces.items():
             for run in _group_adjacent([local for local in pieces if local.piece.next_offset > starts[key]]):
                 bounds = Bounds(run[0].piece.first_offset, run[-1].piece.next_offset)
-                reader = ExportFileReader(Path(directory), download.join(*key, bounds, run))
+                reader = ExportFileReader(scratch.path, download.join(*key, bounds, run))
                 unarchived = bounds._replace(earliest=max(bounds.earliest, starts[key]))
                 writer.write(*key, unarchived, reader.read(*unarchived))
 

@@ -17,6 +17,7 @@ from typing import NamedTuple
 from epochfence import __version__
 from epochfence.audit.archive import LogSource
 from epochfence.audit.backups import points
+from epochfence.audit.backups.downloads import translate_scratch_errors
 from epochfence.audit.backups.points import Base, CopiedPartition, CopiedRange, DamagedObjectError, Point, StoredObject
 from epochfence.audit.backups.stores import Store, create_once
 from epochfence.audit.export_files import encode_raw_record
@@ -65,14 +66,11 @@ def back_up(
     if prune and source.is_file:
         raise UsageError("--prune is only for Kafka, because a file log is restored from its first call on: omit it")
     try:
-        result = _Run(source, store, prune, progress).add_point()
+        with translate_scratch_errors():
+            result = _Run(source, store, prune, progress).add_point()
         return result._replace(deleted_count=pruning.delete_unused(store, result.point)) if prune else result
     except DamagedObjectError as error:
         raise LogError(f"{error}: restore that object, or give the log a new location") from None
-    except OSError as error:
-        raise UsageError(
-            f"cannot write a temporary file ({error.strerror}): set TMPDIR to a directory with free space"
-        ) from None
 
 
 class _Run:

@@ -7,12 +7,11 @@ so that a failure shows before the import has written anything.
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from epochfence.audit.backups.downloads import RECORD_SCHEMA
+from epochfence.audit.backups.downloads import RECORD_SCHEMA, translate_scratch_errors
 from epochfence.audit.backups.reading import BackupSource
 from epochfence.audit.export_files import ContainerReader, ContainerWriter, RecordDecoder, encode_raw_record
 from epochfence.engine.startup_recovery import Recovery
 from epochfence.engine.table_writing import encode_table_rows
-from epochfence.errors import UsageError
 from epochfence.log.interface import LogRecord
 from epochfence.log.topics import INPUT_TOPICS
 from epochfence.protocol.admission import Parameters
@@ -24,17 +23,13 @@ class RebuiltTables:
 
     def __init__(self, backup: BackupSource, progress: Callable[[str], None]) -> None:
         self._backup, self._progress = backup, progress
-        try:
+        with translate_scratch_errors():
             for partition in backup.partitions:
                 with self._get_path(partition).open("wb") as file:
                     container = ContainerWriter(file, RECORD_SCHEMA)
                     for record in self._build(partition):
                         container.append(encode_raw_record(record))
                     container.finish()
-        except OSError as error:
-            raise UsageError(
-                f"cannot write a temporary file ({error.strerror}): set TMPDIR to a directory with free space"
-            ) from None
 
     def _get_path(self, partition: int) -> Path:
         return self._backup.directory / f"rebuilt-table-{partition}.avro"
