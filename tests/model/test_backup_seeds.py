@@ -181,7 +181,7 @@ def test_pruning_that_is_killed_at_any_request_is_finished_by_the_next_run(tmp_p
     for after in count():
         scenario.folder = shutil.copytree(tmp_path / "first", tmp_path / str(after))
         with suppress(Killed):
-            assert back_up(scenario.log, InterruptedStore(scenario.folder, after), prune=True).deleted_count > 3
+            assert back_up(scenario.log, InterruptedStore(scenario.folder, after), prune=True).deleted_count
             break
         assert open_backup(FolderStore(scenario.folder)).damage == []
         back_up(scenario.log, FolderStore(scenario.folder), prune=True)

@@ -98,6 +98,11 @@ def reader_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
     return _internal_consumer_config(settings, bootstrap, tuned=_NO_IDLE_CONNECTIONS, fixed=fixed)
 
 
+def backup_reader_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
+    """Configure a consumer that reads one partition after another. Each waits for the previous one's last fetch."""
+    return {**reader_config(settings, bootstrap), "fetch.wait.max.ms": 3}
+
+
 def group_offsets_config(settings: Settings, bootstrap: str, *, stable: bool) -> dict[str, Any]:
     """Configure a consumer that only fetches the processor group's offsets. `stable` waits for open transactions."""
     return {

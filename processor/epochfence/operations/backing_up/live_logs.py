@@ -9,6 +9,7 @@ from epochfence.audit.backups.points import COPIED_TOPICS
 from epochfence.audit.live_sources import ClusterSource, FileSource
 from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.log.interface import PartitionHistory, TopicLayout
+from epochfence.log.kafka.options import backup_reader_config
 from epochfence.log.kafka.reader import CommittedReader, KafkaHistory, fetch_bounds, fetch_stable_offsets
 from epochfence.log.kafka.reconnect import close_admin
 from epochfence.log.kafka.topic_metadata import fetch_topic_metadata
@@ -51,10 +52,11 @@ class LiveCluster(ClusterSource):
 
     def __init__(self, settings: Settings, bootstrap: str, should_stop: Callable[[], bool]) -> None:
         super().__init__(settings, bootstrap, should_stop)
+        self._range_config = backup_reader_config(settings, bootstrap)
         self._readers: dict[str, CommittedReader] = {}
 
     def partition(self, number: int) -> PartitionHistory:
-        return KafkaHistory(number, self._admin, self._reader_config, self._should_stop, readers=self._readers)
+        return KafkaHistory(number, self._admin, self._range_config, self._should_stop, readers=self._readers)
 
     def fetch_start_offsets(self) -> Offsets:
         bounds = fetch_bounds(self._admin, tuple(self.prefix + topic for topic in COPIED_TOPICS), list(self.partitions))
