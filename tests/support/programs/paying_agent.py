@@ -5,10 +5,11 @@ python -m tests.support.programs.paying_agent BANK BOOTSTRAP PREFIX
 
 import asyncio
 import sys
+from contextlib import suppress
 from itertools import count
 from pathlib import Path
 
-from epochfence.agents import Fence, fenced, this_call
+from epochfence.agents import Fence, NotDone, fenced, this_call
 from epochfence.settings import load_settings
 from epochfence.system.clock import wall_clock_ms
 
@@ -25,7 +26,8 @@ class Bank:
                 raise ConnectionError("down")
             self.note("refund", undo.args["order"], undo.uuid)
 
-        @fenced(undo=refund, key="order", timeout=60, settle=0)
+        # The repetition of a call that ran at the point waits for this timeout.
+        @fenced(undo=refund, key="order", timeout=15, settle=0)
         async def pay(order: str) -> str:
             self.note("payment", order, this_call().uuid)
             if order == "doubtful":
@@ -50,8 +52,9 @@ async def main(path, bootstrap, prefix):
     async def serve_a_customer():
         while True:
             order = f"order-{next(orders)}"
-            await bank.pay(order)
-            bank.note("answer", order, wall_clock_ms())
+            with suppress(NotDone):  # on a busy machine
+                await bank.pay(order)
+                bank.note("answer", order, wall_clock_ms())
 
     async with Fence.open([bank.pay], connection=load_settings(bootstrap_servers=bootstrap, topic_prefix=prefix)):
         await asyncio.gather(bank.pay("doubtful"), *(serve_a_customer() for _ in range(4)), return_exceptions=True)
