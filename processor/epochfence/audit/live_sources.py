@@ -29,33 +29,33 @@ class ClusterSource:
 
     def __init__(self, settings: Settings, bootstrap: str, should_stop: Callable[[], bool] = lambda: False) -> None:
         """Raises UsageError if a topic is missing, ClusterError if the cluster is unreachable."""
-        self._admin = open_admin(settings, bootstrap)
+        self.admin = open_admin(settings, bootstrap)
         self._reader_config = reader_config(settings, bootstrap)
         self._should_stop = should_stop
         self._settings = settings
         self._bootstrap = bootstrap
         self.prefix = settings.topic_prefix
-        self.facts = fetch_topic_metadata(self._admin, self._reader_config, settings.topic_prefix)
+        self.facts = fetch_topic_metadata(self.admin, self._reader_config, settings.topic_prefix)
         self.partitions: Mapping[int, Extent] = default_extents(self.facts)
-        self.lookup: SchemaLookup = TopicSchemaLookup(settings, bootstrap, self._admin)
+        self.lookup: SchemaLookup = TopicSchemaLookup(settings, bootstrap, self.admin)
 
     def partition(self, number: int) -> PartitionHistory:
-        return KafkaHistory(number, self._admin, self._reader_config, self._should_stop)
+        return KafkaHistory(number, self.admin, self._reader_config, self._should_stop)
 
     def open_point_lookup(self) -> PointLookup:
         """Open a random-access reader for decisions. The caller must close it."""
-        return PointLookup(self._settings, self._bootstrap, self.facts, self.lookup, self._admin)
+        return PointLookup(self._settings, self._bootstrap, self.facts, self.lookup, self.admin)
 
     def fetch_stray_records(self) -> list[StrayRecords]:
         """Return the non-empty input partitions that were added after the partition count was pinned."""
-        return find_stray_records(self._admin, self.facts)
+        return find_stray_records(self.admin, self.facts)
 
     @property
     def archive_directory(self) -> Path | None:
         """Where `epochfence archive` moved the old records, or None if no decision was archived."""
         topic = self.facts.decisions_topic
         is_truncated = any(self.partition(partition).bounds(topic).earliest for partition in self.partitions)
-        return fetch_archive_directory(self._admin, self._reader_config, self.facts) if is_truncated else None
+        return fetch_archive_directory(self.admin, self._reader_config, self.facts) if is_truncated else None
 
 
 class FileSource:
@@ -64,23 +64,23 @@ class FileSource:
     def __init__(self, path: Path, prefix: str | None = None) -> None:
         """Raises UsageError if `path` has no log with this prefix, LogError if the log is corrupt."""
         self.path = path
-        self._log = LogFile(path, prefix=prefix)
-        self.prefix, self.facts = self._log.prefix, self._log.topic_metadata
+        self.file = LogFile(path, prefix=prefix)
+        self.prefix, self.facts = self.file.prefix, self.file.topic_metadata
         self.lookup: SchemaLookup = FileSchemaLookup(path)
         self.partitions: Mapping[int, Extent] = {
             partition: self._read_extent(partition) for partition in default_extents(self.facts)
         }
-        directory = self._log.get_metadata(ARCHIVE_DIRECTORY_KEY)
+        directory = self.file.get_metadata(ARCHIVE_DIRECTORY_KEY)
         self.archive_directory = None if directory is None else Path(directory)
 
     def _read_extent(self, partition: int) -> Extent:
-        checkpoint_hex = self._log.get_metadata(archived_checkpoint_key(partition))
+        checkpoint_hex = self.file.get_metadata(archived_checkpoint_key(partition))
         if checkpoint_hex is None:
             return Extent()  # nothing was archived, so the file has the whole partition
         return Extent(begins_after=OutputDecoder(self.lookup).decode_checkpoint(bytes.fromhex(checkpoint_hex)))
 
     def partition(self, number: int) -> PartitionHistory:
-        return FileHistory(number, self._log)
+        return FileHistory(number, self.file)
 
 
 def open_source_log(settings: Settings, address: str, should_stop: Callable[[], bool] = lambda: False) -> LogSource:

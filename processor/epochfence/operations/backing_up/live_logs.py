@@ -1,11 +1,12 @@
 """A Kafka log and a file log as a backup reads them: with the offsets of all topic-partitions in a few requests."""
 
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Protocol
 
 from epochfence.audit.archive import LogSource
 from epochfence.audit.backups.points import COPIED_TOPICS
+from epochfence.audit.export_reading import attach_archive
 from epochfence.audit.live_sources import ClusterSource, FileSource
 from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.log.interface import PartitionHistory, TopicLayout
@@ -20,22 +21,38 @@ Offsets = dict[tuple[str, int], int]
 """By topic, without its prefix, and partition."""
 
 
-class LiveLog(LogSource, Protocol):
-    """A log without its archive."""
+class LiveLog(ABC):
+    """A `LogSource` of a log without its archive."""
 
     is_file: bool
 
-    @property
-    def archive_directory(self) -> Path | None: ...
+    def __init__(self, source: ClusterSource | FileSource) -> None:
+        self._source = source
+        self.prefix, self.facts, self.lookup = source.prefix, source.facts, source.lookup
+        self.partitions = source.partitions
 
+    def partition(self, number: int) -> PartitionHistory:
+        return self._source.partition(number)
+
+    @property
+    def archive_directory(self) -> Path | None:
+        return self._source.archive_directory
+
+    def open_with_archive(self) -> LogSource:
+        return attach_archive(self._source)
+
+    @abstractmethod
     def fetch_start_offsets(self) -> Offsets: ...
 
+    @abstractmethod
     def fetch_end_offsets(self) -> Offsets:
         """Return the ends of what is committed. No input's end is taken later than any end of `decisions`."""
 
+    @abstractmethod
     def fetch_layout(self) -> TopicLayout:
         """Return what `facts` would be now."""
 
+    @abstractmethod
     def close(self) -> None: ...
 
 
@@ -45,18 +62,20 @@ def open_live_log(settings: Settings, address: str, should_stop: Callable[[], bo
     return LiveCluster(settings, address, should_stop)
 
 
-class LiveCluster(ClusterSource):
+class LiveCluster(LiveLog):
     """Its partitions share one consumer for each topic, so read one range of a topic at a time."""
 
     is_file = False
 
     def __init__(self, settings: Settings, bootstrap: str, should_stop: Callable[[], bool]) -> None:
-        super().__init__(settings, bootstrap, should_stop)
-        self._range_config = backup_reader_config(settings, bootstrap)
+        source = ClusterSource(settings, bootstrap, should_stop)
+        super().__init__(source)
+        self._admin, self._should_stop = source.admin, should_stop
+        self._reader_config = backup_reader_config(settings, bootstrap)
         self._readers: dict[str, CommittedReader] = {}
 
     def partition(self, number: int) -> PartitionHistory:
-        return KafkaHistory(number, self._admin, self._range_config, self._should_stop, readers=self._readers)
+        return KafkaHistory(number, self._admin, self._reader_config, self._should_stop, readers=self._readers)
 
     def fetch_start_offsets(self) -> Offsets:
         bounds = fetch_bounds(self._admin, tuple(self.prefix + topic for topic in COPIED_TOPICS), list(self.partitions))
@@ -82,8 +101,13 @@ class LiveCluster(ClusterSource):
         close_admin(self._admin)
 
 
-class LiveFile(FileSource):
+class LiveFile(LiveLog):
     is_file = True
+
+    def __init__(self, path: Path, prefix: str | None = None) -> None:
+        source = FileSource(path, prefix)
+        super().__init__(source)
+        self._log = source.file
 
     def fetch_start_offsets(self) -> Offsets:
         return self._read_offsets(self._log.start_offset)

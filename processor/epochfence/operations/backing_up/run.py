@@ -22,7 +22,6 @@ from epochfence.audit.backups.points import Base, CopiedPartition, CopiedRange, 
 from epochfence.audit.backups.stores import Store, create_once
 from epochfence.audit.export_files import encode_raw_record
 from epochfence.audit.export_manifest import ManifestHead, to_manifest_checkpoint, to_manifest_head
-from epochfence.audit.export_reading import attach_archive
 from epochfence.audit.segmented_archive import list_segments
 from epochfence.errors import LogError, UsageError
 from epochfence.log.interface import Bounds, LogRecord
@@ -189,7 +188,7 @@ class _Run:
             return self._log
         directory = self._log.archive_directory
         has_archive = directory is not None and bool(list_segments(directory))
-        source = attach_archive(self._log) if has_archive else self._log
+        source = self._log.open_with_archive() if has_archive else self._log
         for topic, partition in gaps:
             needed = self._ranges[topic, partition].next_offset
             if source.partition(partition).bounds(self._log.prefix + topic).earliest > needed:
