@@ -12,7 +12,6 @@ from contextlib import closing, contextmanager, redirect_stdout
 from itertools import islice
 from pathlib import Path
 from typing import Any, NamedTuple
-from unittest.mock import patch
 
 from bench.harness import machine, seaweed
 from bench.harness.contestants import ours
@@ -167,9 +166,10 @@ def main() -> None:
 
         return request
 
-    methods = {name: counted(getattr(BucketStore, name)) for name in ("list_names", "read", "create", "delete")}
+    for name in ("list_names", "read", "create", "delete"):
+        setattr(BucketStore, name, counted(getattr(BucketStore, name)))
     began_s, began_cpu_s, output = time.monotonic(), time.process_time(), sys.stdout
-    with patch.multiple(BucketStore, **methods), redirect_stdout(sys.stderr):
+    with redirect_stdout(sys.stderr):
         try:
             command_line.main()
         except SystemExit as error:
