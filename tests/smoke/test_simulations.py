@@ -6,6 +6,7 @@ from epochfence.protocol.vocabulary import Orphans, Policy
 from epochfence.simulation.exploration_report import has_passed
 from epochfence.simulation.explorer import Explorer
 from epochfence.simulation.world import ExplorationSettings
+from tests.model.test_backup_seeds import run_on_a_cluster
 from tests.support.black_box import play as black_box
 from tests.support.black_box.bystanders.play import play_bystanders
 from tests.support.publishers import scenario as publishers
@@ -27,6 +28,10 @@ FIND_FAULTS = {
 def test_a_few_seeds(simulation):
     for seed in range(FIRST_SEED, FIRST_SEED + 5):
         assert not FIND_FAULTS[simulation](seed), f"seed {seed}"
+
+
+def test_backups_between_kills_archives_and_pruning(tmp_path):
+    run_on_a_cluster(FIRST_SEED, tmp_path)  # it asserts that each restore equals the log
 
 
 def test_a_replica_crashes_before_each_request():

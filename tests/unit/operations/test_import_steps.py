@@ -75,3 +75,15 @@ def test_export_says_at_once_that_import_will_refuse(change, options, why, tmp_p
     assert why in said
     with pytest.raises(UsageError, match="not a complete export"):
         ImportSource(tmp_path, "m.", lambda words: None)
+
+
+def test_an_export_whose_table_had_lost_a_call_is_imported_with_that_call(tmp_path):
+    archive = MemoryArchive()
+    archive.say(call(), result(1), call(call_id="8"))
+    archive.topics["m.epoch-table"] = [row for row in archive.topics["m.epoch-table"] if row.key != b"7"]
+    export(archive, tmp_path / "backup")
+    import_to_file(ImportSource(tmp_path / "backup", "m.", lambda words: None), tmp_path / "log")
+    restored = FileSource(tmp_path / "log")
+    history = restored.partition(0)
+    assert b"7" in [row.key for row in history.read("m.epoch-table", *history.bounds("m.epoch-table"))]
+    assert prove(restored, at_rest=False).findings == []

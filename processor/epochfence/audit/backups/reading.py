@@ -51,6 +51,13 @@ class JoinedPoint(ExportSource):
             for partition, extent in self.partitions.items()
         }
 
+    def drop_tables(self) -> bool:
+        """Read on as if the backup had no copy of `epoch-table`. Return False if it had none."""
+        tables = [key for key in self._files if key[0] == EPOCH_TABLE]
+        for key in tables:
+            del self._files[key]
+        return bool(tables)
+
 
 class BackupSource(JoinedPoint):
     """A `LogSource` that owns its temporary directory. `damage` is why the newer points were left out, if any were."""
@@ -64,13 +71,6 @@ class BackupSource(JoinedPoint):
         self.damage = damage
         self.cuts = {number: extent.begins_after for number, extent in self.partitions.items() if extent.begins_after}
         """The checkpoint after which each pruned partition begins."""
-
-    def drop_tables(self) -> bool:
-        """Read on as if the backup had no copy of `epoch-table`. Return False if it had none."""
-        tables = [key for key in self._files if key[0] == EPOCH_TABLE]
-        for key in tables:
-            del self._files[key]
-        return bool(tables)
 
     def describe_point(self) -> str:
         return f"point {self.point.number:,} of {format_timestamp(self.point.time_ms)}"

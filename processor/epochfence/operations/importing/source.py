@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from epochfence.audit.archive import read_checkpointed_records
-from epochfence.audit.backups.reading import BackupSource
+from epochfence.audit.backups.reading import BackupSource, JoinedPoint
 from epochfence.audit.erasure import NOT_RECOMPUTED
 from epochfence.audit.export_manifest import read_manifest
 from epochfence.audit.export_source import ExportSource
@@ -63,6 +63,7 @@ class ImportSource:
         directory, name = (origin.directory, origin.location) if isinstance(origin, BackupSource) else (origin, origin)
         self._name = str(name)
         self.manifest = read_manifest(directory)
+        self._directory = directory
         self._export = self._backup or ExportSource(directory)
         self.report_progress = progress
         self.topic_metadata = self._export.facts
@@ -82,7 +83,7 @@ class ImportSource:
         self.retention_ms = 0  # the highest among the partitions' final checkpoints
         self._timeouts = {partition: self._build_timeout_records(partition) for partition in self._export.partitions}
         self.running_call_count = sum(map(len, self._timeouts.values()))
-        self._tables = None if self._backup is None else RebuiltTables(self._backup, progress)
+        self._tables = RebuiltTables(self._export, progress) if isinstance(self._export, JoinedPoint) else None
 
     def _verify(self) -> Proof:
         proof = prove(
@@ -93,7 +94,7 @@ class ImportSource:
                 f"partition {number}: verified {done:,} of {total:,}"
             ),
         )
-        if proof.findings_by_kind[FindingKind.TABLE] and self._backup is not None and self._backup.drop_tables():
+        if proof.findings_by_kind[FindingKind.TABLE] and self._drop_tables():
             return self._verify()  # the log's table was damaged when it was copied, and a replay can replace it
         if proof.contradiction is not None:
             raise LogError(f"{self._name} is damaged: {proof.contradiction}. Nothing was written")
@@ -101,6 +102,11 @@ class ImportSource:
         accepted = (NOT_RECOMPUTED, START_IS_MISSING) if self.cuts else (NOT_RECOMPUTED,)
         self._require_complete([part for part in proof.unverified if not any(text in part for text in accepted)])
         return proof
+
+    def _drop_tables(self) -> bool:
+        if not isinstance(self._export, JoinedPoint):
+            self._export = JoinedPoint(self._directory)
+        return self._export.drop_tables()
 
     def _require_complete(self, missing: list[str]) -> None:
         if missing:

@@ -1,4 +1,4 @@
-"""Builds `epoch-table` for a backup's point, with the replay that a processor uses at its start.
+"""Builds `epoch-table` for a backup's point, or an export with a damaged table, by a processor's own replay.
 
 A backup has an old table or none, because a copy in every point would grow with the history. The tables wait on disk,
 so that a failure shows before the import has written anything.
@@ -7,8 +7,8 @@ so that a failure shows before the import has written anything.
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from epochfence.audit.backups.downloads import RECORD_SCHEMA, translate_scratch_errors
-from epochfence.audit.backups.reading import BackupSource
+from epochfence.audit.archive import LogSource
+from epochfence.audit.backups.downloads import RECORD_SCHEMA, ScratchDirectory, translate_scratch_errors
 from epochfence.audit.export_files import ContainerReader, ContainerWriter, RecordDecoder, encode_raw_record
 from epochfence.engine.startup_recovery import Recovery
 from epochfence.engine.table_writing import encode_table_rows
@@ -21,9 +21,10 @@ from epochfence.wire.codec import OutputDecoder, build_event_decoders
 class RebuiltTables:
     """Holds one partition's table in memory at a time. Raises LogError if the replay differs from the decisions."""
 
-    def __init__(self, backup: BackupSource, progress: Callable[[str], None]) -> None:
+    def __init__(self, backup: LogSource, progress: Callable[[str], None]) -> None:
         self._backup, self._progress = backup, progress
         with translate_scratch_errors():
+            self._scratch = ScratchDirectory()
             for partition in backup.partitions:
                 with self._get_path(partition).open("wb") as file:
                     container = ContainerWriter(file, RECORD_SCHEMA)
@@ -32,7 +33,7 @@ class RebuiltTables:
                     container.finish()
 
     def _get_path(self, partition: int) -> Path:
-        return self._backup.directory / f"rebuilt-table-{partition}.avro"
+        return self._scratch.path / f"rebuilt-table-{partition}.avro"
 
     def _build(self, partition: int) -> Iterator[LogRecord]:
         backup = self._backup
