@@ -79,7 +79,8 @@ def test_export_says_at_once_that_import_will_refuse(change, options, why, tmp_p
 
 def test_an_export_whose_table_had_lost_a_call_is_imported_with_that_call(tmp_path):
     archive = MemoryArchive()
-    archive.say(call(), result(1), call(call_id="8"))
+    archive.say(call(), call(call_id="8"))
+    archive.say(result(1))
     archive.topics["m.epoch-table"] = [row for row in archive.topics["m.epoch-table"] if row.key != b"7"]
     export(archive, tmp_path / "backup")
     import_to_file(ImportSource(tmp_path / "backup", "m.", lambda words: None), tmp_path / "log")
