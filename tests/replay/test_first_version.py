@@ -28,6 +28,11 @@ def first_version(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return unpack(tmp_path_factory.mktemp("first"))
 
 
+def without_headers(record: LogRecord) -> tuple[object, ...]:
+    """A value carries its header in a subclass of bytes, which the first version could not unpickle."""
+    return *record[:3], None if record.value is None else bytes(record.value)
+
+
 def taken_over_by(
     version: Path,
     archive: MemoryArchive,
@@ -38,7 +43,7 @@ def taken_over_by(
 ) -> str:
     """What a slot of that version says; nothing where it has decided a timeout. `schemas`: what is registered."""
     path = tmp_path / "log"
-    topics = {name: [tuple(record) for record in records] for name, records in archive.topics.items()}
+    topics = {name: list(map(without_headers, records)) for name, records in archive.topics.items()}
     told = {"topics": topics, "facts": tuple(archive.facts), "now_ms": archive.now_ms, "schemas": schemas or {}}
     path.write_bytes(pickle.dumps(told))
     command = [

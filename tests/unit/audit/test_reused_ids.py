@@ -12,6 +12,7 @@ from epochfence.audit.outcome_counts import CallIndex
 from epochfence.audit.search import find_calls
 from epochfence.audit.summaries import fetch_input_events, read_conversation, read_summaries
 from epochfence.audit.time_ranges import ALL_TIME
+from epochfence.operations.publishing.choice import NoRecord
 from epochfence.operations.publishing.store import OutcomeStore
 from epochfence.protocol.conventions.relations import to_undo_id
 from epochfence.stories import State
@@ -81,7 +82,7 @@ async def test_the_record_of_an_id_is_its_newest_call_whose_effect_stands(shop, 
                 store.apply_decisions(batch, {})
                 due = store.load_due(100)
                 store.mark_published(due)
-            records += filter(None, [due.get(call_id)])
+            records += [record for record in [due.get(call_id)] if record not in (None, NoRecord.NOT_ENDED)]
         assert (records[-1].incarnation, records[-1].state) == (incarnations[chosen], STATES[endings[chosen]])
         if endings[0] == "done":
             assert {record.state for record in records} == {State.DONE}
