@@ -35,6 +35,7 @@ jobs:
         with:
           distribution: temurin
           java-version: "17"
+      - uses: mamba-org/setup-micromamba@v2 # it installs SeaweedFS
       - uses: actions/cache@v4
         with:
           path: |
