@@ -17,6 +17,7 @@ from epochfence.errors import EpochfenceError, LogError
 from epochfence.log.kafka.reader import CommittedReader
 from epochfence.log.topics import CALL_TOPICS, INPUT_TOPICS
 from epochfence.operations.consumer_group_lag import has_members
+from epochfence.operations.diagnostics import waiting_calls
 from epochfence.protocol.ledgers import APPEND, build_ledger_request, parse_ledger_response
 from epochfence.protocol.vocabulary import Reason, Status, Verdict
 from epochfence.settings import load_settings
@@ -36,6 +37,7 @@ pytestmark = pytest.mark.integration
 
 TOPICS = (*CALL_TOPICS, "schemas")
 DECODER = OutputDecoder(NoLookup())
+WRITTEN_BACK = "the table was written back"
 FIX_CONFIG, REPAIR, IMPORT = "fix-config", "repair", "import"
 REMEDIES = {
     FIX_CONFIG: r"(cleanup\.policy|retention\.ms) is .*, should be .*--fix-config",
@@ -272,9 +274,94 @@ def test_a_table_that_is_recreated_under_the_processor_opens_no_call_again(clust
         topic_damage.recreate(sandbox, "epoch-table")
         deployment.decide([call("later")], deployment.owner)
         deployment.stop()
+        was_written_back = bool(logged(deployment.owner, WRITTEN_BACK))
         deployment.restart()
         assert deployment.remedies == []
-        assert len(logged(deployment.owner, "the table is built again: it is incomplete")) == 1
+        assert was_written_back or len(logged(deployment.owner, "the table is incomplete: replaying")) == 1
+
+
+def expire_events(sandbox):
+    for topic in INPUT_TOPICS:
+        topic_damage.empty(sandbox, topic)
+
+
+def ask(deployment, *words):
+    done = run_verb(*words, *where(deployment.sandbox.cluster, deployment.sandbox.prefix), timeout_s=120)
+    return done.returncode, (done.stdout + done.stderr).decode()
+
+
+@pytest.mark.rotating(one_in=4)
+@pytest.mark.parametrize("setup", ["plain", "standby+store"])
+@pytest.mark.parametrize("damage", ["recreated", "cut"])
+def test_a_worker_writes_back_a_table_that_cannot_be_rebuilt(cluster, prefix, tmp_path, damage, setup):
+    with Sandbox(cluster, prefix, tmp_path, partitions=1, transaction_timeout_ms=60_000) as sandbox:
+        deployment = Deployment(sandbox.apply(), setup)
+        deployment.start()
+        deployment.build_history()
+        expire_events(sandbox)
+        topic_damage.DAMAGES[damage](sandbox, "epoch-table")
+        until(lambda: logged(deployment.owner, WRITTEN_BACK), "the owner has written the table back")
+        assert ask(deployment, "repair") == (0, "partition 0: nothing to repair\n")
+        if deployment.has_standby:
+            deployment.fail_over()
+        deployment.stop()
+        assert deployment.try_start() is None
+        assert deployment.repeat_old_calls(deployment.owner)
+
+
+@pytest.mark.rotating(one_in=4)
+def test_an_emptied_table_gets_the_remedy_that_the_log_allows(cluster, prefix, tmp_path):
+    with Sandbox(cluster, prefix, tmp_path, partitions=1, transaction_timeout_ms=60_000) as sandbox:
+        deployment = Deployment(sandbox.apply(), "store")
+        deployment.start()
+        deployment.build_history()
+        deployment.stop()
+        topic_damage.empty(sandbox, "epoch-table")
+        assert re.search("has no checkpoint.*stop every processor", ask(deployment, "table")[1])
+        assert ask(deployment, "repair")[0] == 1
+        expire_events(sandbox)
+        assert re.search("CRITICAL.*has no checkpoint.*Do not stop the processor", ask(deployment, "doctor")[1])
+        assert deployment.try_start() is None
+        assert deployment.repeat_old_calls(deployment.owner)
+        assert ask(deployment, "repair")[0] == 0
+
+
+@pytest.mark.rotating(one_in=4)
+def test_a_standby_keeps_its_store_while_the_topic_is_incomplete(cluster, prefix, tmp_path):
+    """The topic is cut while the workers are stopped, so neither sees the loss."""
+    with Sandbox(cluster, prefix, tmp_path, partitions=1, transaction_timeout_ms=60_000) as sandbox:
+        deployment = Deployment(sandbox.apply(), "standby+store")
+        owner, standby = deployment.owner, deployment.standby
+        deployment.start()
+        deployment.build_history()
+        deployment.fail_over()  # so that both stores have the history
+        deployment.stop()
+        expire_events(sandbox)
+        assert deployment.try_start() is None
+        deployment.decide([call("later")], owner)
+        owner.stop()
+        topic_damage.cut_to_last_write(sandbox, "epoch-table")
+        assert deployment.try_start() is None
+        standby.start()
+        kept = "epoch-table is incomplete, so the standby keeps its old store"
+        until(lambda: logged(standby, kept), "the standby has refused the topic")
+        deployment.fail_over()
+        assert deployment.repeat_old_calls(standby)
+
+        assert ask(deployment, "repair")[0] == 4
+        topic_damage.cut(sandbox, "epoch-table")  # the remedy in docs/guides/recover.md
+        until(lambda: logged(standby, WRITTEN_BACK), "the new owner has written the table back")
+        assert ask(deployment, "repair")[0] == 0
+
+
+def test_doctor_says_when_it_has_not_checked_that_the_table_is_complete(cluster, prefix, tmp_path, monkeypatch):
+    with Sandbox(cluster, prefix, tmp_path, partitions=1) as sandbox:
+        settings = Deployment(sandbox.apply(), "plain").settings
+        sandbox.send_raw("epoch-table", [(b"expired", None)])
+        monkeypatch.setattr(waiting_calls, "_SCAN_TIMEOUT_S", 0.0)
+        (note,) = waiting_calls.check_waiting_calls(settings, sandbox.bootstrap, 0)
+        assert re.search("nor its completeness.*doctor --whole-table", note.message)
+        assert not list(waiting_calls.check_waiting_calls(settings, sandbox.bootstrap, 0, whole_table=True))
 
 
 @pytest.mark.rotating(one_in=4)
@@ -297,6 +384,11 @@ def test_workers_of_the_last_release_and_of_this_one_load_each_others_tables(clu
                 deployment.fail_over()
                 assert logged(deployment.standby, "restored")[-1]["promoted"]
             deployment.stop()
-        for event in ("the table is built again", "the store is wrong"):
+        for event in (
+            "the table is built again",
+            "the table is incomplete",
+            "no sealed decision",
+            "the store is wrong",
+        ):
             assert not any(logged(worker, event) for worker in workers if worker.has_started)
         sandbox.check()

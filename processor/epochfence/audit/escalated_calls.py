@@ -171,7 +171,7 @@ def read_unfinished_calls(
         records = history.read(topic, *history.bounds(topic))
     for record in records:
         if counter is not None:
-            counter.add(record.key, record.value)
+            counter.add_record(record)
         if is_ledger_row(record.key or b""):
             continue
         is_call = record.value is not None and record.key != CHECKPOINT_KEY

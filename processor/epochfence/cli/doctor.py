@@ -9,6 +9,7 @@ from epochfence.broker import find_log
 from epochfence.cli._line_printer import LinePrinter
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.operations.diagnostics.doctor import run_checks
+from epochfence.operations.diagnostics.findings import DiagnosisKind
 from epochfence.settings import load_settings
 from epochfence.text.printable import printable, printable_json
 
@@ -22,7 +23,10 @@ def doctor(
     prefix: Prefix = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print findings and numbers as one JSON object.")] = False,
     whole_file: Annotated[
-        bool, typer.Option("--whole-file", help="Check a file log's integrity even if it exceeds 100 MiB.")
+        bool,
+        typer.Option(
+            "--whole-file", "--whole-table", help="Also check a file over 100 MiB, or a table that takes over 10 s."
+        ),
     ] = False,
 ) -> None:
     """Diagnose the cluster, topics, processor and calls, and suggest remedies.
@@ -40,5 +44,7 @@ def doctor(
         printer = LinePrinter()
         printer.print_lines(printable(str(finding)) for finding in report.findings)
         if report.is_healthy:
-            printer.print_text(f"found no problem at {report.bootstrap}")
+            has_skipped = any(finding.kind is DiagnosisKind.NOT_EXAMINED for finding in report.findings)
+            caveat = ", but not everything was checked" if has_skipped else ""
+            printer.print_text(f"found no problem at {report.bootstrap}{caveat}")
     raise typer.Exit(code=0 if report.is_healthy else 1)

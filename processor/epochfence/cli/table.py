@@ -77,9 +77,11 @@ def table(
             print_terminal_table(printer, partitions, undo_states)
         else:
             print_piped_table(printer, partitions, as_json, undo_states)
+        listing.warn_if_incomplete()
         return
     call, undo_states = listing.read_call_with_undo(call_id)
     if call is None:
+        listing.warn_if_incomplete()
         message = (
             f"there is no call {call_id!r} in {settings.topic_prefix}epoch-table, which omits expired calls. "
             + suggest_search(call_id, format_current_options(bootstrap_servers, prefix))

@@ -11,7 +11,7 @@ The compacted `epoch-table` topic holds each tool call's state, and *ledgers* (n
 An invalid store is cleared and refilled from the topic.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Final, Protocol
 
 from epochfence.engine.table_writing import KeyValueRow, iter_table_rows, to_changed_calls
@@ -21,7 +21,7 @@ from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.ledgers import is_ledger_key
 from epochfence.protocol.partition import ClosedCallStore, TableChanges
 from epochfence.protocol.records import CallRecord
-from epochfence.protocol.table_checksum import TableChecksum
+from epochfence.protocol.table_checksum import Completeness, TableChecksum, judge_table
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder
 from epochfence.wire.errors import DecodeError
 
@@ -50,6 +50,9 @@ class TransactionalCallStore(ClosedCallStore, Protocol):
     def closed_count(self) -> int:
         """The number of closed calls, excluding ledgers."""
 
+    def iter_records(self) -> Iterator[CallRecord]:
+        """Yield the closed calls and the ledgers. Raises DecodeError."""
+
     def iter_lingering_calls(self) -> Iterator[CallRecord]:
         """Yield the closed calls whose side effect may still exist. Raises DecodeError."""
 
@@ -73,6 +76,9 @@ class TableStore(TransactionalCallStore, Protocol):
 
     def read_checksum(self) -> TableChecksum | None:
         """Return the checksum of the store's own rows at its checkpoint, or None if it keeps none."""
+
+    def read_saved_checksum(self) -> TableChecksum | None:
+        """Like `read_checksum`, but never count. It is not saved for rows that are known to be incomplete."""
 
     def iter_open_calls(self) -> Iterator[CallRecord]:
         """Yield the calls that are not closed. Raises DecodeError."""
@@ -125,10 +131,13 @@ class StoredTable:
         return None if state is None else self._decoder.decode_checkpoint(state[8:])
 
     def read_checksum(self) -> TableChecksum:
+        checksum = self.read_saved_checksum()
+        return self._count_rows()[1] if checksum is None else checksum
+
+    def read_saved_checksum(self) -> TableChecksum | None:
         state = self._store.get(self._state_key) or b""
         text, _, checkpoint = (self._store.get(self._checksum_key) or b"").partition(b"\n")
-        checksum = parse_checksum(text) if checkpoint == state[8:] else None
-        return self._count_rows()[1] if checksum is None else checksum
+        return parse_checksum(text) if checkpoint == state[8:] else None
 
     def _count_rows(self) -> tuple[int, TableChecksum]:
         """Return the number of closed calls, and the checksum."""
@@ -144,6 +153,10 @@ class StoredTable:
 
     def iter_open_calls(self) -> Iterator[CallRecord]:
         for _, value in self._store.scan(self._open_prefix, _get_prefix_end(self._open_prefix)):
+            yield self._decoder.decode_record(value)
+
+    def iter_records(self) -> Iterator[CallRecord]:
+        for _, value in self._store.scan(self._closed_prefix, _get_prefix_end(self._closed_prefix)):
             yield self._decoder.decode_record(value)
 
     def iter_lingering_calls(self) -> Iterator[CallRecord]:
@@ -205,8 +218,11 @@ class StoredTable:
         self.commit()
 
     def write_checkpoint(self, checkpoint: bytes, checksum: TableChecksum) -> None:
-        """`checksum` is that of the rows in this store, which may be fewer than the checkpoint was written for."""
-        self._stage_state(self._closed_count, with_checksum(checkpoint, checksum))
+        """`checksum` is that of the rows in this store. If they are incomplete, it is left without a checkpoint."""
+        if judge_table(checksum, get_checksum(checkpoint)) is Completeness.INCOMPLETE:
+            self._staged.append((self._state_key, None))
+        else:
+            self._stage_state(self._closed_count, with_checksum(checkpoint, checksum))
         self._flush()
 
     def get_seq(self, call_id: str) -> int | None:
@@ -318,6 +334,14 @@ def write_to_store(
     """Stage and commit changes that the log already contains. Used by recovery."""
     table.stage(table_changes, list(iter_table_rows(to_changed_calls(table_changes), checkpoint, checksum)))
     table.commit()
+
+
+def iter_table_records(open_calls: Mapping[str, CallRecord], store: TransactionalCallStore) -> Iterator[CallRecord]:
+    """Yield each row of a table once."""
+    for record in store.iter_records():
+        if record.call_id not in open_calls:
+            yield record
+    yield from open_calls.values()
 
 
 def has_lingering_effect(record: CallRecord) -> bool:

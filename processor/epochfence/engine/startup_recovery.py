@@ -21,7 +21,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from epochfence.engine.closed_calls_in_memory import MemoryCallStore
-from epochfence.engine.closed_calls_on_disk import TableStore, write_to_store
+from epochfence.engine.closed_calls_on_disk import TableStore, iter_table_records, write_to_store
 from epochfence.engine.decisions_topic import RESTORE_HINT, DecisionsTopic
 from epochfence.engine.table_catch_up import TableReplayer
 from epochfence.engine.table_topic import LoadedTable, ProgressCallback, TableTopic, startup_error
@@ -172,6 +172,8 @@ class Recovery:
         The copy is used only if `epoch-table` needs no replay. If it is too old, invalid or incomplete, it is refilled.
         """
         table_checkpoint, written = (None, None) if target is None else self._table_topic.read_last_checkpoint()
+        if target is not None and table_checkpoint is None and (rescued := self._rescue_table(store, bounds, target)):
+            return rescued
         if target is None or table_checkpoint != target:
             return self._restore_then_fill_store(store, bounds, target)
         if written is None and self._should_rebuild_unchecked_table(target, bounds):
@@ -193,6 +195,25 @@ class Recovery:
             store.clear()  # or a worker of release 0.8.0 would trust it
             return self._restore_then_fill_store(store, bounds, target)
         return self._validate_and_restore(bounds, target, table)
+
+    def _rescue_table(self, store: TableStore, bounds: Bounds, target: Checkpoint) -> RecoveryResult | None:
+        """Take the rows of a topic without a checkpoint from a current store, if they cannot be rebuilt."""
+        saved = store.read_saved_checksum()
+        if saved is None or self.can_rebuild(target, bounds):
+            return None
+        table = self._table_topic.load_from_store(store, target)
+        if table is None or table.checkpoint != target:
+            return None
+        records = {record.call_id: record for record in iter_table_records(table.open_records, store)}
+        if TableChecksum(len(records), sum(record.seq for record in records.values())) != saved:
+            return None
+        state = self._validate_and_restore(bounds, target, table).state
+        log.warning("epoch-table has no checkpoint: writing it from the store", partition=self._partition_id)
+        rewrite: dict[str, CallRecord | None] = dict.fromkeys(
+            self._table_topic.load(trust_records=True).collect_records()
+        )
+        rewrite.update(records)
+        return RecoveryResult(state, TableRewrite(rewrite, target, saved), was_table_incomplete=True)
 
     def _restore_then_fill_store(self, store: TableStore, bounds: Bounds, target: Checkpoint | None) -> RecoveryResult:
         recovered = self._validate_and_restore(bounds, target, self._table_topic.load(trust_records=self._trust_table))
@@ -254,7 +275,7 @@ class Recovery:
         """
         table_checkpoint = table.checkpoint
         if table_checkpoint is None:
-            return self._rebuild_table(table, target, bounds)
+            return replace(self._rebuild_table(table, target, bounds), was_table_incomplete=True)
         if table_checkpoint.seq > target.seq and not self._can_assume_no_loss():
             raise self._decisions.build_error(
                 f"epoch-table ends at seq {table_checkpoint.seq}, and the last decision has seq {target.seq}, before "
@@ -267,7 +288,7 @@ class Recovery:
         runs = self._decisions.find_runs_after(table_checkpoint, bounds) if self._trust_table else None
         if runs is not None:
             return self._roll_forward(self._build_state(table_checkpoint, table), stale={}, runs=runs, target=target)
-        log.warning("the table is built again: no sealed decision has its checkpoint", partition=self._partition_id)
+        log.warning("no sealed decision has the table's checkpoint: replaying", partition=self._partition_id)
         return self._rebuild_table(table, target, bounds)
 
     def _find_lost_rows(self, table: LoadedTable, target: Checkpoint, bounds: Bounds) -> str | None:
@@ -286,7 +307,7 @@ class Recovery:
         """
         if self._history.bounds(self._topic_metadata.table_topic).earliest == 0:
             return False
-        if self._can_rebuild(target, bounds):
+        if self.can_rebuild(target, bounds):
             return True
         log.warning(
             "records of epoch-table were deleted, and an earlier release wrote it, so it may lack calls. It is used as "
@@ -295,7 +316,13 @@ class Recovery:
         )
         return False
 
-    def _can_rebuild(self, target: Checkpoint, bounds: Bounds) -> bool:
+    def find_last_checkpoint(self, bounds: Bounds) -> Checkpoint | None:
+        """Return the last sealed checkpoint, for a caller that only examines the log."""
+        last_sealed = self._decisions.scan_tail(bounds, allow_trailing_gap=True).last_sealed
+        return None if last_sealed is None else last_sealed.checkpoint
+
+    def can_rebuild(self, target: Checkpoint, bounds: Bounds) -> bool:
+        """Whether the topics begin early enough for a rebuild. Only the replay itself finds a gap further on."""
         cut = self._find_archive_cut(bounds, target)
         if cut is None and bounds.earliest > 0:
             return False
@@ -308,7 +335,7 @@ class Recovery:
     ) -> RecoveryResult:
         if table is self._promoted:
             raise UnusableCopyError(f"it is incomplete: {loss}")
-        log.warning("the table is built again: it is incomplete", partition=self._partition_id, why=loss)
+        log.warning("the table is incomplete: replaying", partition=self._partition_id, why=loss)
         try:
             return replace(self._rebuild_table(table, target, bounds), was_table_incomplete=True)
         except LogError as error:

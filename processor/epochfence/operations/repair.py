@@ -24,7 +24,7 @@ from epochfence.engine.process.assignment import parse_group_position, split_tab
 from epochfence.engine.startup_recovery import GapError, Recovery, RecoveryResult, TableRewrite
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import ClusterError, FencedError, LogError, TableFaultError, UsageError
-from epochfence.log.interface import PartitionHistory, Sink, TopicLayout
+from epochfence.log.interface import Bounds, LogRecord, PartitionHistory, Sink, TopicLayout
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.group_exit import close_member
 from epochfence.log.kafka.group_requests import fetch_committed_offsets
@@ -223,6 +223,23 @@ def select_partitions(topic_metadata: TopicLayout, partition: int | None) -> Ite
     return range(count) if partition is None else [partition]
 
 
+class _LiveHistory:
+    """Ends the table between two transactions, and before the decisions, although a processor writes both."""
+
+    def __init__(self, history: KafkaHistory, table_topic: str) -> None:
+        self._history = history
+        self._table_topic = table_topic
+        self._table_end = history.fetch_stable_offset(table_topic)
+        self.read_rows = history.read_rows
+
+    def bounds(self, topic: str) -> Bounds:
+        earliest, end = self._history.bounds(topic)
+        return Bounds(earliest, max(earliest, self._table_end) if topic == self._table_topic else end)
+
+    def read(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
+        return self._history.read(topic, start, end)
+
+
 class ClusterRepairer:
     """Plans and applies repairs on Kafka. Raises UsageError if topics are missing, or ClusterError.
 
@@ -248,17 +265,23 @@ class ClusterRepairer:
         self._planner = RepairPlanner(self._topics, parameters, build_event_decoders(lookup), OutputDecoder(lookup))
 
     def build_plans(self, partition: int | None = None) -> list[RepairPlan]:
-        """Plan the repair of one partition, or all of them, without writing anything."""
+        """Plan the repair of one partition, or all of them, without writing anything. A processor may be running."""
+        return self._build_plans(partition, self._open_live_history)
+
+    def _build_plans(self, partition: int | None, open_history: Callable[[int], PartitionHistory]) -> list[RepairPlan]:
         partitions = select_partitions(self._topics, partition)
         committed = self._fetch_committed_offsets(partitions)
         plans = []
         for number in partitions:
             group_offsets, group_seq = parse_group_position(self._topics, number, committed)
-            plans.append(self._planner.plan(number, self._open_history(number), group_offsets, group_seq))
+            plans.append(self._planner.plan(number, open_history(number), group_offsets, group_seq))
         return plans
 
     def _open_history(self, partition: int) -> KafkaHistory:
         return KafkaHistory(partition, self._admin, reader_config(self._settings, self._bootstrap))
+
+    def _open_live_history(self, partition: int) -> PartitionHistory:
+        return _LiveHistory(self._open_history(partition), self._topics.table_topic)
 
     def _fetch_committed_offsets(self, partitions: Iterable[int]) -> list[TopicPartition]:
         # Fails with a clear error if an ACL is missing, whereas the consumer would just time out.
@@ -278,7 +301,7 @@ class ClusterRepairer:
         consumer = open_client(Consumer, processor_consumer_config(self._settings, self._bootstrap, REPAIR_SLOT))
         try:
             group_metadata = self._join_group(consumer)
-            plans = self.build_plans(partition)
+            plans = self._build_plans(partition, self._open_history)
             require_repairable(plans)
             if needed := [plan for plan in plans if plan.is_needed]:
                 self._apply_plans(group_metadata, needed)

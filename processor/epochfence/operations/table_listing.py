@@ -4,9 +4,14 @@ A successful call is rolled back by a separate *undo call*, so its displayed out
 """
 
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from typing import NamedTuple
 
+from epochfence.audit.live_sources import ClusterSource
 from epochfence.clients.reading.epoch_table import LocatedCall, TablePartition, read_call, read_table
+from epochfence.errors import EpochfenceError
+from epochfence.log.file.paths import is_file_address
+from epochfence.operations.diagnostics.table_completeness import iter_table_warnings
 from epochfence.protocol.conventions.relations import is_undo, to_undo_id
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
@@ -81,6 +86,13 @@ class TableListing:
             return call, {}
         undo = read_call(self._settings, self._address, to_undo_id(call_id), notify=self._notify)
         return call, {} if undo is None else {undo.record.call_id: state_of_record(undo.record)}
+
+    def warn_if_incomplete(self) -> None:
+        """Notify of each partition on Kafka that has lost rows. The check needs more rights than the listing."""
+        if not is_file_address(self._address):
+            with suppress(EpochfenceError):
+                for line in iter_table_warnings(ClusterSource(self._settings, self._address)):
+                    self._notify(line)
 
     def _read(self, predicate: Callable[[CallRecord], bool] | None) -> Iterator[TablePartition]:
         return read_table(self._settings, self._address, predicate=predicate, notify=self._notify)

@@ -35,6 +35,12 @@ def cut(sandbox, name):
     _delete_before(sandbox, name, records[len(records) // 2].offset)
 
 
+def cut_to_last_write(sandbox, name):
+    """Keep a table's last row and its checkpoint."""
+    (records,) = sandbox.read(name)
+    _delete_before(sandbox, name, records[-2].offset)
+
+
 def _delete_before(sandbox, name, offset):
     """Kafka refuses this for a topic that is only compacted, so the operator allows it for a moment."""
     sandbox.alter(name, "cleanup.policy", "delete")

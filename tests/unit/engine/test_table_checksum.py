@@ -201,6 +201,66 @@ def test_repair_completes_the_table():
     assert not planner.plan(0, log, NO_GROUP).is_needed
 
 
+def test_a_current_store_rewrites_an_empty_topic_that_cannot_be_rebuilt():
+    log, disk, other = build_log(), MemoryStore(), MemoryArchive()
+    recover(log, disk)
+    other.say(call(call_id="foreign"))
+    log.topics[TABLE] = other.topics[TABLE][:2]
+    del log.topics[NAMES[0]][:1]
+    recovered = recover(log, disk)
+    assert read_rows(recovered) == ROWS
+    write(log, recovered.rewrite)
+    again = recover(log)
+    assert (read_rows(again), again.rewrite) == (ROWS, None)
+
+
+@pytest.mark.parametrize("flaw", ["behind", "missed a row", "lost a row"])
+def test_no_other_store_rewrites_the_topic(flaw):
+    log, disk = build_log(), MemoryStore()
+    follow(log.topics[TABLE][3 * (flaw == "missed a row") : 12 if flaw == "behind" else None], disk)
+    if flaw == "lost a row":
+        del disk.values[b"\0\0\0\0cpaid"]
+    del log.topics[TABLE][:], log.topics[NAMES[0]][:1]
+    before = dict(disk.values)
+    with pytest.raises(LogError, match="are gone"):
+        recover(log, disk)
+    assert disk.values == before
+
+
+def test_a_standby_is_warm_only_while_its_copy_is_complete(disk):
+    rows = [(record.key, record.value) for record in build_log().topics[TABLE]]
+    copy = TableCopy.open(DECODER, None if disk is None else StoredTable(0, disk, DECODER))
+    copy.start_at("id", 0, 0)
+    copy.await_end(0, Moment.now())
+    copy.apply(rows[12:], 3, max_lag_s=3_600)
+    assert not copy.is_warm
+    copy.apply(rows, 18, max_lag_s=3_600)
+    assert copy.is_warm
+
+
+def test_repair_rebuilds_an_emptied_table_and_its_plan_claims_no_rebuild(caplog):
+    log, planner = build_log(), RepairPlanner(build_log().facts, Parameters(), DECODERS, DECODER)
+    del log.topics[TABLE][:12]
+    planner.plan(0, log, NO_GROUP)
+    assert "built again" not in caplog.text
+    log.topics[TABLE].clear()
+    plan = planner.plan(0, log, NO_GROUP)
+    assert plan.is_needed
+    list(planner.write_transactions(plan, log, 0, log))
+    assert not planner.plan(0, log, NO_GROUP).is_needed
+
+
+@pytest.mark.parametrize("end", [9, 10, 11])
+@pytest.mark.parametrize("is_cut", [False, True])
+def test_a_reader_confirms_a_loss_in_what_was_written_meanwhile(end, is_cut):
+    """The cleaner has removed the first row of "paid", whose second lies at the end of the first read."""
+    log, counter = build_log(), RowCounter(DECODER)
+    del log.topics[TABLE][4], log.topics[TABLE][: 2 * is_cut]
+    for record in log.read(TABLE, 0, end):
+        counter.add_record(record)
+    assert (counter.confirm_loss(log, TABLE) is not None, counter.has_checkpoint) == (is_cut, True)
+
+
 class CompactedLog(MemoryLog):
     def compact(self):
         table = self.topics[FACTS.table_topic]

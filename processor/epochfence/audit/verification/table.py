@@ -109,7 +109,13 @@ class TableChecker:
                 compared_count += 1
         for call_id in replayed_calls:
             if call_id.encode() not in self._value_by_key and not should_skip(call_id):
-                self._report(call_id, "the table lacks this call", "call_id", None, call_id)
+                self._report(
+                    call_id,
+                    "the table lacks this call (`epochfence doctor` names the remedy)",
+                    "call_id",
+                    None,
+                    call_id,
+                )
         self._value_by_key = {}
         return compared_count
 

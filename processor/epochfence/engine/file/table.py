@@ -43,6 +43,13 @@ class FileTable:
     def read_checksum(self) -> None:
         """A file needs none, because SQLite commits the table together with the decisions."""
 
+    def read_saved_checksum(self) -> None:
+        """See `read_checksum`."""
+
+    def iter_records(self) -> Iterator[CallRecord]:
+        for _, value, _ in self._log.query_table(self._partition, "closed_at_ms IS NOT NULL"):
+            yield self._decoder.decode_record(value)
+
     def iter_open_calls(self) -> Iterator[CallRecord]:
         is_open_call = 'closed_at_ms IS NULL AND "key" != ?'
         for _, value, _ in self._log.query_table(self._partition, is_open_call, CHECKPOINT_KEY):

@@ -59,8 +59,8 @@ def classify_fetch_error(message: Message, group: str = "of the processors") -> 
     if code in MISSING_OFFSET_CODES:
         return PartitionFaultError(
             message.partition() or 0,
-            f"{location}: records that were not decided yet are gone ({error.str()}). Nothing was skipped. Run "
-            "`epochfence repair` to see how to recover",
+            f"{location}: the topic was recreated, or records that were not decided yet are gone ({error.str()}). "
+            "Nothing was skipped. Run `epochfence repair` to see which: a recreated topic needs a backup",
         )
     if code in UNKNOWN_TOPIC_CODES:  # the topic may be back soon; otherwise the next start reports it
         return ClusterError(f"{message.topic()} does not exist any more: {error.str()}. See `epochfence topics check`")

@@ -29,7 +29,8 @@ from typing import Any, NamedTuple
 from confluent_kafka import Consumer, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient
 
-from epochfence.engine.closed_calls_on_disk import StoredTable
+from epochfence.engine.closed_calls_on_disk import StoredTable, iter_table_records
+from epochfence.engine.decisions_topic import DecisionsTopic
 from epochfence.engine.kafka.ownership import get_owned_partitions
 from epochfence.engine.kafka.transactions import TransactionAbortedError, Transactions
 from epochfence.engine.process.metrics import Metrics
@@ -48,6 +49,7 @@ from epochfence.log.kafka.reader import KafkaHistory, Stopped, fetch_high_waterm
 from epochfence.log.table_checksum import with_checksum
 from epochfence.logger import Logger
 from epochfence.protocol.admission import Parameters
+from epochfence.protocol.records import CallRecord
 from epochfence.protocol.seal import SealHead, parse_metadata_seq
 from epochfence.system.heap import trim_heap
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder, SchemaLookup, build_event_decoders, encode_checkpoint
@@ -483,13 +485,48 @@ class Restorer:
         log.info("completing the table", partition=partition, records=len(rewrite.records), seq=task.seq)
         try:
             for transaction in split_table_rewrite(rewrite, self._get_rewrite_max_bytes):
-                for key, value in transaction:
-                    self._sink.write_table_row(partition, key, value)
-                # Include the group's offsets, so that a worker that has lost the partition is fenced.
-                offsets = build_group_offsets(self._topics, task)
-                self._transactions.commit(offsets, self._consumer.consumer_group_metadata())
+                self._commit_rows(task, transaction)
         except RecordTooLargeError as error:
             raise UsageError(str(error)) from None
+
+    def write_table_back(self, task: PartitionTask) -> bool:
+        """Write all rows of a task that has flushed its table. Return False if that must be tried again.
+
+        Each transaction ends with the checkpoint and its checksum, and repeats only what the topic had at that
+        checkpoint. So an interruption leaves the topic no worse. Raises TransactionAbortedError or RecordTooLargeError.
+        """
+        partition = task.partition_id
+        if task.seq == 0:
+            return True
+        try:
+            checkpoint = self._fetch_own_checkpoint(task)
+        except (ClusterError, LogError) as error:
+            log.warning("the table cannot be written back yet", partition=partition, why=str(error))
+            return False
+        log.warning("epoch-table was recreated or cut: writing the table back", partition=partition, seq=task.seq)
+        records = iter_table_records(task.open_calls, task.closed_store)
+        for rows in _split_rows(((record.call_id, record) for record in records), self._get_rewrite_max_bytes):
+            self._is_stop_requested()  # only as a sign of life: stopping now could lose the last complete copy
+            self._commit_rows(task, [*rows, (CHECKPOINT_KEY, checkpoint)])
+        log.info("the table was written back", partition=partition, calls=task.call_count)
+        return True
+
+    def _fetch_own_checkpoint(self, task: PartitionTask) -> bytes:
+        """Return the last sealed checkpoint, with the task's checksum. Raises LogError unless it is the task's."""
+        partition, topic = task.partition_id, self._topics.decisions_topic
+        history = KafkaHistory(partition, self._admin, self._reader_config, self._should_stop)
+        decisions = DecisionsTopic(partition, history, topic, self._output_decoder, lambda topic, done, total: None)
+        last = decisions.scan_tail(history.bounds(topic), allow_trailing_gap=True).last_sealed
+        checkpoint = None if last is None else last.checkpoint
+        if checkpoint is None or SealHead(checkpoint.seq, checkpoint.chain.decisions) != task.committed_head:
+            raise LogError(f"{topic}[{partition}] does not end with this worker's last decision")
+        return with_checksum(encode_checkpoint(checkpoint), task.table_checksum)
+
+    def _commit_rows(self, task: PartitionTask, rows: list[KeyValueRow]) -> None:
+        for key, value in rows:
+            self._sink.write_table_row(task.partition_id, key, value)
+        # Include the group's offsets, so that a worker that has lost the partition is fenced.
+        self._transactions.commit(build_group_offsets(self._topics, task), self._consumer.consumer_group_metadata())
 
     def _get_rewrite_max_bytes(self) -> int:
         rate = self._transactions.pacer.quota_rate
@@ -506,9 +543,19 @@ def split_table_rewrite(
     checkpoint = None
     if rewrite.checkpoint is not None:
         checkpoint = with_checksum(encode_checkpoint(rewrite.checkpoint), rewrite.checksum)
-    batch: list[KeyValueRow] = [(CHECKPOINT_KEY, None)]
+    first: list[KeyValueRow] = [(CHECKPOINT_KEY, None)]
+    return _split_rows(rewrite.records.items(), max_bytes, first, [(CHECKPOINT_KEY, checkpoint)])
+
+
+def _split_rows(
+    records: Iterable[tuple[str, CallRecord | None]],
+    max_bytes: Callable[[], int],
+    first: Iterable[KeyValueRow] = (),
+    last: Iterable[KeyValueRow] = (),
+) -> Iterator[list[KeyValueRow]]:
+    batch = list(first)
     size = count = 0
-    for call_id, record in rewrite.records.items():
+    for call_id, record in records:
         row = encode_table_row(call_id, record)
         if count >= REWRITE_MAX_RECORDS or size >= max_bytes():
             yield batch
@@ -516,4 +563,4 @@ def split_table_rewrite(
         batch.append(row)
         size += len(row[0]) + len(row[1] or b"")
         count += 1
-    yield [*batch, (CHECKPOINT_KEY, checkpoint)]
+    yield [*batch, *last]

@@ -87,9 +87,9 @@ class DiskStore:
             time.sleep(_LOCK_POLL_INTERVAL_S)
 
     def _recreate(self, reason: str) -> Rdict:
-        log.warning("the store may be damaged and begins empty", directory=str(self._directory), why=reason)
         try:
             Rdict.destroy(str(self._directory))
+            log.warning("the store may be damaged and begins empty", directory=str(self._directory), why=reason)
             return Rdict(str(self._directory), self._options)
         except Exception as error:  # noqa: BLE001 - as above
             raise StoreError(f"the store in {self._directory} cannot be opened: {error}") from None

@@ -47,6 +47,7 @@ from epochfence.engine.process.slot_reporter import SlotReporter
 from epochfence.engine.process.slot_store import SlotStore
 from epochfence.engine.process.standby.service import Standby
 from epochfence.engine.process.supervisor import WorkerStatus
+from epochfence.engine.process.table_watch import TableWatch
 from epochfence.engine.process.task_observers import TaskObservers
 from epochfence.engine.process.task_scheduler import TaskScheduler
 from epochfence.engine.snapshots import BackgroundRestores
@@ -54,6 +55,7 @@ from epochfence.engine.table_writing import TABLE_IDLE_FLUSH_S
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import ClusterError, EpochfenceError, FencedError, LogError, StoreError
 from epochfence.log.kafka import options
+from epochfence.log.kafka.errors import RecordTooLargeError
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.group_exit import close_member
 from epochfence.log.kafka.reader import KafkaHistory, Stopped
@@ -183,6 +185,7 @@ class Worker:
         )
 
         # Restoring tasks.
+        self._table_watch = TableWatch(admin, topics, metrics)
         self._schema_lookup = TopicSchemaLookup(settings, bootstrap, admin)
         self._snapshot_restores = BackgroundRestores(
             open_history=lambda partition, stop: KafkaHistory(partition, admin, read_config, stop),
@@ -239,6 +242,7 @@ class Worker:
             self._hang_guard.start()
             self._leader_ends.start()
             self._observers.start()
+            self._table_watch.start()
             self._transactions.start()
             self._join_group()
             self._run_loop()
@@ -288,6 +292,7 @@ class Worker:
         self._partitions.assign(tasks={}, gained=[])
         self._leader_ends.stop()
         self._observers.stop()
+        self._table_watch.stop()
         self._snapshot_restores.stop()
         self._transactions.set_deadline(self._release_timeout_s)
         self._transactions.close()
@@ -309,12 +314,27 @@ class Worker:
             self._membership.raise_if_evicted()
             fetched = self._fetch()
             self._verify_after_abort()
+            self._write_damaged_tables_back()
             if self._get_quota_delay_s() <= 0:
                 self._decide_and_commit(fetched, must_commit)
             self._fetcher.apply_backpressure(self._partitions.tasks)
             self._observers.poll(self._partitions.tasks, self._fetcher)
         except TransactionAbortedError as error:
             self._roll_back(str(error))
+
+    def _write_damaged_tables_back(self) -> None:
+        tasks = self._partitions.tasks
+        while (partition := self._table_watch.take_damaged(tasks)) is not None:
+            is_written = False
+            try:
+                if partition not in self._halted.unflushable:
+                    self._committer.commit(flush_all=True)
+                    is_written = self._restorer.write_table_back(tasks[partition])
+            except RecordTooLargeError as error:
+                self._halted.halt(error.partition, str(error))  # raises
+            finally:
+                if not is_written:
+                    self._table_watch.retry_later(partition)
 
     def _decide_and_commit(self, fetched: int, must_commit: bool) -> None:
         committer = self._committer

@@ -175,6 +175,12 @@ def fetch_high_watermarks(
     return _fetch_offsets(admin, topics, partitions, LATEST)
 
 
+def fetch_earliest_offsets(
+    admin: AdminClient, topics: Iterable[str], partitions: list[int]
+) -> dict[tuple[str, int], int]:
+    return _fetch_offsets(admin, topics, partitions, EARLIEST)
+
+
 def fetch_stable_offsets(
     admin: AdminClient, topics: Iterable[str], partitions: list[int]
 ) -> dict[tuple[str, int], int]:

@@ -87,6 +87,17 @@ class TableReader:
 
     def read_old_rows(self, partition: int, end: int) -> tuple[Checkpoint | None, list[CallRecord]]:
         """Return the table's checkpoint, and the calls and ledgers that may have a decision before offset `end`."""
+        table_checkpoint, old_calls, loss = self._scan_old_rows(partition, end)
+        if loss:  # compaction may have removed a row whose successor was written during the read
+            table_checkpoint, old_calls, loss = self._scan_old_rows(partition, end)
+        if loss:  # the records of the missing calls are the only way to get them back
+            raise LogError(
+                f"{self._topic_layout.table_topic}[{partition}] is incomplete: {loss}. Nothing more is archived: run "
+                "`epochfence repair` to see whether the table can be rebuilt, before you stop a processor"
+            )
+        return table_checkpoint, old_calls
+
+    def _scan_old_rows(self, partition: int, end: int) -> tuple[Checkpoint | None, list[CallRecord], str | None]:
         history, topic = self._log.partition(partition), self._topic_layout.table_topic
         log_end = history.bounds(self._topic_layout.decisions_topic).high_watermark
         # A row's `incarnation` is the `tool-calls` offset of the event that created it. If the processor had not
@@ -106,12 +117,7 @@ class TableReader:
                 if (call.incarnation or 0) <= max_incarnation:
                     call.arguments = call.evidence = None  # saves memory
                     old_calls[record.key] = call
-        if loss := counter.find_loss():  # the records of the missing calls are the only way to get them back
-            raise LogError(
-                f"{topic}[{partition}] is incomplete: {loss}. Nothing more is archived: run `epochfence repair` to "
-                "rebuild the table"
-            )
-        return table_checkpoint, list(old_calls.values())
+        return table_checkpoint, list(old_calls.values()), counter.find_loss()
 
     def _decode_call(self, partition: int, record: LogRecord) -> CallRecord:
         try:

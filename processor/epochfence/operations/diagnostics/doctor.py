@@ -59,7 +59,7 @@ _LOW_DISK_SPACE_BYTES = 256 << 20
 
 
 def run_checks(settings: Settings, bootstrap: str, *, whole_file: bool = False) -> DoctorReport:
-    """Run all checks. A large SQLite file is only checked for corruption if `whole_file` is set.
+    """Run all checks. A large SQLite file, or a large table on Kafka, is only read whole if `whole_file` is set.
 
     Raises ClusterError if no broker responds, UsageError for invalid settings or a missing file, and LogError if the
     file cannot be opened. A missing ACL raises AccessError, because partial checks could overlook a problem.
@@ -98,12 +98,18 @@ def run_checks(settings: Settings, bootstrap: str, *, whole_file: bool = False) 
             report.add([Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, "cluster", message)])
         return report
     report.details["partition_count"] = topic_metadata.partition_count
-    _check_processing(admin, settings, bootstrap, topic_metadata, report)
+    _check_processing(admin, settings, bootstrap, topic_metadata, report, whole_table=whole_file)
     return report
 
 
 def _check_processing(
-    admin: AdminClient, settings: Settings, bootstrap: str, topic_metadata: TopicLayout, report: DoctorReport
+    admin: AdminClient,
+    settings: Settings,
+    bootstrap: str,
+    topic_metadata: TopicLayout,
+    report: DoctorReport,
+    *,
+    whole_table: bool,
 ) -> None:
     """Sample offsets and open transactions twice, then check the consumer group, its lag and the pending calls."""
 
@@ -145,7 +151,7 @@ def _check_processing(
     if listing_error is not None:
         report.add(open_transactions.check_stable_offsets(before, after, interval_s, listing_error))
     report.add(_check_readiness(settings, set(partitions_by_member)))
-    report.add(check_waiting_calls(settings, bootstrap, wall_clock_ms()))
+    report.add(check_waiting_calls(settings, bootstrap, wall_clock_ms(), whole_table=whole_table))
     report.add(check_rejected_inputs(settings, bootstrap, wall_clock_ms()))
 
 

@@ -2,7 +2,7 @@
 
 - Outstanding effects: a call was aborted, but its side effect, such as a booking, may still exist ("may stand").
 - Overdue undos: no compensator (the client that runs undos) has responded, so probably none is running.
-- Lost rows. A running processor does not notice them, and they can be rebuilt only while the log has their events.
+- Lost rows. They can be rebuilt only while the log has their events (table_completeness.py).
 """
 
 import time
@@ -21,10 +21,12 @@ from epochfence.audit.time_ranges import TimeRange
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.log.discovery import format_log_options
 from epochfence.log.file.database import DamagedFileError
+from epochfence.log.file.paths import is_file_address
 from epochfence.log.kafka.reader import Stopped
 from epochfence.log.table_checksum import RowCounter
 from epochfence.log.topics import topic_name
 from epochfence.operations.diagnostics.findings import Diagnosis, DiagnosisKind, Severity
+from epochfence.operations.diagnostics.table_completeness import describe_lost_rows
 from epochfence.protocol.records import CallRecord
 from epochfence.settings import Settings
 from epochfence.stories.dispatches import waits_for_compensator
@@ -54,20 +56,24 @@ class _ProblemCall(NamedTuple):
     effect: _EffectKind | None
 
 
-def check_waiting_calls(settings: Settings, address: str, now_ms: int) -> Iterator[Diagnosis]:
+def check_waiting_calls(
+    settings: Settings, address: str, now_ms: int, *, whole_table: bool = False
+) -> Iterator[Diagnosis]:
     """Report outstanding effects and overdue undos. Raises ClusterError or DamagedFileError."""
     topic = topic_name(settings.topic_prefix, "epoch-table")
     calls: list[_ProblemCall] = []
     try:
-        log = _open_with_timeout(settings, address)
+        log = open_source_log(settings, address) if whole_table else _open_with_timeout(settings, address)
         for partition in log.partitions:
             counter = RowCounter(OutputDecoder(log.lookup))
             calls += _read_problem_calls(log, partition, now_ms, counter)
-            if loss := counter.find_loss():
-                message = f"it is incomplete: {loss}. Stop every processor, and run `epochfence repair --apply`"
+            if not is_file_address(address) and (message := describe_lost_rows(log, partition, counter)):
                 yield Diagnosis(Severity.CRITICAL, DiagnosisKind.TOPIC, f"{topic}[{partition}]", message)
     except Stopped:
-        message = f"reading it took longer than {_SCAN_TIMEOUT_S:.0f} s, so not all calls were checked"
+        message = (
+            f"reading it took longer than {_SCAN_TIMEOUT_S:.0f} s, so neither all calls nor its completeness were "
+            "checked: run `epochfence doctor --whole-table`"
+        )
         yield Diagnosis(Severity.NOTE, DiagnosisKind.NOT_EXAMINED, topic, message)
     except DamagedFileError:
         raise  # a critical finding, unlike a single record that cannot be decoded

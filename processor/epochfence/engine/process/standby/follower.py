@@ -24,6 +24,7 @@ from epochfence.engine.task import PartitionTask
 from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.log.interface import PartitionHistory, TopicLayout
 from epochfence.log.kafka.reader import CommittedReader, KafkaHistory, fetch_stable_offsets
+from epochfence.log.table_checksum import RowCounter
 from epochfence.logger import Logger
 from epochfence.system.heap import trim_heap
 from epochfence.wire.codec import OutputDecoder
@@ -71,10 +72,14 @@ class Follower(threading.Thread):
         self._lock = threading.Lock()
         self._stop_event = threading.Event()
         self._copies: dict[int, TableCopy] = {}
+        self._outdated: dict[int, TableCopy] = {}
+        """Copies on disk that cannot follow the topic. A recovery can still use them, so they wait for `_replace`."""
         self._owned = set(range(topics.partition_count))  # so nothing is followed before `set_owned`
         self._must_reassign = True
 
         self._facts = fetch_topic_facts(admin, topics)
+        self._first_table_id = self._facts.table_id
+        self._replace_at_s: dict[int, float] = {}
         self._maintain_at_s = 0.0
         self._connect_at_s = 0.0
         self._lags: dict[int, StandbyLag] = {}
@@ -92,6 +97,7 @@ class Follower(threading.Thread):
         with self._lock:
             self._owned = set(partitions)
             self._must_reassign = True
+            self._outdated = {key: copy for key, copy in self._outdated.items() if key not in self._owned}
             for task in outdated:
                 if task.seq and task.table_checksum is not None:
                     base = Base(task.committed_head, task.stream_time_ms, task.table_checksum)
@@ -202,24 +208,61 @@ class Follower(threading.Thread):
 
     def _apply_or_drop(self, partition: int, rows: list[KeyValueRow], next_offset: int) -> None:
         copy = self._copies[partition]
+        was_incomplete = copy.is_incomplete
         try:
             self._apply(copy, rows, next_offset)
         except UnusableCopyError as error:
             log.warning("a standby's copy is loaded again", partition=partition, why=str(error))
             self.failure_count += copy.base is None
-            self._drop(partition)
+            if copy.rows_on_disk:
+                self._must_reassign = True
+                self._outdated[partition] = self._copies.pop(partition)
+            else:
+                self._drop(partition)
+        if copy.is_incomplete and not was_incomplete:
+            log.warning(
+                "a standby's copy is incomplete, so it is not warm: run `epochfence doctor`", partition=partition
+            )
 
     def _drop(self, partition: int) -> None:
         self._must_reassign = True
         self._copies.pop(partition).discard()
 
+    def _replace(self, selected: set[int]) -> None:
+        """Clear each outdated copy, so that it is loaded again, unless the topic has lost its rows."""
+        for partition, copy in self._outdated.copy().items():
+            if partition in selected and time.monotonic() < self._replace_at_s.get(partition, 0.0):
+                continue
+            started_at_s = time.monotonic()
+            if partition in selected and self._has_topic_lost_rows(partition, copy):
+                log.warning("epoch-table is incomplete, so the standby keeps its old store", partition=partition)
+                self._replace_at_s[partition] = time.monotonic() + _RETRY_S + 10 * (time.monotonic() - started_at_s)
+                continue
+            with self._lock:
+                if self._outdated.get(partition) is copy:
+                    self._outdated.pop(partition).discard()
+
+    def _has_topic_lost_rows(self, partition: int, copy: TableCopy) -> bool:
+        """Read the topic only after a sign of damage, since a store that is merely old must be loaded without delay."""
+        with self._lock:
+            row_count = copy.rows_on_disk if partition in self._outdated else 0
+        self._facts = fetch_topic_facts(self._admin, self._topics, self._facts)
+        history = KafkaHistory(partition, self._admin, self._reader_config, self._stop_event.is_set)
+        earliest, end = history.bounds(self._topic)
+        if self._facts.table_id == self._first_table_id and earliest == 0 and end >= row_count:
+            return False
+        counter = RowCounter(self._make_decoder())
+        counter.read_on(history, self._topic)
+        return counter.confirm_loss(history, self._topic) is not None or not counter.has_checkpoint
+
     def _maintain(self) -> None:
         self._refresh_facts()
         selected = self._select(self._facts.assignable_partitions) & set(range(self._topics.partition_count))
+        self._replace(selected)
         with self._lock:
             for partition in self._get_followed().keys() - selected:
                 self._drop(partition)
-            for partition in selected - self._owned - self._copies.keys():
+            for partition in selected - self._owned - self._copies.keys() - self._outdated.keys():
                 self._copies[partition] = TableCopy.open(self._make_decoder(), self._open_store(partition))
         if time.monotonic() >= self._connect_at_s:
             self._connect_at_s = time.monotonic() + _DESCRIBE_EVERY_S
@@ -231,7 +274,7 @@ class Follower(threading.Thread):
         followed = self._get_followed()
         asked_at = Moment.now()
         ends = fetch_stable_offsets(self._admin, [self._topic], list(followed))
-        lags = {}
+        lags = {key: StandbyLag(0, copy.current_at.monotonic_s, False) for key, copy in self._outdated.copy().items()}
         for partition, copy in followed.items():
             end = ends[self._topic, partition]
             copy.await_end(end, asked_at)

@@ -18,10 +18,11 @@ from epochfence.engine.closed_calls_on_disk import StoredTable, TransactionalCal
 from epochfence.engine.startup_recovery import UnusableCopyError
 from epochfence.engine.table_topic import LoadedTable, TableLoader
 from epochfence.engine.table_writing import KeyValueRow
+from epochfence.log.table_checksum import get_checksum
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.seal import SealHead
-from epochfence.protocol.table_checksum import EMPTY_TABLE, TableChecksum
+from epochfence.protocol.table_checksum import EMPTY_TABLE, Completeness, TableChecksum, judge_table
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder
 from epochfence.wire.errors import DecodeError
 
@@ -72,8 +73,19 @@ class TableCopy:
         self.current_at = Moment.now()
         """The copy has every row that was committed by then. During its first load, the start of that."""
         self._awaited_end: tuple[int, Moment] | None = None
-        self.is_warm = False
-        """Whether it has ever caught up."""
+        self._has_caught_up = False
+        self.is_incomplete = False
+        """Whether its rows differed from the checksum of the last checkpoint, once it had caught up."""
+
+    @property
+    def is_warm(self) -> bool:
+        return self._has_caught_up and not self.is_incomplete
+
+    @property
+    def rows_on_disk(self) -> int:
+        """The number of rows that a restart could use."""
+        saved = self._store.read_saved_checksum() if isinstance(self._store, StoredTable) else None
+        return 0 if saved is None else saved.row_count
 
     @staticmethod
     def open(decoder: OutputDecoder, store: StoredTable | None) -> "TableCopy":
@@ -108,13 +120,13 @@ class TableCopy:
             if next_offset >= self._base_before_offset:
                 raise UnusableCopyError("epoch-table does not have the checkpoint of its state")
             return
-        was_warm = self.is_warm
+        had_caught_up = self._has_caught_up
         if rows:
             self._loader.apply(rows)
         if self._awaited_end is not None and next_offset >= self._awaited_end[0]:
             self.current_at, self._awaited_end = self._awaited_end[1], None
-            self.is_warm = was_warm or self.current_at.age_s < _WARM_LAG_S
-        if self.is_warm and (rows or not was_warm):
+            self._has_caught_up = had_caught_up or self.current_at.age_s < _WARM_LAG_S
+        if self._has_caught_up and (rows or not had_caught_up):
             self._settle()
 
     def _skip_to_base(self, rows: list[KeyValueRow]) -> list[KeyValueRow]:
@@ -139,6 +151,7 @@ class TableCopy:
         checkpoint = self._decode_checkpoint(encoded)
         if encoded is None or checkpoint is None or self._loader.errors_by_key:
             return
+        self.is_incomplete = judge_table(self._loader.checksum, get_checksum(encoded)) is Completeness.INCOMPLETE
         if isinstance(self._store, StoredTable):
             self._store.write_checkpoint(encoded, self._loader.checksum)
         else:
