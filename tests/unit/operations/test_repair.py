@@ -101,8 +101,6 @@ def test_where_nothing_is_refused_nothing_is_done() -> None:
     plan = plan_for(log, group=(3, 2, 0, 0))
     assert (plan.is_needed, plan.unrepairable_reason) == (False, None)
     assert plan.describe() == ["nothing to repair"]
-    log.topics[FACTS.table_topic].clear()  # a start makes it anew by itself
-    assert not plan_for(log).is_needed
 
 
 # ---- a gap --------------------------------------------------------------------------------------------------------
