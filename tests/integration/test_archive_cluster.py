@@ -31,7 +31,6 @@ from tests.support.logs.file_clock import DAY_MS, FastLog, records_of
 from tests.support.logs.file_log import PATIENCE_S
 from tests.support.logs.personal_data import SECRET, give_up, personal_calls
 from tests.support.processes.verbs import run_verb
-from tests.support.servers import topic_damage
 from tests.support.servers.sandbox import Sandbox
 
 RETENTION_MS = 10 * DAY_MS
@@ -140,7 +139,7 @@ def test_an_incomplete_table_stops_the_archive_and_is_rebuilt_from_the_last_cut(
         log.calls([young_id])
     move_and_start(sandbox)
     assert archiver(sandbox, 50).run(wall_clock_ms()).segments
-    topic_damage.recreate(sandbox, "epoch-table")
+    sandbox.send_raw("epoch-table", [(young_id.encode(), None)])  # unlike a cut, no worker notices this
 
     with pytest.raises(LogError, match=r"epoch-table\[\d\] is incomplete.*`epochfence repair`"):
         archiver(sandbox, 1).run(wall_clock_ms())

@@ -12,8 +12,10 @@ import pytest
 
 from epochfence.agents import Fence, fenced
 from epochfence.clients import MemoryJournal, blocking
+from epochfence.clients.reading.epoch_table import read_table
 from epochfence.engine.process.preflight import run_preflight
 from epochfence.errors import EpochfenceError, LogError
+from epochfence.log.kafka.committed_log import CommittedLog, Span
 from epochfence.log.kafka.reader import CommittedReader
 from epochfence.log.topics import CALL_TOPICS, INPUT_TOPICS
 from epochfence.operations.consumer_group_lag import has_members
@@ -22,7 +24,7 @@ from epochfence.protocol.ledgers import APPEND, build_ledger_request, parse_ledg
 from epochfence.protocol.vocabulary import Reason, Status, Verdict
 from epochfence.settings import load_settings
 from epochfence.system.clock import wall_clock_ms
-from epochfence.wire.codec import NoLookup, OutputDecoder
+from epochfence.wire.codec import CHECKPOINT_KEY, NoLookup, OutputDecoder
 from epochfence.wire.schemas import TOPIC_BY_EVENT_CLASS
 from tests.releases.earlier_version import VERSION_0_8_0, EarlierProcessor, unpack_commit
 from tests.support.logs import builders
@@ -352,6 +354,20 @@ def test_a_standby_keeps_its_store_while_the_topic_is_incomplete(cluster, prefix
         topic_damage.cut(sandbox, "epoch-table")  # the remedy in docs/guides/recover.md
         until(lambda: logged(standby, WRITTEN_BACK), "the new owner has written the table back")
         assert ask(deployment, "repair")[0] == 0
+
+
+def test_a_listing_leaves_out_a_write_that_begins_during_its_read(cluster, prefix, tmp_path, monkeypatch):
+    """Otherwise it would say of a busy table that it has no checkpoint."""
+    with Sandbox(cluster, prefix, tmp_path, partitions=1, transaction_timeout_ms=60_000) as sandbox:
+        deployment = Deployment(sandbox.apply(), "plain")
+        deployment.start()
+        deployment.decide([first_entry("first")], deployment.owner)
+        deployment.stop()
+        spans = {0: Span(0, sandbox.end("epoch-table", 0))}
+        sandbox.send_raw("epoch-table", [(CHECKPOINT_KEY, None)])
+        monkeypatch.setattr(CommittedLog, "fetch_full_spans", lambda self, partitions: spans)
+        (partition,) = read_table(deployment.settings, sandbox.bootstrap)
+        assert partition.checkpoint is not None
 
 
 def test_doctor_says_when_it_has_not_checked_that_the_table_is_complete(cluster, prefix, tmp_path, monkeypatch):

@@ -121,7 +121,7 @@ def render_calls(records: Iterable[CallRecord], undos: UndoStates | None = None)
 def _warn_if_rebuilding(partition: TablePartition) -> None:
     if partition.checkpoint is None and partition.has_calls:
         notify(
-            f"the table of partition {partition.partition_id} has no checkpoint: a processor is building it again, "
+            f"the table of partition {partition.partition_id} has no checkpoint: a processor may be writing it, "
             "and calls may be missing"
         )
 

@@ -118,8 +118,10 @@ def read_table(
         decoder = OutputDecoder(log.schema_lookup)
         for partition_id in range(log.partition_count):
             partition = TablePartition(partition_id, log.topic, decoder)
-            for record in log.read(log.fetch_full_spans([partition_id])):
-                partition.apply(record, predicate)
+            spans = log.fetch_full_spans([partition_id])
+            for record in log.read(spans):
+                if record.offset < spans[partition_id].end:  # the next write begins by deleting the checkpoint
+                    partition.apply(record, predicate)
             yield partition
 
 
