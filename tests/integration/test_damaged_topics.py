@@ -15,7 +15,8 @@ from epochfence.clients import MemoryJournal, blocking
 from epochfence.clients.reading.epoch_table import read_table
 from epochfence.engine.process.preflight import run_preflight
 from epochfence.errors import EpochfenceError, LogError
-from epochfence.log.kafka.committed_log import CommittedLog, Span
+from epochfence.log.interface import Span
+from epochfence.log.kafka.committed_log import CommittedLog
 from epochfence.log.kafka.reader import CommittedReader
 from epochfence.log.topics import CALL_TOPICS, INPUT_TOPICS
 from epochfence.operations.consumer_group_lag import has_members
