@@ -35,7 +35,7 @@ def _is_an_error_of(module: str, value: object) -> bool:
 def every_error() -> Iterator[type[Exception]]:
     """Every public exception that this package defines."""
     for module in pkgutil.walk_packages(epochfence.__path__, "epochfence."):
-        needs_adk = module.name.rpartition(".")[2].startswith(("google_adk", "adk_"))
+        needs_adk = "google_adk" in module.name.split(".")
         if module.name == "epochfence.__main__" or needs_adk:  # ADK has an environment of its own
             continue
         for value in vars(import_module(module.name)).values():
