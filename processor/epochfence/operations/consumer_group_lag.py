@@ -10,13 +10,12 @@ from typing import Any, NamedTuple
 from confluent_kafka import IsolationLevel, KafkaError, TopicPartition
 from confluent_kafka.admin import AdminClient, ConsumerGroupDescription, MemberDescription, OffsetSpec
 
-from epochfence.log.kafka.admin_requests import failed_with, list_offsets, wait_for_response
+from epochfence.log.kafka.admin_requests import failed_with, list_offsets, send_with_retries, wait_for_response
 from epochfence.log.kafka.group_requests import describe_group, fetch_committed_offsets
 from epochfence.operations.diagnostics.findings import Diagnosis, DiagnosisKind, Severity
 
 InputPartition = tuple[str, int]  # (topic, partition)
 
-_MAX_ATTEMPTS = 3
 _EARLIEST: OffsetSpec = OffsetSpec.earliest()  # type: ignore[no-untyped-call]
 _LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
 
@@ -52,12 +51,7 @@ def has_members(admin: AdminClient, group: str) -> bool:
 
 
 def _describe_with_retries(admin: AdminClient, group: str) -> "Future[ConsumerGroupDescription]":
-    """Retry transport errors, which librdkafka reports if it picks a connection that is being closed as idle."""
-    for _ in range(_MAX_ATTEMPTS):
-        future = describe_group(admin, group)
-        if not failed_with(future, KafkaError._TRANSPORT):
-            break
-    return future
+    return send_with_retries(lambda: {group: describe_group(admin, group)})[group]
 
 
 def _wait_for_description(group: str, future: "Future[ConsumerGroupDescription]") -> ConsumerGroupDescription:

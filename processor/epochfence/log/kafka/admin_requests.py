@@ -17,7 +17,9 @@ from epochfence.errors import AccessError, ClusterError, UsageError, tag_not_fou
 from epochfence.log.kafka.errors import LEADER_CHANGE_CODES, NO_RESPONSE_CODES, UNAUTHORIZED_CODES
 
 T = TypeVar("T")
+K = TypeVar("K")
 
+_MAX_ATTEMPTS = 3
 _ELECTION_POLL_S = 0.1
 _ELECTION_TIMEOUT_FACTOR = 3
 _PROBE_TIMEOUT_S = 3.0
@@ -64,6 +66,41 @@ def failed_with(future: "Future[T]", code: int) -> bool:
     return isinstance(error, KafkaException) and error.args[0].code() == code
 
 
+def send_with_retries(send: "Callable[[], dict[K, Future[T]]]") -> "dict[K, Future[T]]":
+    """Send an admin request that is safe to repeat, and return its futures.
+
+    Retries transport errors, which librdkafka reports if it picks a connection that is being closed as idle.
+    """
+    for _ in range(_MAX_ATTEMPTS):
+        futures = send()
+        if not any(failed_with(future, KafkaError._TRANSPORT) for future in futures.values()):
+            break
+    return futures
+
+
+def fetch_broker_ids(admin: AdminClient, topic: str) -> list[int]:
+    """Naming a topic keeps the response small."""
+
+    def send() -> "dict[str, Future[list[int]]]":
+        future: Future[list[int]] = Future()
+        try:
+            future.set_result(list(admin.list_topics(topic, RESPONSE_TIMEOUT_S).brokers))
+        except KafkaException as error:
+            future.set_exception(error)
+        return {topic: future}
+
+    return wait_for_response("list the brokers", send_with_retries(send)[topic])
+
+
+def delete_records(action: str, admin: AdminClient, topic: str, partition: int, end: int) -> None:
+    """Delete the records before the offset `end`."""
+    delete_before = [TopicPartition(topic, partition, end)]
+    [future] = send_with_retries(
+        lambda: admin.delete_records(delete_before, request_timeout=RESPONSE_TIMEOUT_S)
+    ).values()
+    wait_for_response(action, future, f"DELETE on the topic {topic}")
+
+
 def list_offsets(
     action: str,
     admin: AdminClient,
@@ -91,7 +128,9 @@ def fetch_offset_info(
     """
     deadline = time.monotonic() + _ELECTION_TIMEOUT_FACTOR * timeout_s
     while True:
-        futures = admin.list_offsets(dict(specs), isolation_level=isolation, request_timeout=timeout_s)
+        futures = send_with_retries(
+            lambda: admin.list_offsets(dict(specs), isolation_level=isolation, request_timeout=timeout_s)
+        )
         if not any(map(_is_leaderless, futures.values())) and not _has_dead_leader(admin, futures):
             return {tp: wait_for_response(action, futures[tp], format_describe_acl(tp.topic)) for tp in futures}
         if time.monotonic() > deadline:

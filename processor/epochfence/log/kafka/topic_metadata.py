@@ -16,7 +16,13 @@ from confluent_kafka.admin import AdminClient, ConfigResource, ResourceType, Top
 
 from epochfence.errors import EpochfenceError, LogError, UsageError, tag_not_found
 from epochfence.log.interface import TopicLayout
-from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, failed_with, format_describe_acl, wait_for_response
+from epochfence.log.kafka.admin_requests import (
+    RESPONSE_TIMEOUT_S,
+    failed_with,
+    format_describe_acl,
+    send_with_retries,
+    wait_for_response,
+)
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.partition_count import PartitionCountResolver
@@ -44,7 +50,9 @@ def describe_topics(
     """
     deadline = time.monotonic() + grace_s
     while True:
-        futures = admin.describe_topics(TopicCollection(list(names)), request_timeout=RESPONSE_TIMEOUT_S)
+        futures = send_with_retries(
+            lambda: admin.describe_topics(TopicCollection(list(names)), request_timeout=RESPONSE_TIMEOUT_S)
+        )
         missing = [name for name in names if failed_with(futures[name], KafkaError.UNKNOWN_TOPIC_OR_PART)]
         if not missing:
             return futures

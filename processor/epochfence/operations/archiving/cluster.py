@@ -25,7 +25,7 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
-from confluent_kafka import KafkaError, Message, Producer, TopicPartition
+from confluent_kafka import KafkaError, Message, Producer
 
 from epochfence.audit.archive import Extent
 from epochfence.audit.export_source import ExportSource
@@ -36,9 +36,9 @@ from epochfence.log.kafka.acls_by_role import TOPIC, find_missing_acls, raise_fo
 from epochfence.log.kafka.admin_requests import (
     RESPONSE_TIMEOUT_S,
     call_kafka,
+    delete_records,
     no_response_error,
     translate_kafka_error,
-    wait_for_response,
 )
 from epochfence.log.kafka.archive_location import archive_location_key, fetch_archive_directory
 from epochfence.log.kafka.first_connection import open_admin
@@ -255,10 +255,7 @@ class ClusterArchiver:
             for topic, end in ends.items():
                 progress(f"segment {path.name}, partition {partition}: deleting from {topic}")
                 if end > self._log.partition(partition).bounds(topic).earliest:
-                    delete_before = [TopicPartition(topic, partition, end)]
-                    [future] = self._admin.delete_records(delete_before, request_timeout=RESPONSE_TIMEOUT_S).values()
-                    required_acl = f"DELETE on the topic {topic}"
-                    wait_for_response(f"delete old records of {topic}[{partition}]", future, required_acl)
+                    delete_records(f"delete old records of {topic}[{partition}]", self._admin, topic, partition, end)
 
 
 def _list_blockers(needs: Iterable[RetentionNeed], cuts: Iterable[Cut]) -> list[str]:

@@ -15,14 +15,19 @@ After a crash, the next run finds CreateTime still set, compares the topics with
 from collections.abc import Iterator, Mapping
 from itertools import chain, islice
 
-from confluent_kafka import TopicPartition
 from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, ResourceType
 
 from epochfence.audit.import_warnings import count_skipped_offsets
 from epochfence.errors import AccessError, UsageError
 from epochfence.log.interface import LogRecord
 from epochfence.log.kafka.acls_by_role import is_authorized
-from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, call_kafka, wait_for_response
+from epochfence.log.kafka.admin_requests import (
+    RESPONSE_TIMEOUT_S,
+    delete_records,
+    fetch_broker_ids,
+    send_with_retries,
+    wait_for_response,
+)
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.propagation import wait_for_every_broker
@@ -71,7 +76,8 @@ class ClusterImport:
     def _was_interrupted(self) -> bool:
         """Return whether an unfinished import left any topic set to CreateTime."""
         resources = [ConfigResource(ResourceType.TOPIC, self._prefix + topic) for topic in _TIMESTAMPED_TOPICS]
-        for topic, future in self._admin.describe_configs(resources, request_timeout=RESPONSE_TIMEOUT_S).items():
+        futures = send_with_retries(lambda: self._admin.describe_configs(resources, request_timeout=RESPONSE_TIMEOUT_S))
+        for topic, future in futures.items():
             required_acl = f"DESCRIBE_CONFIGS on the topic {topic.name}"
             config = wait_for_response(f"ask for the settings of {topic.name}", future, required_acl)
             entry = config.get(_TIMESTAMP_TYPE)
@@ -124,9 +130,7 @@ class ClusterImport:
 
     def _delete_filler(self, name: str, partition: int, start: int) -> None:
         if start > self._histories[partition].bounds(name).earliest:
-            delete_before = [TopicPartition(name, partition, start)]
-            [future] = self._admin.delete_records(delete_before, request_timeout=RESPONSE_TIMEOUT_S).values()
-            wait_for_response(f"delete the filler of {name}[{partition}]", future, f"DELETE on the topic {name}")
+            delete_records(f"delete the filler of {name}[{partition}]", self._admin, name, partition, start)
 
     def require_partition_count(self, count: int) -> None:
         if count != self._topic_metadata.partition_count:
@@ -168,9 +172,11 @@ class ClusterImport:
         names = [self._prefix + topic for topic in _TIMESTAMPED_TOPICS]
         entry = ConfigEntry(_TIMESTAMP_TYPE, value, incremental_operation=AlterConfigOpType.SET)
         resources = [ConfigResource(ResourceType.TOPIC, name, incremental_configs=[entry]) for name in names]
-        futures = self._admin.incremental_alter_configs(resources, request_timeout=RESPONSE_TIMEOUT_S)
+        futures = send_with_retries(
+            lambda: self._admin.incremental_alter_configs(resources, request_timeout=RESPONSE_TIMEOUT_S)
+        )
         for topic, future in futures.items():
             required_acl = f"ALTER_CONFIGS on the topic {topic.name}"
             wait_for_response(f"set {_TIMESTAMP_TYPE} of {topic.name}", future, required_acl)
-        brokers = call_kafka("list the brokers", lambda: self._admin.list_topics(names[0], RESPONSE_TIMEOUT_S)).brokers
-        wait_for_every_broker(self._admin, list(brokers), {name: {_TIMESTAMP_TYPE: value} for name in names})
+        brokers = fetch_broker_ids(self._admin, names[0])
+        wait_for_every_broker(self._admin, brokers, {name: {_TIMESTAMP_TYPE: value} for name in names})
