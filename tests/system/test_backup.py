@@ -191,7 +191,7 @@ def test_the_requests_of_a_run_do_not_grow_and_an_idle_run_writes_nothing(log, t
         store = InterruptedStore(folder)
         run(log.path, store)
         counts.add(len(store.requests))
-    assert counts == {10}
+    assert counts == {11}
     assert list(iter_point_numbers(store)) == list(range(106, 0, -1))
     store = InterruptedStore(folder)
     run(log.path, store)

@@ -71,6 +71,8 @@ def open_export(directory: Path | str) -> LogSource:
         backup = open_backup(open_store(directory))
         if backup.damage:
             log.warning("the newest points of this backup are left out", why=backup.describe_damage())
+        if backup.warning:
+            log.warning("the newest point of this backup may be lost", why=backup.warning)
         return backup
     directory = to_local_path("directory", directory)
     is_archive = not (directory / MANIFEST_FILE_NAME).exists() and list_segments(directory)

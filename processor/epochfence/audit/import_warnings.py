@@ -28,9 +28,12 @@ def find_kafka_import_blocker(export: LogSource, manifest: Manifest) -> str | No
         if file.first_offset == 0 and file.records != file.next_offset:
             records = export.partition(file.partition).read(manifest.prefix + file.topic, 0, 2)
             if next((record.offset for record in records), file.next_offset) == 1:
-                name = _format_topic_partition(file)
-                return f"{name} begins with the marker of an empty transaction, which a producer cannot reproduce"
+                return describe_leading_marker(file.topic, file.partition)
     return None
+
+
+def describe_leading_marker(topic: str, partition: int) -> str:
+    return f"{topic}[{partition}] begins with the marker of an empty transaction, which a producer cannot reproduce"
 
 
 def iter_import_warnings(directory: Path, manifest: Manifest, unknown_schemas: Collection[str]) -> Iterator[str]:

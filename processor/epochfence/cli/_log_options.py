@@ -130,6 +130,8 @@ def open_log(bootstrap_servers: str | None, prefix: str | None, from_dir: str | 
     notify(f"reading {topics}, up to {backup.describe_point()}")
     if backup.damage:
         notify(backup.describe_damage())
+    if backup.warning:
+        notify(backup.warning)
     return backup
 
 

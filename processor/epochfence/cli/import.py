@@ -36,6 +36,10 @@ def import_command(
             "--accept-loss", help="If a backup is damaged: restore its newest whole point, and lose the rest."
         ),
     ] = False,
+    point: Annotated[
+        int | None,
+        typer.Option(min=1, metavar="N", help="With --accept-loss: restore this point of a backup, and lose the rest."),
+    ] = None,
     bootstrap_servers: BootstrapServers = None,
     prefix: Prefix = None,
 ) -> None:
@@ -52,6 +56,8 @@ def import_command(
     """
     directory = expand_home(Path(location))
     store = open_store(location) if is_backup(location) else None
+    if point is not None and (store is None or not accept_loss):
+        raise UsageError("--point is for a backup, and needs --accept-loss, because the calls after it are lost")
     if directory.suffix in (".jsonl", ".ndjson") and directory.is_file():
         raise UsageError(
             f"{directory} is not a directory: `import` restores what `epochfence audit export DIR` wrote. "
@@ -63,7 +69,7 @@ def import_command(
     if cluster_import is None:
         require_empty_log(resolve_log_path(address))
     with show_progress() as progress:
-        backup = None if store is None else _open_restorable(store, cluster_import, accept_loss=accept_loss)
+        backup = None if store is None else _open_restorable(store, cluster_import, point, accept_loss=accept_loss)
         source = ImportSource(backup or directory, settings.topic_prefix, progress)
         if cluster_import is None:
             import_to_file(source, resolve_log_path(address))
@@ -90,9 +96,11 @@ def import_command(
     typer.echo("Existing journals stay valid, and read the new log from its beginning. Rebuild any views.")
 
 
-def _open_restorable(store: Store, cluster_import: ClusterImport | None, *, accept_loss: bool) -> BackupSource:
+def _open_restorable(
+    store: Store, cluster_import: ClusterImport | None, point: int | None, *, accept_loss: bool
+) -> BackupSource:
     """Refuse what can be known before the verification, which takes long."""
-    backup = open_backup(store)
+    backup = open_backup(store, point)
     if cluster_import is None:
         require_unpruned(backup.cuts)
     else:
@@ -104,4 +112,6 @@ def _open_restorable(store: Store, cluster_import: ClusterImport | None, *, acce
         )
     if backup.damage:
         notify(backup.describe_damage())
+    if backup.warning:
+        notify(backup.warning)
     return backup

@@ -153,6 +153,7 @@ class TableReplayer:
         self._state.partition.rules_version = logged.rules_version
         replayed = self._state.partition.decide_repair(logged.input)
         self._require_equal(replayed, logged)
+        self._matcher.inputs.skip_until(input_index, end)  # a backup may have copied them before their deletion
         self._matcher.inputs.skip_deleted(input_index, end - 1)
 
     def _require_equal(self, replayed: Decision, logged: Decision) -> None:

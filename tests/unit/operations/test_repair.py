@@ -219,13 +219,15 @@ def test_an_audit_verifies_a_repaired_log_in_part_and_says_what_was_passed_over(
 
 def test_an_audit_sees_a_repair_that_passes_over_what_is_there() -> None:
     log = a_log()
-    kept = [record for record in log.topics[CALLS] if record.offset == 3]
-    log.delete(CALLS, 3, 3)
+    records = list(log.topics[CALLS])
+    log.delete(CALLS, 3, 4)
     do(log, plan_for(log))
-    log.topics[CALLS] = sorted([*log.topics[CALLS], *kept])
-    log.earliest.clear()
-    kinds = prove(Seen(log), at_rest=False).findings_by_kind
-    assert kinds.keys() == {FindingKind.UNDECIDED_INPUT}
+    log.topics[CALLS], log.earliest[CALLS] = records[4:], 4
+    assert prove(Seen(log), at_rest=False).findings_by_kind.keys() == {FindingKind.UNDECIDED_INPUT}
+    log.topics[CALLS], log.earliest[CALLS] = records, 0  # as in a backup from before the deletion
+    proof = prove(Seen(log), at_rest=False)
+    assert proof.holds
+    assert ["from offset 3 to 4: they were not deleted here" in part for part in proof.unverified] == [True]
 
 
 @pytest.mark.parametrize(

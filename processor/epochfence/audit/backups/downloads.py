@@ -10,7 +10,6 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from hashlib import sha256
 from itertools import accumulate
 from pathlib import Path
 from tempfile import mkdtemp
@@ -96,7 +95,7 @@ class Download:
 
     def _fetch(self, stored: StoredObject, position: int) -> None:
         data = self._store.read(stored.name)
-        if data is None or sha256(data).hexdigest() != stored.sha256:
+        if data is None or not stored.matches(data):
             point_number = parse_point_number(stored.name) or 0
             raise DamagedObjectError(self._store, stored.name, point_number, is_missing=data is None)
         with self._path.open("r+b") as file:

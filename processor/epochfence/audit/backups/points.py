@@ -6,6 +6,7 @@ import os
 import re
 import zlib
 from collections.abc import Iterator
+from hashlib import sha256
 from typing import Literal, TypeVar
 
 from pydantic import BaseModel, ConfigDict
@@ -55,6 +56,9 @@ class StoredObject(_Part):
     pieces: list[Piece]
     registry_schemas: dict[str, str]
     """As in an export's manifest."""
+
+    def matches(self, data: bytes | None) -> bool:
+        return data is not None and sha256(data).hexdigest() == self.sha256
 
 
 class CopiedRange(_Part):

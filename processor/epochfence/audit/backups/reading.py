@@ -9,11 +9,16 @@ from pathlib import Path
 from epochfence.audit.archive import Extent
 from epochfence.audit.backups.downloads import Download, ScratchDirectory, map_in_parallel, translate_scratch_errors
 from epochfence.audit.backups.points import (
+    BASES,
+    DATA,
     DIRECTORIES,
+    SNAPSHOTS,
     Base,
     DamagedObjectError,
     Point,
+    format_point_name,
     iter_point_numbers,
+    parse_point_number,
     read_base,
     read_point,
 )
@@ -26,6 +31,8 @@ from epochfence.log.interface import Bounds
 from epochfence.log.topics import EPOCH_TABLE, SCHEMAS
 from epochfence.text.input import expand_home
 from epochfence.text.local_paths import is_url
+
+BACK_UP_AGAIN = "If the log still exists, back it up to a new location now"
 
 
 def is_backup(location: str | Path) -> bool:
@@ -60,15 +67,21 @@ class JoinedPoint(ExportSource):
 
 
 class BackupSource(JoinedPoint):
-    """A `LogSource` that owns its temporary directory. `damage` is why the newer points were left out, if any were."""
+    """A `LogSource` that owns its temporary directory.
 
-    def __init__(self, location: str, scratch: ScratchDirectory, point: Point, damage: list[str]) -> None:
+    `damage` is why the newer points were left out, if any were. `warning` says that a newer one may be lost.
+    """
+
+    def __init__(
+        self, location: str, scratch: ScratchDirectory, point: Point, damage: list[str], warning: str | None
+    ) -> None:
         super().__init__(scratch.path)
         for file in self._files.values():
             file.directory_owner = scratch  # a caller may keep only a partition, or an iterator
         self.location = location
         self.point = point
         self.damage = damage
+        self.warning = warning
         self.cuts = {number: extent.begins_after for number, extent in self.partitions.items() if extent.begins_after}
         """The checkpoint after which each pruned partition begins."""
 
@@ -79,20 +92,46 @@ class BackupSource(JoinedPoint):
         return f"{'; '.join(self.damage)}. The newest whole point is {self.describe_point()}"
 
 
-def open_backup(store: Store) -> BackupSource:
-    """Raises UsageError if the location has no point, LogError if none is whole, and the store's errors."""
+def open_backup(store: Store, last_point: int | None = None) -> BackupSource:
+    """Open the newest whole point, or the newest up to `last_point`.
+
+    Raises UsageError if the location has no such point, LogError if none is whole, and the store's errors.
+    """
     with translate_scratch_errors():
         scratch = ScratchDirectory()
-        point, damage = _join_newest_whole_point(store, scratch.path)
-    return BackupSource(store.location, scratch, point, damage)
+        point, damage = _join_newest_whole_point(store, scratch.path, last_point)
+    lost, warning = _find_lost_points(store) if last_point is None else ([], None)
+    return BackupSource(store.location, scratch, point, lost + damage, warning)
 
 
-def _join_newest_whole_point(store: Store, directory: Path) -> tuple[Point, list[str]]:
+def _find_lost_points(store: Store) -> tuple[list[str], str | None]:
+    """Return the damage and the warning that follow from objects beyond the newest point.
+
+    A run names its objects after the newest point plus one. So an object of point N proves that N - 1 has existed. The
+    points are listed after the objects, because a backup may be running.
+    """
+    names = (f"{directory}/{name}" for directory in (DATA, BASES, SNAPSHOTS) for name in store.list_names(directory))
+    highest = max((parse_point_number(name) or 0 for name in names), default=0)
+    newest = next(iter_point_numbers(store), 0)
+    if highest > newest + 1:
+        name = f"{store.location}/{format_point_name(highest - 1)}"
+        return [f"{name} is missing, although a run for point {highest:,} has read it"], None
+    if highest > newest:
+        return [], (
+            f"{store.location} has objects of point {highest:,}, but not that point: its run is under way, or was "
+            "stopped, or the point is lost"
+        )
+    return [], None
+
+
+def _join_newest_whole_point(store: Store, directory: Path, last_point: int | None) -> tuple[Point, list[str]]:
     newest = next(iter_point_numbers(store), None)
     if newest is None:
         raise UsageError(f"{store.location} has no recovery point: check the location, or run `epochfence backup`")
+    if last_point is not None and last_point > newest:
+        raise UsageError(f"{store.location} has no point {last_point:,}: the newest is point {newest:,}")
     damage: list[str] = []
-    number: int | None = newest
+    number: int | None = last_point or newest
     while number is not None:
         point = None
         try:
@@ -101,7 +140,8 @@ def _join_newest_whole_point(store: Store, directory: Path) -> tuple[Point, list
         except DamagedObjectError as error:
             # Pruning deletes objects only after it has written a point with another base.
             latest = next(iter_point_numbers(store), newest)
-            if latest > newest and (point is None or read_point(store, latest).base != point.base):
+            is_overtaken = last_point is None and latest > newest
+            if is_overtaken and (point is None or read_point(store, latest).base != point.base):
                 number, newest, damage = latest, latest, []
                 continue
             damage.append(str(error))
@@ -109,7 +149,10 @@ def _join_newest_whole_point(store: Store, directory: Path) -> tuple[Point, list
             number = next((older for older in iter_point_numbers(store) if older < first_lost), None)
         else:
             return point, damage
-    raise LogError(f"{damage[0]}, and no earlier point is whole: restore that object, such as from an older version")
+    raise LogError(
+        f"{damage[0]}, and no earlier point is whole: restore that object, such as from an older version. "
+        f"{BACK_UP_AGAIN}"
+    )
 
 
 def _join_point(store: Store, point: Point, directory: Path) -> None:

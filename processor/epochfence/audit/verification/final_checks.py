@@ -93,6 +93,8 @@ def _report_table_without_checkpoint(
     if not table.readable:
         return  # already reported
     if table.is_optional and not table.record_count:
+        if end.seq:  # nothing is missing, since an import builds it, but nothing was compared
+            findings.mark_partly_checked({FindingKind.TABLE})
         return
     if end.seq:
         reason = "has no checkpoint" if table.exists else "was not exported, since the range ends before the log"

@@ -4,11 +4,15 @@ Each decision names the topic and offset of the record that it answers. Within a
 in offset order. The checkpoint at the end of each transaction stores the next offset of every input topic.
 """
 
+from typing import Final
+
 from epochfence.audit.verification.findings import Finding, FindingKind, PartitionFindings, Proof, describe_difference
 from epochfence.log.interface import TopicLayout
 from epochfence.protocol.decisions import Decision
 from epochfence.replay.input_matching import InputMatcher, InputStatus, ReplayInput, SkippedRecords
 from epochfence.replay.sealed_runs import LoggedDecision
+
+SKIPPED_BUT_KEPT: Final = "they were not deleted here, which is right only in a backup or a log restored from one"
 
 
 class InputChecker:
@@ -118,10 +122,15 @@ class RepairChecker:
         if ref.offset != inputs.next_offsets[topic_index]:
             detail = f"it skips records from offset {ref.offset} on, and {inputs.next_offsets[topic_index]} is the next"
             self._findings.add(FindingKind.DOUBLE_DECISION, logged.offset, decision, detail)
-        self._input_checker.report_undecided(inputs.skip_until(topic_index, end))  # records that still exist
+        existing = inputs.skip_until(topic_index, end)
+        if inputs.earliest_offsets[topic_index] <= ref.offset:
+            reason = SKIPPED_BUT_KEPT  # copied before their deletion
+        else:
+            reason = "these records were deleted before their decision, and their content is unknown"
+            self._input_checker.report_undecided(existing)
         inputs.skip_deleted(topic_index, end - 1)
         self._findings.mark_partly_checked({FindingKind.UNDECIDED_INPUT, FindingKind.MISSING_INPUT})
         self._findings.add_unverified(
             f"{self._partition}: a repair at seq {decision.seq} skipped {ref.topic} from offset {ref.offset} to "
-            f"{end - 1}: these records were deleted before their decision, and their content is unknown"
+            f"{end - 1}: {reason}"
         )

@@ -18,7 +18,7 @@ from rich.console import Console
 from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, TimeRemainingColumn
 
 from epochfence.audit.archive import LogSource
-from epochfence.audit.backups.reading import BackupSource, JoinedPoint
+from epochfence.audit.backups.reading import BACK_UP_AGAIN, BackupSource, JoinedPoint
 from epochfence.audit.verification.findings import CLAIMS, Finding, FindingKind, Proof
 from epochfence.audit.verification.verifier import prove, verify_in_parallel
 from epochfence.cli import _log_options
@@ -95,7 +95,7 @@ def report_proof(proof: Proof, as_json: bool, backup_damage: str | None = None) 
     if proof.contradiction is not None:
         raise LogError(_describe_contradiction(proof.contradiction))
     if backup_damage is not None:
-        raise LogError(backup_damage)
+        raise LogError(f"{backup_damage}. {BACK_UP_AGAIN}")
     if proof.findings:
         raise EpochfenceError(_describe_client_faults(proof))
     if not proof.complete:

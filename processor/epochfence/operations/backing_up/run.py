@@ -22,6 +22,7 @@ from epochfence.audit.backups.points import Base, CopiedPartition, CopiedRange, 
 from epochfence.audit.backups.stores import Store, create_once
 from epochfence.audit.export_files import encode_raw_record
 from epochfence.audit.export_manifest import ManifestHead, to_manifest_checkpoint, to_manifest_head
+from epochfence.audit.import_warnings import describe_leading_marker
 from epochfence.audit.segmented_archive import list_segments
 from epochfence.errors import LogError, UsageError
 from epochfence.log.interface import Bounds, LogRecord
@@ -247,8 +248,11 @@ class _Run:
     def _copy_schemas(self) -> StoredObject:
         history, topic = self._log.partition(0), self._log.prefix + SCHEMAS
         bounds = history.bounds(topic)
-        if self._previous is not None and self._previous.schemas.pieces[-1].next_offset == bounds.high_watermark:
-            return self._previous.schemas
+        stored = None if self._previous is None else self._previous.schemas
+        if stored is not None and stored.pieces[-1].next_offset == bounds.high_watermark:
+            if stored.matches(self._store.read(stored.name)):
+                return stored
+            log.warning("the backup's copy of the schemas is missing or damaged: writing another", name=stored.name)
         writer = ObjectWriter(self._store, points.SNAPSHOTS, self._number, self._log.lookup, is_split=False)
         writer.write(SCHEMAS, 0, bounds, history.read(topic, *bounds))
         return writer.finish()[0]
@@ -283,6 +287,10 @@ class _Run:
         update: dict[str, object] = {"next_offset": bounds.high_watermark}
         record = None
         for count, record in enumerate(records):
+            is_first_input = topic != DECISIONS and count == 0 and known_offset is None and copied.first_offset == 0
+            if is_first_input and record.offset == 1:
+                why = describe_leading_marker(topic, partition)
+                log.warning("this backup can be imported only into a file", why=why)
             if count % _PROGRESS_EVERY == 0:
                 self._progress(f"partition {partition}: {count:,} of {topic}")
             yield record

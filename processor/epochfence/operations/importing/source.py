@@ -20,6 +20,7 @@ from epochfence.audit.import_warnings import find_kafka_import_blocker
 from epochfence.audit.missing_data import describe_missing_data
 from epochfence.audit.verification.final_checks import START_IS_MISSING
 from epochfence.audit.verification.findings import FindingKind, Proof
+from epochfence.audit.verification.inputs import SKIPPED_BUT_KEPT
 from epochfence.audit.verification.verifier import prove
 from epochfence.errors import LogError, UsageError
 from epochfence.log.archive_marks import build_noop_timeout
@@ -97,9 +98,12 @@ class ImportSource:
         if proof.findings_by_kind[FindingKind.TABLE] and self._drop_tables():
             return self._verify()  # the log's table was damaged when it was copied, and a replay can replace it
         if proof.contradiction is not None:
-            raise LogError(f"{self._name} is damaged: {proof.contradiction}. Nothing was written")
+            advice = ""
+            if self._backup is not None and (number := self._backup.point.number) > 1:
+                advice = f". This is point {number:,}: try an earlier one with --point N --accept-loss"
+            raise LogError(f"{self._name} is damaged: {proof.contradiction}{advice}. Nothing was written")
         # Decisions that were archived without their bodies cannot be fully verified, but may be imported.
-        accepted = (NOT_RECOMPUTED, START_IS_MISSING) if self.cuts else (NOT_RECOMPUTED,)
+        accepted = [NOT_RECOMPUTED, SKIPPED_BUT_KEPT, *([START_IS_MISSING] if self.cuts else [])]
         self._require_complete([part for part in proof.unverified if not any(text in part for text in accepted)])
         return proof
 

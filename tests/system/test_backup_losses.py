@@ -1,0 +1,134 @@
+"""A backup that has lost objects, or whose log has lost events: each is restored or reported."""
+
+from contextlib import closing
+
+import pytest
+
+from epochfence.audit import open_export
+from epochfence.audit.backups.points import format_point_name
+from epochfence.audit.backups.reading import open_backup
+from epochfence.audit.backups.stores import FolderStore
+from epochfence.audit.verification.findings import CLAIMS
+from epochfence.audit.verification.verifier import prove
+from epochfence.operations.backing_up import run
+from epochfence.operations.backing_up.live_logs import LiveFile
+from epochfence.operations.importing.source import ImportSource
+from epochfence.operations.importing.to_file import import_to_file
+from tests.support.logs.archived_cluster import ArchivedCluster
+from tests.support.logs.file_clock import PREFIX, FastLog
+from tests.support.logs.file_log import proof_of
+from tests.support.processes.verbs import run_verb
+
+
+def back_up(path, folder):
+    with closing(LiveFile(path)) as source:
+        return run.back_up(source, FolderStore(folder))
+
+
+def restore(folder, path):
+    import_to_file(ImportSource(open_export(folder), PREFIX, lambda words: None), path)
+
+
+@pytest.fixture
+def log(tmp_path):
+    with FastLog(tmp_path / "log", 100) as log:
+        yield log
+
+
+@pytest.fixture
+def folder(log, tmp_path):
+    """Three points, with one new call in each."""
+    for number in range(3):
+        log.calls([f"call-{number}"])
+        back_up(log.path, tmp_path / "backup")
+    return tmp_path / "backup"
+
+
+@pytest.mark.parametrize("later_calls", [0, 1])
+def test_a_repair_that_skips_a_backed_up_event_is_restored_and_backed_up_again(later_calls, tmp_path):
+    cluster, store = ArchivedCluster(1), FolderStore(tmp_path / "backup")
+    partition, topic, now_ms = cluster.partition(0), f"{PREFIX}tool-calls", cluster.events.now_ms
+    cluster.call("before")
+    partition.append(topic, 1, now_ms + 5, *partition.topics[topic][0][2:])  # which no processor reads
+    run.back_up(cluster, store)
+    partition.starts[topic] = 2
+    partition.task.skip_deleted_inputs(0, 2, now_ms, partition)
+    cluster.decide(0)
+    for _ in range(later_calls):
+        cluster.call("after")
+    run.back_up(cluster, store)
+
+    restore(tmp_path / "backup", tmp_path / "restored")
+    with FastLog(tmp_path / "restored") as restored:
+        restored.calls(["new"])
+    back_up(restored.path, tmp_path / "next")
+    restore(tmp_path / "next", tmp_path / "again")
+    proof = proof_of(tmp_path / "again")
+    assert (proof.findings, proof.counts["calls"]) == ([], 2 + later_calls)
+    assert ["a repair at seq 3 skipped" in part for part in proof.unverified] == [True]
+
+
+def test_an_earlier_point_is_imported_on_request(folder, tmp_path):
+    words = "import", str(folder), "--log", f"file:{tmp_path / 'new'}", "--point"
+    assert b"needs --accept-loss" in run_verb(*words, "2").stderr
+    assert b"the newest is point 3" in run_verb(*words, "4", "--accept-loss").stderr
+    assert b"imported 2 calls" in run_verb(*words, "2", "--accept-loss").stdout
+
+
+def test_objects_of_later_points_prove_that_points_are_lost(folder, tmp_path):
+    for number in (2, 3):
+        (folder / format_point_name(number)).unlink()
+    verified = run_verb("audit", "verify", "--from", str(folder))
+    assert (verified.returncode, b"back it up to a new location now" in verified.stderr) == (4, True)
+    words = "import", str(folder), "--log", f"file:{tmp_path / 'new'}"
+    refused = run_verb(*words)
+    assert (refused.returncode, b"02.json.gz is missing" in refused.stderr) == (4, True)
+    assert b"imported 1 calls" in run_verb(*words, "--accept-loss").stdout
+
+
+def test_objects_of_the_next_point_are_a_warning(folder, tmp_path):
+    (folder / format_point_name(3)).unlink()
+    for words in ("audit", "verify", "--from"), ("import", "--log", f"file:{tmp_path / 'new'}"):
+        said = run_verb(*words, str(folder))
+        assert (said.returncode, b"objects of point 3, but not that point" in said.stderr) == (0, True)
+
+
+def test_points_that_are_added_during_a_read_are_not_lost(log, folder):
+    class Growing(FolderStore):
+        def list_names(self, directory):
+            if directory == "data":
+                for name in ("fourth", "fifth"):
+                    log.calls([name])
+                    back_up(log.path, folder)
+            return super().list_names(directory)
+
+    backup = open_backup(Growing(folder))
+    assert (backup.point.number, backup.damage, backup.warning) == (3, [], None)
+    assert (folder / format_point_name(5)).exists()
+
+
+@pytest.mark.parametrize("is_missing", [True, False])
+def test_a_damaged_copy_of_the_schemas_is_written_again(log, folder, is_missing):
+    [path] = folder.glob("snapshots/*")
+    path.unlink() if is_missing else path.write_bytes(path.read_bytes()[:-9] + b"different")
+    assert back_up(log.path, folder).is_new
+    backup = open_export(folder)
+    assert (backup.point.number, backup.damage) == (4, [])
+
+
+def test_a_table_that_is_not_in_the_backup_is_not_claimed_to_be_right(folder):
+    proof = prove(open_export(folder), at_rest=False)
+    [claim] = [claim for claim in CLAIMS if claim.text.startswith("the epoch table")]
+    assert (proof.verdict_on(claim), proof.complete) == ("part", True)
+
+
+@pytest.mark.parametrize("first_offset", [0, 1, 2])
+def test_a_log_that_kafka_cannot_import_is_a_warning(first_offset, tmp_path, monkeypatch):
+    warnings, cluster = [], ArchivedCluster(1)
+    monkeypatch.setattr(run, "log", type("Log", (), {"warning": lambda *words, **fields: warnings.append(fields)})())
+    cluster.partition(0).end_offsets[f"{PREFIX}tool-calls"] = first_offset
+    for name in ("first", "second"):
+        cluster.call(name)
+        run.back_up(cluster, FolderStore(tmp_path))
+    blocker = ImportSource(open_export(tmp_path), PREFIX, lambda words: None).kafka_import_blocker
+    assert [fields["why"] for fields in warnings] == ([blocker] if first_offset == 1 else [])
