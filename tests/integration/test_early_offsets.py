@@ -63,8 +63,8 @@ class Scenario:
                     scenario.send(1)
                     scenario.is_arriving = True
 
-            def produce(self, topic, value, key, partition):
-                super().produce(topic, value, key, partition)
+            def produce(self, topic, value, key, partition, **options):
+                super().produce(topic, value, key, partition, **options)
                 if topic.endswith("decisions"):
                     scenario.written.append(partition)
 
