@@ -5,7 +5,7 @@ import json
 import sqlite3
 import subprocess
 import sys
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 
 import pytest
@@ -16,6 +16,7 @@ from epochfence.calls import PersonNeeded
 from epochfence.clients import Compensator, MemoryJournal, Planner, connect
 from epochfence.clients.confluent import SealedConsumer, consumer_config
 from epochfence.errors import LogError, UsageError
+from epochfence.log.kafka.group_exit import close_member
 from epochfence.settings import load_settings
 from epochfence.wire.codec import NoLookup, OutputDecoder, encode_body, encode_event, get_frame
 from tests.support.logs import builders
@@ -204,7 +205,10 @@ def test_a_commit_after_the_group_has_moved_on_is_no_error(log):
     log.sandbox.send(builders.timeout(1, call_id="for the slow consumer"))
     slow = {"session.timeout.ms": 6_000, "max.poll.interval.ms": 6_000}
     config = consumer_config(log.sandbox.prefix + "slow", log.settings)
-    with closing(Consumer(config | slow)) as first, closing(Consumer(config)) as second:
+    with ExitStack() as stack:
+        first, second = Consumer(config | slow), Consumer(config)
+        for consumer in (first, second):
+            stack.callback(close_member, consumer)  # a plain `close` can hang on the revocation that is queued
         decisions = SealedConsumer(first, log.settings)
         assert decisions.poll(60)
         assert SealedConsumer(second, log.settings).poll(60)

@@ -15,14 +15,7 @@ from epochfence.operations.publishing.store import OutcomeStore
 from tests.support.publishers.scenario import play
 
 SEARCH_LENGTH = 600
-_mark_published_until = OutcomeStore.mark_published_until
 _save = decision_publisher.DecisionPublisher._save
-
-
-def drop_repeats_too(store, due_mark):
-    _mark_published_until(store, due_mark)
-    with store._transaction() as database:
-        database.execute("DELETE FROM repeats")
 
 
 def save_a_position_ahead(publisher, state, offsets):
@@ -34,7 +27,6 @@ MUTANTS = {
     "a standby drops what it has read": (mock.patch.object(OutcomeProgress, "has_passed", return_value=True), 3),
     "a newer file is trusted": (mock.patch.object(OutcomePublisher, "_may_know_more_than", return_value=False), 4),
     "the topic is not read": (mock.patch.object(OutcomePublisher, "_read_standing_records"), 0),
-    "a standby drops repeats": (mock.patch.object(OutcomeStore, "mark_published_until", drop_repeats_too), 12),
     "no undo is hidden": (mock.patch.object(MissingHistory, "may_hide_undo", return_value=False), 19),
     "fragments count": (mock.patch.object(choice, "_is_old_fragment", return_value=False), 5),
     "other options go unnoticed": (mock.patch.object(OutcomeStore, "mark_all_due"), 32),

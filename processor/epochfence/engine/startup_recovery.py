@@ -67,6 +67,8 @@ class RecoveryResult:
     state: TaskState
     rewrite: TableRewrite | None
     was_table_incomplete: bool = False
+    had_no_checkpoint: bool = False
+    """The table was emptied, or had not been written yet."""
 
 
 class UnusableCopyError(LogError):
@@ -275,7 +277,7 @@ class Recovery:
         """
         table_checkpoint = table.checkpoint
         if table_checkpoint is None:
-            return replace(self._rebuild_table(table, target, bounds), was_table_incomplete=True)
+            return replace(self._rebuild_table(table, target, bounds), had_no_checkpoint=True)
         if table_checkpoint.seq > target.seq and not self._can_assume_no_loss():
             raise self._decisions.build_error(
                 f"epoch-table ends at seq {table_checkpoint.seq}, and the last decision has seq {target.seq}, before "

@@ -141,7 +141,7 @@ class RepairPlanner:
             except LogError as error:
                 plan.unrepairable_reason = str(error)
                 return plan
-        plan.rebuilds_table = not trust_table or plan.recovered.was_table_incomplete
+        plan.rebuilds_table = not trust_table or plan.recovered.was_table_incomplete or plan.recovered.had_no_checkpoint
         if group_seq is None:
             plan.unrepairable_reason = self._check_lost_decisions(partition, plan.recovered, group_offsets)
         if accept_gaps:
