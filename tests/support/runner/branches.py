@@ -20,6 +20,7 @@ _ALL = (
     "tests/unit/protocol/conventions",
     "tests/unit/protocol/test_seal.py",
     "tests/unit/protocol/test_snapshot.py",
+    "tests/unit/protocol/test_table_checksum_rule.py",
     "tests/unit/protocol/test_values.py",
     "tests/unit/engine/test_watchdog.py",
 )
