@@ -51,6 +51,6 @@ __all__ = [
     "is_refusal",
     "this_call",
 ]
-__version__ = "0.9.0.dev0"
+__version__ = "0.9.0"
 
 install_legacy_import_hooks()
