@@ -5,7 +5,7 @@ import json
 import sqlite3
 import subprocess
 import sys
-from contextlib import ExitStack, closing, suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 
 import pytest
@@ -16,7 +16,6 @@ from epochfence.calls import PersonNeeded
 from epochfence.clients import Compensator, MemoryJournal, Planner, connect
 from epochfence.clients.confluent import SealedConsumer, consumer_config
 from epochfence.errors import LogError, UsageError
-from epochfence.log.kafka.group_exit import close_member
 from epochfence.settings import load_settings
 from epochfence.wire.codec import NoLookup, OutputDecoder, encode_body, encode_event, get_frame
 from tests.support.logs import builders
@@ -201,18 +200,31 @@ def test_a_group_skips_void_decisions_right_after_its_offset_and_stops_at_a_loss
                     decisions.poll(60)
 
 
-def test_a_commit_after_the_group_has_moved_on_is_no_error(log):
+class WatchedConsumer(Consumer):
+    """Notes whether a rebalance was still queued at its close, which is when librdkafka can deadlock."""
+
+    had_queued_rebalance = None
+
+    def close(self):
+        if self.had_queued_rebalance is None:
+            assignment = self.assignment()
+            self.poll(0)
+            self.had_queued_rebalance = self.assignment() != assignment
+        super().close()
+
+
+def test_a_consumer_that_its_group_has_dropped_can_commit_and_close(log):
     log.sandbox.send(builders.timeout(1, call_id="for the slow consumer"))
     slow = {"session.timeout.ms": 6_000, "max.poll.interval.ms": 6_000}
     config = consumer_config(log.sandbox.prefix + "slow", log.settings)
-    with ExitStack() as stack:
-        first, second = Consumer(config | slow), Consumer(config)
-        for consumer in (first, second):
-            stack.callback(close_member, consumer)  # a plain `close` can hang on the revocation that is queued
-        decisions = SealedConsumer(first, log.settings)
-        assert decisions.poll(60)
-        assert SealedConsumer(second, log.settings).poll(60)
-        assert decisions.commit() is False
+    consumer = WatchedConsumer(config | slow)
+    with SealedConsumer(consumer, log.settings) as dropped:
+        assert dropped.poll(60)
+        with SealedConsumer(config, log.settings) as successor:
+            assert successor.poll(60)
+            assert dropped.commit() is False
+    assert consumer.had_queued_rebalance is False
+    dropped.close()  # a second close does nothing, as with a plain Consumer
 
 
 def test_an_idle_group_passes_markers_and_aborted_records_but_no_unsealed_decision(cluster, prefix, tmp_path):
