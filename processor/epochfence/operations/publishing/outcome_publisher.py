@@ -143,7 +143,9 @@ class OutcomePublisher:
 
     def _check_history(self, updater: StoreUpdater) -> None:
         """Warn of what the file cannot know, and repeat its calls if that is asked for and safe."""
-        if self._store.may_lack_start(is_log_whole=updater.is_log_whole):
+        if updater.is_log_whole:
+            self._store.record_whole_log()
+        if self._store.may_lack_start():
             problem = "an earlier release wrote the state file, and did not record whether it began after an archive"
             if self._must_republish:
                 raise UsageError(f"{problem}, so --republish could overwrite true records: {_ARCHIVE_ADVICE}")

@@ -256,11 +256,14 @@ class OutcomeStore:
                     db.execute("REPLACE INTO missing_starts VALUES (?, ?, NULL, NULL)", (number, now_ms))
             self._load_missing_starts()
 
-    def may_lack_start(self, *, is_log_whole: bool) -> bool:
-        """Whether an earlier release wrote the file, and the log has been cut since before this release opened it."""
+    def record_whole_log(self) -> None:
+        """Record that the log still has its start. Then the file, whichever release wrote it, began there."""
         with self._transaction() as db:
-            if is_log_whole:
-                db.execute("DELETE FROM unproven")
+            db.execute("DELETE FROM unproven")
+
+    def may_lack_start(self) -> bool:
+        """Whether an earlier release wrote the file, and this release has never seen the log whole."""
+        with self._transaction() as db:
             return db.execute("SELECT 1 FROM unproven").fetchone() is not None
 
     def filter_known(self, call_ids: Collection[str]) -> Collection[str]:
