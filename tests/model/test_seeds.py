@@ -21,7 +21,11 @@ BLOCK = 100
 SEEDS = 2_000
 COUNTED = range(200)
 """Of these it is counted too what has happened in them."""
-RARE = {"a start reads to the last stable offset": 311, "an abort keeps its producer": 223}
+RARE = {
+    "a start reads to the last stable offset": 311,
+    "an abort keeps its producer": 223,
+    "a write-back leaves out the closed calls": 210,
+}
 """The first seed that shows a rare fault. The search begins there, to save time."""
 
 
@@ -105,6 +109,7 @@ def test_a_start_that_believes_what_no_checkpoint_seals_is_noticed() -> None:
 
 FAULTS_AND_ENDINGS = (
     "a broker takes no record of an ended transaction",
+    "a cut table is written back",
     "a partition is kept through a rebalance",
     "a slot joins",
     "a slot leaves",

@@ -29,6 +29,8 @@ class Chance:
         """For a sender whose open transactions hide answers, if the run has one."""
         self.operator_dice = random.Random(f"operator of {seed}") if seed % 3 == 0 else None
         """For an operator who deletes the oldest records of the table, if the run has one."""
+        self.cuts_running_tables = seed % 6 == 0
+        """Whether that operator also does so under a running worker, which then writes its rows back."""
 
     def strikes(self, fault: str, probability: float, where: str = "") -> bool:
         """Whether this fault happens now."""

@@ -19,6 +19,7 @@ from unittest import mock
 from epochfence.clients import planner_call
 from epochfence.clients.gateway import ToolGateway
 from epochfence.engine import startup_recovery, timeout_gate
+from epochfence.engine.process import assignment
 from epochfence.engine.task import PartitionTask
 from epochfence.engine.watchdog import Watchdog
 from epochfence.log.committed_decision import CommittedDecision, decode_committed
@@ -116,6 +117,9 @@ ROOM: dict[str, Callable[[], Any]] = {
     "a partition is kept without asking the log": lambda: mock.patch.object(Life, "is_unchanged", return_value=True),
     "a table is trusted without its checksum": lambda: mock.patch.object(
         startup_recovery, "judge_table", return_value=Completeness.COMPLETE
+    ),
+    "a write-back leaves out the closed calls": lambda: mock.patch.object(
+        assignment, "iter_table_records", lambda open_calls, closed_store: open_calls.values()
     ),
     "the watchdog sleeps": lambda: mock.patch.object(Watchdog, "poll_due", return_value=[]),
 }

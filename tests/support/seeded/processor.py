@@ -11,7 +11,7 @@ from contextlib import suppress
 from typing import Protocol
 
 from epochfence.engine.closed_calls_on_disk import StoredTable
-from epochfence.engine.process.assignment import GroupPosition, split_table_rewrite
+from epochfence.engine.process.assignment import GroupPosition, split_table_rewrite, split_table_write_back
 from epochfence.engine.startup_recovery import Recovery, TableRewrite
 from epochfence.engine.task import PartitionTask
 from epochfence.engine.timeout_gate import REPLY_INPUTS, InputEnd
@@ -20,6 +20,7 @@ from epochfence.errors import ClusterError, FencedError
 from epochfence.log.interface import TopicLayout
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Event
+from epochfence.protocol.seal import SealHead
 from epochfence.wire.codec import NoLookup, OutputDecoder, build_event_decoders
 from tests.support.logs.memory_store import MemoryStore
 from tests.support.seeded.chance import Chance
@@ -32,6 +33,8 @@ _LONGEST_PAUSE_S = 8.0
 _LONGEST_STANDSTILL_S = 30.0
 _ASK_AGAIN_S = 0.05
 _MAX_TIMEOUT_WAIT_S = 960.0
+_WRITE_BACK_MAX_BYTES = 300
+"""A few rows, so that a write-back has several transactions."""
 CHECK_AGAIN_S = 1.0
 """So long the offsets that were sent tell whose the partitions are."""
 _DECODERS = build_event_decoders(NoLookup())
@@ -85,6 +88,8 @@ class Life:
         self._lost_connection = False
         self._doubtful: set[int] = set()
         """Partitions that an aborted transaction has written to, until the log has told where they stand."""
+        self._damaged: set[int] = set()
+        """Partitions whose table was cut under this life, until it has written the rows back."""
 
     async def run(self) -> None:
         """Until it is told to leave."""
@@ -122,7 +127,7 @@ class Life:
             if is_ours and self._chance.strikes("table is older than the decisions", 0.15, self.name):
                 log.age_table(self._chance.dice.randint(0, log.table_transactions))
             if is_ours:
-                self._may_cut_table(log)
+                self._may_cut_table(log, 0.3)
             await self._may_die("before it recovers")
             try:
                 task = await self._keep(earlier.get(number)) or await self._recover(number, group[number])
@@ -132,11 +137,13 @@ class Life:
             self._watchdogs[number] = Watchdog(GRACE_MS, task.unfinished_records, asyncio.get_running_loop().time())
         self.wake.set()  # what came meanwhile has woken nobody
 
-    def _may_cut_table(self, log: SeededLog) -> None:
+    def _may_cut_table(self, log: SeededLog, probability: float) -> bool:
         dice = self._chance.operator_dice
-        if dice is not None and self._chance.faults and dice.random() < 0.3:
-            log.cut_table(dice.random())
-            self._chance.note(f"the table of partition {log.number} loses its oldest records")
+        if dice is None or not self._chance.faults or dice.random() >= probability:
+            return False
+        log.cut_table(dice.random())
+        self._chance.note(f"the table of partition {log.number} loses its oldest records")
+        return True
 
     async def _keep(self, task: PartitionTask | None) -> PartitionTask | None:
         if task is None:
@@ -209,6 +216,7 @@ class Life:
             await self._may_die("before it decides")
             try:
                 await self._settle_doubts()
+                await self._write_damaged_tables_back()
                 await self._decide()
                 if self._has_uncommitted and self._chance.dice.random() < 0.8:
                     await self._end_transaction(with_table=self._chance.dice.random() < 0.3)
@@ -278,6 +286,42 @@ class Life:
             for record in watchdog.poll_due(loop.time(), self.tasks[number].stream_time_ms):
                 if self._room.reachable:
                     self._room.say(build_watchdog_timeout(record, self.name, self._room.now_ms()))
+
+    # ---- a table that is cut meanwhile ------------------------------------------------------------------------------
+
+    async def _write_damaged_tables_back(self) -> None:
+        if self._chance.cuts_running_tables and self._room.group.is_of_now(self.member):
+            self._damaged |= {number for number in self.tasks if self._may_cut_table(self._room.logs[number], 0.05)}
+        for number in sorted(self._damaged & self.tasks.keys()):
+            if self._has_uncommitted or self._is_table_behind:
+                await self._end_transaction(with_table=True)
+            if await self._write_table_back(self.tasks[number]):
+                self._damaged.remove(number)
+                await self._check_written_table(number)
+
+    async def _write_table_back(self, task: PartitionTask) -> bool:
+        """Return False if the log does not end with this task's last decision."""
+        await self.wait_for_open_transactions(task.partition_id)
+        last = self._room.logs[task.partition_id].last_record(self._room.facts.decisions_topic)
+        checkpoint = last and _OUTPUTS.peek(last.value).checkpoint
+        if checkpoint is None or SealHead(checkpoint.seq, checkpoint.chain.decisions) != task.committed_head:
+            return False
+        for rows in split_table_write_back(task, checkpoint, lambda: _WRITE_BACK_MAX_BYTES):
+            for key, value in rows:
+                self._transaction.write_table_row(task.partition_id, key, value)
+            await self._commit([task])
+        return True
+
+    async def _check_written_table(self, number: int) -> None:
+        """A worker without a copy must now load the table as it is, because the events may have expired."""
+        room = self._room
+        await self.wait_for_open_transactions(number)
+        if not room.group.is_of_now(self.member) or self._chance.counts[REQUEST_COMES]:
+            return  # the next owner's operator may have cut it again, or a late request has torn a transaction
+        self._chance.counts["a cut table is written back"] += 1
+        loaded = Recovery(number, room.logs[number], room.facts, Parameters(), _DECODERS, _OUTPUTS, (0,) * 4).run()
+        if loaded.rewrite is not None:
+            self._chance.problem(f"the table of partition {number} was written back, and still needs a rebuild")
 
     # ---- transactions -----------------------------------------------------------------------------------------------
 

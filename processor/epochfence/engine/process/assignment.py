@@ -49,6 +49,7 @@ from epochfence.log.kafka.reader import KafkaHistory, Stopped, fetch_high_waterm
 from epochfence.log.table_checksum import with_checksum
 from epochfence.logger import Logger
 from epochfence.protocol.admission import Parameters
+from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.seal import SealHead, parse_metadata_seq
 from epochfence.system.heap import trim_heap
@@ -492,8 +493,7 @@ class Restorer:
     def write_table_back(self, task: PartitionTask) -> bool:
         """Write all rows of a task that has flushed its table. Return False if that must be tried again.
 
-        Each transaction ends with the checkpoint and its checksum, and repeats only what the topic had at that
-        checkpoint. So an interruption leaves the topic no worse. Raises TransactionAbortedError or RecordTooLargeError.
+        Raises TransactionAbortedError or RecordTooLargeError.
         """
         partition = task.partition_id
         if task.seq == 0:
@@ -504,15 +504,14 @@ class Restorer:
             log.warning("the table cannot be written back yet", partition=partition, why=str(error))
             return False
         log.warning("epoch-table was recreated or cut: writing the table back", partition=partition, seq=task.seq)
-        records = iter_table_records(task.open_calls, task.closed_store)
-        for rows in _split_rows(((record.call_id, record) for record in records), self._get_rewrite_max_bytes):
+        for rows in split_table_write_back(task, checkpoint, self._get_rewrite_max_bytes):
             self._is_stop_requested()  # only as a sign of life: stopping now could lose the last complete copy
-            self._commit_rows(task, [*rows, (CHECKPOINT_KEY, checkpoint)])
+            self._commit_rows(task, rows)
         log.info("the table was written back", partition=partition, calls=task.call_count)
         return True
 
-    def _fetch_own_checkpoint(self, task: PartitionTask) -> bytes:
-        """Return the last sealed checkpoint, with the task's checksum. Raises LogError unless it is the task's."""
+    def _fetch_own_checkpoint(self, task: PartitionTask) -> Checkpoint:
+        """Return the last sealed checkpoint. Raises LogError unless it is the task's."""
         partition, topic = task.partition_id, self._topics.decisions_topic
         history = KafkaHistory(partition, self._admin, self._reader_config, self._should_stop)
         decisions = DecisionsTopic(partition, history, topic, self._output_decoder, lambda topic, done, total: None)
@@ -520,7 +519,7 @@ class Restorer:
         checkpoint = None if last is None else last.checkpoint
         if checkpoint is None or SealHead(checkpoint.seq, checkpoint.chain.decisions) != task.committed_head:
             raise LogError(f"{topic}[{partition}] does not end with this worker's last decision")
-        return with_checksum(encode_checkpoint(checkpoint), task.table_checksum)
+        return checkpoint
 
     def _commit_rows(self, task: PartitionTask, rows: list[KeyValueRow]) -> None:
         for key, value in rows:
@@ -545,6 +544,20 @@ def split_table_rewrite(
         checkpoint = with_checksum(encode_checkpoint(rewrite.checkpoint), rewrite.checksum)
     first: list[KeyValueRow] = [(CHECKPOINT_KEY, None)]
     return _split_rows(rewrite.records.items(), max_bytes, first, [(CHECKPOINT_KEY, checkpoint)])
+
+
+def split_table_write_back(
+    task: PartitionTask, checkpoint: Checkpoint, max_bytes: Callable[[], int]
+) -> Iterator[list[KeyValueRow]]:
+    """Split all rows of a task that has flushed its table into batches, one per transaction.
+
+    Each batch ends with the checkpoint and its checksum, and repeats only what the topic had at that checkpoint. So an
+    interruption leaves the topic no worse.
+    """
+    checkpoint_row = CHECKPOINT_KEY, with_checksum(encode_checkpoint(checkpoint), task.table_checksum)
+    records = iter_table_records(task.open_calls, task.closed_store)
+    for rows in _split_rows(((record.call_id, record) for record in records), max_bytes):
+        yield [*rows, checkpoint_row]
 
 
 def _split_rows(
