@@ -145,7 +145,7 @@ def format_install_command(extra_name: str) -> str:
     marker = f"extra == '{extra_name}'"
     packages = [f"'{spec.strip()}'" for spec, _, condition in requirements if marker in condition.replace('"', "'")]
     if not packages:
-        return f"pip install '.[{extra_name}]' in a checkout of epochfence"
+        return f"EPOCHFENCE_COMPILE=0 pip install '.[{extra_name}]' in a checkout of epochfence"
     # pipx and `uv tool` keep private environments, which the user's pip does not reach.
     environment = Path(sys.prefix)
     installer = "pip install"

@@ -73,4 +73,5 @@ def test_the_command_for_an_extra_names_its_packages() -> None:
 
 def test_without_metadata_the_command_installs_from_a_checkout(monkeypatch) -> None:
     monkeypatch.setattr(sys, "path", [])
-    assert format_install_command("sql") == "pip install '.[sql]' in a checkout of epochfence"
+    command = format_install_command("sql")
+    assert command == "EPOCHFENCE_COMPILE=0 pip install '.[sql]' in a checkout of epochfence"
