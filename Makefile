@@ -113,7 +113,7 @@ $(TOOLKITS)/.installed: $(INSTALLED) $(LOCK_OF_TOOLKITS)
 	@rm -rf $(TOOLKITS)/lib/*/site-packages/tests
 	@touch $@
 
-compiled: $(COMPILED)/.made ## Compile the hot path with mypyc: a minute
+compiled: $(COMPILED)/.made ## Compile the hot path with mypyc: two or three minutes
 
 $(COMPILED)/.made: $(INSTALLED) hatch_build.py $(shell find processor schemas topics -name '*.py' -o -name '*.avsc' -o -name '*.yaml')
 	@echo "compiling the hot path into $(COMPILED)"
