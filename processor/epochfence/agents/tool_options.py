@@ -302,8 +302,11 @@ class FencedTool:
 
 def find_fenced_tool(obj: object) -> FencedTool | None:
     """Return the `FencedTool` of a function or framework tool object, or None if it is not fenced."""
-    for candidate in (obj, *(getattr(obj, name, None) for name in _FUNCTION_ATTRIBUTES)):
-        tool = getattr(candidate, "__fenced__", None)
+    tool = getattr(obj, "__fenced__", None)
+    if isinstance(tool, FencedTool):
+        return tool
+    for name in _FUNCTION_ATTRIBUTES:
+        tool = getattr(getattr(obj, name, None), "__fenced__", None)
         if isinstance(tool, FencedTool):
             return tool
     return None
