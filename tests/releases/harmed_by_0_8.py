@@ -24,7 +24,7 @@ def create_note(text: str) -> int:
 @fenced(undo=lambda undo: files.pop(undo.args["path"], None), failed=is_error_result, timeout=3)
 def create_file(path: str) -> str:
     if path in files:
-        return f"Error: {path} already exists"
+        return "Error: UNIQUE constraint failed: files.path"
     files[path] = "new"
     return "created"
 

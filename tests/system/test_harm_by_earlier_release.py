@@ -1,4 +1,4 @@
-"""The commands of docs/guides/upgrade.md find the calls by which release 0.8.0 has harmed a backend."""
+"""The command of docs/guides/upgrade.md finds the calls by which release 0.8.0 has harmed a backend."""
 
 import json
 import shlex
@@ -14,7 +14,7 @@ PAGE = (ROOT / "docs/guides/upgrade.md").read_text()
 SECTION = PAGE.split("\n### Records that 0.8 has harmed\n")[1].partition("\n### ")[0]
 
 
-def test_the_commands_of_the_upgrade_guide_list_the_suspects(tmp_path):
+def test_the_command_of_the_upgrade_guide_lists_the_suspects(tmp_path):
     log = address(tmp_path)
     old = earlier_version.environment_of(earlier_version.unpack_commit(earlier_version.VERSION_0_8_0, tmp_path / "old"))
     program = [sys.executable, ROOT / "tests/releases/harmed_by_0_8.py", log]
@@ -26,18 +26,17 @@ def test_the_commands_of_the_upgrade_guide_list_the_suspects(tmp_path):
     assert backend == {"notes": {}, "files": {"new.md": "new"}, "machines": ["web"], "alerts": 0}
     assert run_verb("audit", "verify", "--log", log).returncode == 0
 
-    def run(command):
-        return run_verb(*shlex.split(command)[1:], "--log", log).stdout.decode()
+    def find_one(tool, outcome="undone"):
+        (command,) = blocks(SECTION, "sh")
+        arguments = shlex.split(command.replace("create_note", tool).replace("undone", outcome))[1:]
+        return json.loads(run_verb(*arguments, "--log", log).stdout)
 
-    find_deletions, list_undone = blocks(SECTION, "sh")
-    deletions = run(find_deletions)
-    assert "plan.md" in deletions
-    assert "new.md" not in deletions
+    deletion = find_one("create_file")
+    assert "UNIQUE constraint failed" in deletion["tool_error"]
+    assert deletion["arguments"] == {"path": "plan.md"}
 
-    draft = json.loads(run(list_undone))
-    second_note = json.loads(run("epochfence audit find --tool create_note --outcome done --json"))
+    draft, second_note = find_one("create_note"), find_one("create_note", "done")
     assert second_note["answer"] == draft["answer"]
     assert draft["answered_at_ms"] < second_note["answered_at_ms"] < draft["changed_at_ms"]
 
-    machine = json.loads(run(list_undone.replace("create_note", "create_machine")))
-    assert machine["arguments"] == {"name": "web"}
+    assert find_one("create_machine")["arguments"] == {"name": "web"}
