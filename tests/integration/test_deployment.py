@@ -71,7 +71,8 @@ def produce_as_the_readme(broker, call_id):
 
 
 def test_the_processors_share_the_partitions(pods):
-    until(lambda: [len(asked(pod.port, "/ready")[1]["partitions"]) for pod in pods[:-1]] == [2, 2], "two each", 60)
+    *processors, _backup, _publisher = pods
+    until(lambda: [len(asked(pod.port, "/ready")[1]["partitions"]) for pod in processors] == [2, 2], "two each", 60)
 
 
 def test_each_group_of_the_manual_reads_and_commits_with_the_printed_acls(broker, pods):

@@ -433,7 +433,8 @@ def lines(broker: SecureBroker) -> Iterator[tuple[Role, Acl, Callable[[Settings]
     yield "gateway", on("results", "WRITE"), client(begin_a_gateway)
     yield "compensator", on("compensations", "WRITE"), client(begin_a_compensator)
     yield from (("agent", right, client(open_a_fence)) for right in each("agent", "WRITE"))
-    yield from (("publisher", right, begin_to_publish) for right in each("publisher", "READ") if not right.prefixed)
+    needed = set(each("publisher", "READ")) - {on("outcomes", "READ")}  # only after an archive, and then it warns
+    yield from (("publisher", right, begin_to_publish) for right in needed if not right.prefixed)
     yield "reader", Acl("group", PREFIX + "view.", "READ", prefixed=True), client(share_a_view)
     yield from (
         ("auditor", right, verb("audit", "verify")) for right in each("auditor") if right != on("schemas", "READ")
@@ -469,6 +470,11 @@ def test_without_any_right_something_fails_and_names_it(topics: SecureBroker) ->
 def test_outcomes_need_no_acl_on_published_decisions(topics: SecureBroker) -> None:
     with topics.without("publisher", on("published-decisions", "READ")):
         begin_to_publish(topics.settings("publisher"), decisions=False)
+
+
+def test_the_acls_of_release_0_8_0_publish_a_log_that_was_never_archived(topics: SecureBroker) -> None:
+    with topics.without("publisher", on("outcomes", "READ")):
+        begin_to_publish(topics.settings("publisher"))
 
 
 def test_the_acls_of_release_0_7_1_publish_and_check_with_warnings(topics: SecureBroker, tmp_path: Path) -> None:
