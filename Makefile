@@ -141,7 +141,7 @@ test: lint $(if $(SUITES),compiled) ## Run lint, types, the processor's tests, e
 test-all: compiled google-adk toolkits ## Run all tests that `make test` leaves out: 30 to 45 minutes
 	@$(BIN)/python -m tests.support.runner.suites $(or $(SUITES),rest)
 
-test-release: lint compiled google-adk toolkits ## Run all suites with every seed and case, of which the two above take a share: an hour
+test-release: lint compiled google-adk toolkits ## Run all suites with every seed and case, of which the two above take a share: one to two hours
 	@EPOCHFENCE_TEST_ROTATION=all $(BIN)/python -m tests.support.runner.suites --types $(SUITES)
 
 compatibility: setup ## Compare imperfect tools under faults on this tree and on the releases: a minute or two (ROWS='one_write/*': print these)
