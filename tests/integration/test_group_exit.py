@@ -1,8 +1,12 @@
 """A member of a group closes in the middle of a rebalance. librdkafka can hang then, so no event may still wait."""
 
-import pytest
-from confluent_kafka import Consumer
+from contextlib import ExitStack
+from unittest.mock import create_autospec
 
+import pytest
+from confluent_kafka import Consumer, TopicPartition
+
+from epochfence.clients.confluent import SealedConsumer, consumer_config
 from epochfence.engine.process import worker
 from epochfence.engine.process.health import WorkerHealth
 from epochfence.engine.process.metrics import Metrics
@@ -93,3 +97,62 @@ def test_a_worker_fails_while_its_partitions_are_on_their_way(sandbox, settings,
         worker.Worker(settings, sandbox.bootstrap, "main-0", print, lambda: False, metrics).run()
     assert found == [0]
     assert members(sandbox, sandbox.prefix + "processor") == []
+
+
+def plain_consumer(consumer, settings):
+    """The reference for what `SealedConsumer.close()` may do to a group."""
+    consumer.subscribe([settings.topic_prefix + "decisions"])
+    return consumer
+
+
+def test_a_sealed_consumer_closes_while_its_partitions_are_on_their_way(sandbox, settings):
+    found, group = [], sandbox.prefix + "sealed"
+    SealedConsumer(late_consumer(sandbox, found)(consumer_config(group, settings)), settings).close()
+    assert found == [0]
+    assert members(sandbox, group) == []
+
+
+@pytest.mark.parametrize("subscribe", [plain_consumer, SealedConsumer])
+@pytest.mark.parametrize("is_static", [True, False])
+def test_only_a_static_member_stays_after_its_close_with_or_without_partitions(sandbox, settings, subscribe, is_static):
+    group, count = sandbox.prefix + "spare", sandbox.partitions + 1
+    config = consumer_config(group, settings) | {"heartbeat.interval.ms": 100}
+    identities = [{"group.instance.id": str(number)} if is_static else {} for number in range(count)]
+    consumers = [Consumer(config | identity) for identity in identities]
+
+    def has_one_spare_member():
+        for consumer in consumers:
+            consumer.poll(0)
+        shares = sorted(len(consumer.assignment()) for consumer in consumers)
+        return shares == [0, 1, 1] and len(members(sandbox, group)) == count
+
+    with ExitStack() as stack:
+        for consumer in consumers:
+            stack.callback(subscribe(consumer, settings).close)
+        until(has_one_spare_member)
+    assert len(members(sandbox, group)) == (count if is_static else 0)
+
+
+@pytest.mark.parametrize("subscribe", [plain_consumer, SealedConsumer])
+@pytest.mark.parametrize("error", [ValueError, KeyboardInterrupt])
+def test_a_callback_that_raises_does_not_prevent_the_close(sandbox, settings, subscribe, error):
+    def on_commit(*_):
+        raise error("from the callback")
+
+    group, start = sandbox.prefix + "raising", [TopicPartition(sandbox.prefix + "decisions", 0, 0)]
+    consumer = Consumer(consumer_config(group, settings) | {"on_commit": on_commit})
+    subscriber = subscribe(consumer, settings)
+    until(lambda: consumer.poll(0) or consumer.assignment(), "assigned")
+    consumer.commit(offsets=start, asynchronous=True)
+    until(lambda: consumer.committed(start, 60)[0].offset == 0, "the callback is queued")
+    with pytest.raises(error, match="from the callback"):
+        subscriber.close()
+    assert members(sandbox, group) == []
+
+
+def test_a_users_test_double_is_only_closed(settings):
+    double = create_autospec(Consumer, instance=True)
+    decisions = SealedConsumer(double, settings)
+    double.reset_mock()
+    decisions.close()
+    assert [name for name, *_ in double.method_calls] == ["close"]

@@ -35,7 +35,7 @@ from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S
 from epochfence.log.kafka.exit_guard import guard_token_callback
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.fork_guard import ClientOwner
-from epochfence.log.kafka.group_exit import close_member
+from epochfence.log.kafka.group_exit import close_after_callbacks
 from epochfence.log.kafka.options import sender_config, user_consumer_config
 from epochfence.log.kafka.reader import FetchedBatch, to_committed_record
 from epochfence.log.kafka.schemas import TopicSchemaLookup
@@ -281,14 +281,6 @@ def _complete_config(config: Mapping[str, Any], settings: Settings) -> dict[str,
     return guard_token_callback(completed)
 
 
-def _is_closed(consumer: Consumer) -> bool:
-    try:
-        consumer.memberid()
-    except RuntimeError:  # confluent-kafka's only sign of it
-        return True
-    return False
-
-
 class _HeldConsumer(ClientOwner):
     def __init__(self, consumer: Consumer) -> None:
         super().__init__()
@@ -378,8 +370,8 @@ class SealedConsumer:
 
     def close(self) -> None:
         """Close the consumer and leave its group, without a commit. In a forked child, do nothing."""
-        if not self._held.is_inherited and not _is_closed(self._consumer):
-            close_member(self._consumer, keep_partitions=True)
+        if not self._held.is_inherited:
+            close_after_callbacks(self._consumer)
 
     def consumer_group_metadata(self) -> Any:
         """Return the second argument of `Producer.send_offsets_to_transaction`."""

@@ -30,6 +30,29 @@ def close_member(consumer: Consumer, *, keep_partitions: bool = False) -> None:
     consumer.close()
 
 
+def close_after_callbacks(consumer: Consumer) -> None:
+    """Run the queued callbacks of a user's consumer, and close it even if one raises.
+
+    Unlike `close_member`, this leaves the membership to `Consumer.close()`, because the user chose the group's
+    protocol and whether the member is static. So a rebalance that arrives after the last poll can still meet the close.
+    """
+    try:
+        if _is_open(consumer):
+            with suppress(KafkaException):  # after a fatal error close() runs no callback
+                consumer.pause(consumer.assignment())
+                _run_callbacks(consumer, time.monotonic() + _LEAVE_TIMEOUT_S)
+    finally:
+        consumer.close()
+
+
+def _is_open(consumer: Consumer) -> bool:
+    try:
+        Consumer.memberid(consumer)
+    except (RuntimeError, TypeError):  # it is closed, or it is a proxy or a test double without its own queue
+        return False
+    return True
+
+
 def _leave_group(consumer: Consumer, deadline: float) -> None:
     """Unsubscribe and poll until the member id is cleared, since librdkafka defers leaving during a rebalance."""
     consumer.unsubscribe()
