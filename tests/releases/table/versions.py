@@ -16,6 +16,7 @@ from tests.releases.earlier_version import (
     VERSION_0_7_0,
     VERSION_0_7_1,
     VERSION_0_8_0,
+    VERSION_0_9_0,
     environment_of,
     unpack_commit,
 )
@@ -31,6 +32,7 @@ RELEASES = {
     "0.7.0": VERSION_0_7_0,
     "0.7.1": VERSION_0_7_1,
     "0.8.0": VERSION_0_8_0,
+    "0.9.0": VERSION_0_9_0,
 }
 THIS_TREE = "this tree"
 TIMEOUT_S = 800
