@@ -4,7 +4,7 @@ from contextlib import ExitStack
 from unittest.mock import create_autospec
 
 import pytest
-from confluent_kafka import Consumer, TopicPartition
+from confluent_kafka import Consumer, KafkaException, TopicPartition
 
 from epochfence.clients.confluent import SealedConsumer, consumer_config
 from epochfence.engine.process import worker
@@ -134,8 +134,8 @@ def test_only_a_static_member_stays_after_its_close_with_or_without_partitions(s
 
 
 @pytest.mark.parametrize("subscribe", [plain_consumer, SealedConsumer])
-@pytest.mark.parametrize("error", [ValueError, KeyboardInterrupt])
-def test_a_callback_that_raises_does_not_prevent_the_close(sandbox, settings, subscribe, error):
+@pytest.mark.parametrize("error", [ValueError, KafkaException, KeyboardInterrupt])
+def test_a_callbacks_error_is_raised_and_does_not_prevent_the_close(sandbox, settings, subscribe, error):
     def on_commit(*_):
         raise error("from the callback")
 
@@ -148,6 +148,21 @@ def test_a_callback_that_raises_does_not_prevent_the_close(sandbox, settings, su
     with pytest.raises(error, match="from the callback"):
         subscriber.close()
     assert members(sandbox, group) == []
+
+
+@pytest.mark.parametrize("subscribe", [plain_consumer, SealedConsumer])
+def test_the_close_calls_no_other_method_of_a_users_subclass(sandbox, settings, subscribe):
+    called = []
+
+    class Watched(Consumer):
+        def __getattribute__(self, name):
+            called.append(name)
+            return super().__getattribute__(name)
+
+    subscriber = subscribe(Watched(consumer_config(sandbox.prefix + "subclass", settings)), settings)
+    called.clear()
+    subscriber.close()
+    assert called == ["close"]
 
 
 def test_a_users_test_double_is_only_closed(settings):

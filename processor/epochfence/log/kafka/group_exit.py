@@ -5,7 +5,9 @@
 """
 
 import time
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 
 from confluent_kafka import Consumer, KafkaException
 
@@ -24,7 +26,7 @@ def close_member(consumer: Consumer, *, keep_partitions: bool = False) -> None:
     with suppress(KafkaException):  # after a fatal error close() runs no callback
         if keep_partitions:
             consumer.pause(consumer.assignment())
-            _run_callbacks(consumer, deadline)
+            _run_callbacks(consumer.poll, deadline)
         if not (keep_partitions and consumer.assignment()):
             _leave_group(consumer, deadline)
     consumer.close()
@@ -35,12 +37,14 @@ def close_after_callbacks(consumer: Consumer) -> None:
 
     Unlike `close_member`, this leaves the membership to `Consumer.close()`, because the user chose the group's
     protocol and whether the member is static. So a rebalance that arrives after the last poll can still meet the close.
+
+    As with `Consumer.close()`, a callback's error reaches the caller, and no other method of a subclass runs.
     """
     try:
         if _is_open(consumer):
-            with suppress(KafkaException):  # after a fatal error close() runs no callback
-                consumer.pause(consumer.assignment())
-                _run_callbacks(consumer, time.monotonic() + _LEAVE_TIMEOUT_S)
+            with suppress(KafkaException):  # a fatal error has stopped the fetching already
+                Consumer.pause(consumer, Consumer.assignment(consumer))
+            _run_callbacks(partial(Consumer.poll, consumer), time.monotonic() + _LEAVE_TIMEOUT_S)
     finally:
         consumer.close()
 
@@ -58,9 +62,9 @@ def _leave_group(consumer: Consumer, deadline: float) -> None:
     consumer.unsubscribe()
     while consumer.memberid() and time.monotonic() < deadline:
         consumer.poll(_POLL_S)
-    _run_callbacks(consumer, deadline)
+    _run_callbacks(consumer.poll, deadline)
 
 
-def _run_callbacks(consumer: Consumer, deadline: float) -> None:
-    while consumer.poll(0) is not None and time.monotonic() < deadline:
+def _run_callbacks(poll: Callable[[float], object], deadline: float) -> None:
+    while poll(0) is not None and time.monotonic() < deadline:
         pass
