@@ -6,6 +6,7 @@ from unittest.mock import create_autospec
 import pytest
 from confluent_kafka import Consumer, KafkaException, TopicPartition
 
+from epochfence.clients import confluent
 from epochfence.clients.confluent import SealedConsumer, consumer_config
 from epochfence.engine.process import worker
 from epochfence.engine.process.health import WorkerHealth
@@ -99,26 +100,40 @@ def test_a_worker_fails_while_its_partitions_are_on_their_way(sandbox, settings,
     assert members(sandbox, sandbox.prefix + "processor") == []
 
 
-def plain_consumer(consumer, settings):
-    """The reference for what `SealedConsumer.close()` may do to a group."""
-    consumer.subscribe([settings.topic_prefix + "decisions"])
-    return consumer
-
-
-def test_a_sealed_consumer_closes_while_its_partitions_are_on_their_way(sandbox, settings):
+def test_a_sealed_consumer_closes_while_its_partitions_are_on_their_way(sandbox, settings, monkeypatch):
     found, group = [], sandbox.prefix + "sealed"
-    SealedConsumer(late_consumer(sandbox, found)(consumer_config(group, settings)), settings).close()
+    monkeypatch.setattr(confluent, "Consumer", late_consumer(sandbox, found))
+    SealedConsumer(consumer_config(group, settings), settings).close()
     assert found == [0]
     assert members(sandbox, group) == []
 
 
-@pytest.mark.parametrize("subscribe", [plain_consumer, SealedConsumer])
+def test_a_passed_consumer_is_not_polled_before_its_own_close(sandbox, settings):
+    """It may commit automatically, or in its `close`. A poll would change what it commits."""
+    found, group = [], sandbox.prefix + "passed"
+    SealedConsumer(late_consumer(sandbox, found)(consumer_config(group, settings)), settings).close()
+    assert found == [1]
+
+
+def plain_consumer(config, settings):
+    """The reference for what `SealedConsumer.close()` may do to a group."""
+    consumer = Consumer(config)
+    consumer.subscribe([settings.topic_prefix + "decisions"])
+    return consumer, consumer.close
+
+
+def sealed_consumer(config, settings):
+    decisions = SealedConsumer(config, settings)
+    return decisions._consumer, decisions.close
+
+
+@pytest.mark.parametrize("subscribe", [plain_consumer, sealed_consumer])
 @pytest.mark.parametrize("is_static", [True, False])
 def test_only_a_static_member_stays_after_its_close_with_or_without_partitions(sandbox, settings, subscribe, is_static):
     group, count = sandbox.prefix + "spare", sandbox.partitions + 1
     config = consumer_config(group, settings) | {"heartbeat.interval.ms": 100}
     identities = [{"group.instance.id": str(number)} if is_static else {} for number in range(count)]
-    consumers = [Consumer(config | identity) for identity in identities]
+    consumers = []
 
     def has_one_spare_member():
         for consumer in consumers:
@@ -127,31 +142,41 @@ def test_only_a_static_member_stays_after_its_close_with_or_without_partitions(s
         return shares == [0, 1, 1] and len(members(sandbox, group)) == count
 
     with ExitStack() as stack:
-        for consumer in consumers:
-            stack.callback(subscribe(consumer, settings).close)
+        for identity in identities:
+            consumer, close = subscribe(config | identity, settings)
+            consumers.append(consumer)
+            stack.callback(close)
         until(has_one_spare_member)
     assert len(members(sandbox, group)) == (count if is_static else 0)
 
 
-@pytest.mark.parametrize("subscribe", [plain_consumer, SealedConsumer])
+@pytest.mark.parametrize("subscribe", [plain_consumer, sealed_consumer])
 @pytest.mark.parametrize("error", [ValueError, KafkaException, KeyboardInterrupt])
 def test_a_callbacks_error_is_raised_and_does_not_prevent_the_close(sandbox, settings, subscribe, error):
     def on_commit(*_):
         raise error("from the callback")
 
     group, start = sandbox.prefix + "raising", [TopicPartition(sandbox.prefix + "decisions", 0, 0)]
-    consumer = Consumer(consumer_config(group, settings) | {"on_commit": on_commit})
-    subscriber = subscribe(consumer, settings)
+    consumer, close = subscribe(consumer_config(group, settings) | {"on_commit": on_commit}, settings)
     until(lambda: consumer.poll(0) or consumer.assignment(), "assigned")
     consumer.commit(offsets=start, asynchronous=True)
     until(lambda: consumer.committed(start, 60)[0].offset == 0, "the callback is queued")
     with pytest.raises(error, match="from the callback"):
-        subscriber.close()
+        close()
     assert members(sandbox, group) == []
 
 
-@pytest.mark.parametrize("subscribe", [plain_consumer, SealedConsumer])
-def test_the_close_calls_no_other_method_of_a_users_subclass(sandbox, settings, subscribe):
+@pytest.mark.parametrize("subscribe", [plain_consumer, sealed_consumer])
+def test_a_second_close_does_nothing(sandbox, settings, subscribe):
+    consumer, close = subscribe(consumer_config(sandbox.prefix + "twice", settings), settings)
+    close()
+    close()
+    with pytest.raises(RuntimeError, match="closed"):
+        consumer.poll(0)
+
+
+def test_the_close_calls_no_other_method_of_a_class_that_replaces_consumer(sandbox, settings, monkeypatch):
+    """Tracing libraries replace the class."""
     called = []
 
     class Watched(Consumer):
@@ -159,15 +184,18 @@ def test_the_close_calls_no_other_method_of_a_users_subclass(sandbox, settings, 
             called.append(name)
             return super().__getattribute__(name)
 
-    subscriber = subscribe(Watched(consumer_config(sandbox.prefix + "subclass", settings)), settings)
+    monkeypatch.setattr(confluent, "Consumer", Watched)
+    decisions = SealedConsumer(consumer_config(sandbox.prefix + "subclass", settings), settings)
     called.clear()
-    subscriber.close()
+    decisions.close()
     assert called == ["close"]
 
 
-def test_a_users_test_double_is_only_closed(settings):
+@pytest.mark.parametrize("is_passed", [True, False])
+def test_a_users_test_double_is_only_closed(settings, monkeypatch, is_passed):
     double = create_autospec(Consumer, instance=True)
-    decisions = SealedConsumer(double, settings)
+    monkeypatch.setattr(confluent, "Consumer", lambda _: double)
+    decisions = SealedConsumer(double if is_passed else {"group.id": "orders"}, settings)
     double.reset_mock()
     decisions.close()
     assert [name for name, *_ in double.method_calls] == ["close"]

@@ -213,17 +213,17 @@ class WatchedConsumer(Consumer):
         super().close()
 
 
-def test_a_consumer_that_its_group_has_dropped_can_commit_and_close(log):
+def test_a_consumer_that_its_group_has_dropped_can_commit_and_close(log, monkeypatch):
     log.sandbox.send(builders.timeout(1, call_id="for the slow consumer"))
     slow = {"session.timeout.ms": 6_000, "max.poll.interval.ms": 6_000}
     config = consumer_config(log.sandbox.prefix + "slow", log.settings)
-    consumer = WatchedConsumer(config | slow)
-    with SealedConsumer(consumer, log.settings) as dropped:
+    monkeypatch.setattr("epochfence.clients.confluent.Consumer", WatchedConsumer)
+    with SealedConsumer(config | slow, log.settings) as dropped:
         assert dropped.poll(60)
         with SealedConsumer(config, log.settings) as successor:
             assert successor.poll(60)
             assert dropped.commit() is False
-    assert consumer.had_queued_rebalance is False
+    assert dropped._consumer.had_queued_rebalance is False
     dropped.close()  # a second close does nothing, as with a plain Consumer
 
 

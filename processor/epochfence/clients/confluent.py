@@ -299,6 +299,7 @@ class SealedConsumer:
 
     def __init__(self, consumer: Mapping[str, Any] | Consumer, settings: Settings | None = None) -> None:
         settings = _resolve_settings(settings)
+        self._has_built_consumer = isinstance(consumer, Mapping)
         if isinstance(consumer, Mapping):
             settings = _adopt_cluster(settings, consumer)
             consumer = Consumer(_complete_config(consumer, settings))
@@ -370,8 +371,12 @@ class SealedConsumer:
 
     def close(self) -> None:
         """Close the consumer and leave its group, without a commit. In a forked child, do nothing."""
-        if not self._held.is_inherited:
+        if self._held.is_inherited:
+            return
+        if self._has_built_consumer:
             close_after_callbacks(self._consumer)
+        else:  # it may commit automatically, or in its own `close`, and a poll would change what it commits
+            self._consumer.close()
 
     def consumer_group_metadata(self) -> Any:
         """Return the second argument of `Producer.send_offsets_to_transaction`."""

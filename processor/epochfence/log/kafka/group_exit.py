@@ -33,7 +33,9 @@ def close_member(consumer: Consumer, *, keep_partitions: bool = False) -> None:
 
 
 def close_after_callbacks(consumer: Consumer) -> None:
-    """Run the queued callbacks of a user's consumer, and close it even if one raises.
+    """Run the queued callbacks of a consumer with a user's config, and close it even if one raises.
+
+    Auto commit must be off, because this discards the messages that it polls.
 
     Unlike `close_member`, this leaves the membership to `Consumer.close()`, because the user chose the group's
     protocol and whether the member is static. So a rebalance that arrives after the last poll can still meet the close.
