@@ -17,7 +17,7 @@ VERSION_0_6_0 = "d7918b0"
 VERSION_0_7_0 = "dfbac66"
 VERSION_0_7_1 = "8356b53"
 VERSION_0_8_0 = "0fbccd2"
-VERSION_0_9_0 = "82e20f9"
+VERSION_0_9_0 = "2566b48"
 
 
 def _git(*command: str) -> bytes:
