@@ -41,7 +41,7 @@ jobs:
           path: |
             ${{ runner.temp }}/cache
             .mypy_cache
-          key: ${{ matrix.job }}-${{ hashFiles('constraints/*.txt', '**/pom.xml', 'tests/releases/table/**/*.py') }}
+          key: ${{ matrix.job }}-${{ hashFiles('constraints/*.txt', '**/pom.xml') }}
       - run: sudo --preserve-env env "PATH=$PATH" .ci/run ${{ matrix.job }}
         env:
           XDG_CACHE_HOME: ${{ runner.temp }}/cache

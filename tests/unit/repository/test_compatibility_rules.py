@@ -1,4 +1,4 @@
-"""The rules of the compatibility table: what is worse, what is excused, and its clock."""
+"""The rules of the compatibility table: its judge, its known limits and its clock."""
 
 import asyncio
 import threading
@@ -6,96 +6,89 @@ import time
 
 import pytest
 
-from tests.releases.table import lockstep
-from tests.releases.table.corrections import CORRECTIONS, Correction
-from tests.releases.table.outcome import UNDER_WAY, Answer, Loss, Outcome, losses
+from tests.support.compatibility import lockstep
+from tests.support.compatibility.judge import UNDER_WAY, Answer, Expected, Outcome, Violation, find_violations
+from tests.support.compatibility.limits import KNOWN_LIMITS, KnownLimit, find_failures, find_unused
 from tests.support.processes.verbs import ROOT
+from tests.unit.repository.test_documents import anchors
 
 ORDER = Answer("order")
+VOUCHER = Answer("voucher")
 NOT_DONE = Answer(error="NotDone")
-OUTCOMES = {
-    "done": Outcome(["order"], [ORDER]),
-    "done after a backoff": Outcome(["order"], [ORDER], waited_s=10),
-    "done slowly": Outcome(["order"], [ORDER], waited_s=11),
-    "fallback": Outcome(["voucher"], [Answer("voucher")]),
-    "undone": Outcome([], [NOT_DONE]),
-    "undone slowly": Outcome([], [NOT_DONE], waited_s=40),
-    "refused": Outcome([], [Answer(error="DeclinedError")]),
-    "escalated": Outcome(["order"], [NOT_DONE], alerts=1),
-    "ghost write": Outcome(["order"], [NOT_DONE]),
-    "false success": Outcome([], [ORDER]),
-    "doubled": Outcome(["order"] * 2, [ORDER]),
-    "tripled": Outcome(["order"] * 3, [ORDER]),
-    "kept later": Outcome(["order"], [Answer(error=UNDER_WAY)]),
-    "absent later": Outcome([], [Answer(error=UNDER_WAY)]),
-    "doubled later": Outcome(["order"] * 2, [Answer(error=UNDER_WAY)]),
-    "replayed": Outcome(["order"], [ORDER, ORDER]),
-    "replay raises": Outcome(["order"], [ORDER, Answer(error="AttributeError")]),
-    "replay differs": Outcome(["order"], [Answer("voucher"), ORDER]),
-}
+DECLINED = Answer(error="DeclinedError")
+STILL_RUNNING = Answer(error=UNDER_WAY)
+LIMIT = KnownLimit("poll/.*", Violation.SILENT_MISTAKE, reason="", page="")
 
 
 @pytest.mark.parametrize(
-    ("released", "now", "expected"),
+    ("effects", "answers", "is_wrong"),
     [
-        ("done", "undone", {Loss.RESULT}),
-        ("done", "fallback", {Loss.RESULT}),
-        ("done", "kept later", {Loss.RESULT}),
-        ("done", "escalated", {Loss.RESULT, Loss.ALERT}),
-        ("done", "doubled", {Loss.TRUTH}),
-        ("done", "done slowly", {Loss.TIME}),
-        ("doubled", "tripled", {Loss.TRUTH}),
-        ("undone", "false success", {Loss.TRUTH}),
-        ("undone", "escalated", {Loss.ALERT}),
-        ("undone", "undone slowly", {Loss.TIME}),
-        ("undone", "absent later", {Loss.ERROR}),
-        ("escalated", "ghost write", {Loss.TRUTH}),
-        ("kept later", "doubled later", {Loss.TRUTH}),
-        ("replayed", "replay raises", {Loss.RESULT}),
-        ("replayed", "replay differs", {Loss.TRUTH}),
-        ("done slowly", "undone", {Loss.RESULT}),
-        ("undone slowly", "escalated", {Loss.ALERT}),
+        pytest.param(["order"], [ORDER], False, id="done"),
+        pytest.param([], [NOT_DONE], False, id="undone"),
+        pytest.param(["order"], [STILL_RUNNING], False, id="kept later"),
+        pytest.param([], [STILL_RUNNING], False, id="absent later"),
+        pytest.param(["order"], [ORDER, ORDER], False, id="replayed"),
+        pytest.param(["order"], [NOT_DONE], True, id="ghost write"),
+        pytest.param([], [ORDER], True, id="false success"),
+        pytest.param(["order"], [Answer("cart+order")], True, id="half done"),
+        pytest.param(["order", "order"], [ORDER], True, id="doubled"),
+        pytest.param(["order", "order"], [STILL_RUNNING], True, id="doubled later"),
+        pytest.param(["order", "voucher"], [VOUCHER], True, id="kept beside its fallback"),
+        pytest.param(["order"], [VOUCHER, ORDER], True, id="replay differs"),
     ],
 )
-def test_a_step_back_is_worse_and_its_reverse_is_not(released: str, now: str, expected: set[Loss]) -> None:
-    assert losses(OUTCOMES[now], OUTCOMES[released]) == expected
-    assert not losses(OUTCOMES[released], OUTCOMES[now])
+def test_effects_that_differ_from_the_answers_are_a_silent_mistake(
+    effects: list[str], answers: list[Answer], is_wrong: bool
+) -> None:
+    assert find_violations(Outcome(effects, answers), Expected()) == ({Violation.SILENT_MISTAKE} if is_wrong else set())
 
 
-@pytest.mark.parametrize("name", OUTCOMES)
-def test_an_equal_outcome_is_not_worse(name: str) -> None:
-    assert not losses(OUTCOMES[name], OUTCOMES[name])
+@pytest.mark.parametrize(
+    ("outcome", "expected", "violation"),
+    [
+        (Outcome(["order"], [ORDER]), Expected(needs_order=True), None),
+        (Outcome([], [NOT_DONE]), Expected(needs_order=True), Violation.LOST_RESULT),
+        (Outcome(["voucher"], [VOUCHER]), Expected(needs_order=True), Violation.LOST_RESULT),
+        (Outcome(["voucher"], [VOUCHER]), Expected(needs_result=True), None),
+        (Outcome(["voucher"], [VOUCHER, NOT_DONE]), Expected(needs_result=True), Violation.LOST_RESULT),
+        (Outcome([], [DECLINED]), Expected(), Violation.WRONG_ERROR),
+        (Outcome([], [DECLINED]), Expected(allows_own_error=True), None),
+        (Outcome([], [DECLINED]), Expected(needs_own_error=True), None),
+        (Outcome([], [NOT_DONE]), Expected(needs_own_error=True), Violation.WRONG_ERROR),
+        (Outcome(["order"], [NOT_DONE], alerts=1), Expected(allows_alert=True), None),
+        (Outcome(["order"], [NOT_DONE], alerts=1), Expected(), Violation.NEEDLESS_ALERT),
+        (Outcome(["order"], [ORDER], alerts=1), Expected(allows_alert=True), Violation.NEEDLESS_ALERT),
+        (Outcome(["order"], [ORDER], waited_s=10), Expected(max_wait_s=10), None),
+        (Outcome(["order"], [ORDER], waited_s=11), Expected(max_wait_s=10), Violation.LONG_WAIT),
+    ],
+)
+def test_a_truthful_outcome_can_still_fall_short(
+    outcome: Outcome, expected: Expected, violation: Violation | None
+) -> None:
+    assert find_violations(outcome, expected) == ({violation} if violation else set())
 
 
-def test_undoing_a_call_that_the_release_finished_later_is_worse() -> None:
-    assert losses(OUTCOMES["undone"], OUTCOMES["kept later"]) == {Loss.RESULT}
+def test_a_limit_excuses_only_its_violation_in_its_rows() -> None:
+    assert not find_failures("poll/async/undo/422", {Violation.SILENT_MISTAKE}, [LIMIT])
+    assert find_failures("long_poll/async/undo/422", {Violation.SILENT_MISTAKE}, [LIMIT]) == ["it is silently wrong"]
+    both = {Violation.SILENT_MISTAKE, Violation.LOST_RESULT}
+    assert find_failures("poll/async/undo/422", both, [LIMIT]) == ["it loses a result"]
 
 
-def test_a_backoff_is_not_worse() -> None:
-    assert not losses(OUTCOMES["done after a backoff"], OUTCOMES["done"])
+def test_a_limit_that_is_fixed_fails() -> None:
+    (failure,) = find_failures("poll/async/undo/422", set(), [LIMIT])
+    assert "remove the row" in failure
 
 
-def test_any_other_error_class_is_worse_because_a_handler_misses_it() -> None:
-    assert losses(OUTCOMES["refused"], OUTCOMES["undone"]) == {Loss.ERROR}
-    assert losses(OUTCOMES["undone"], OUTCOMES["refused"]) == {Loss.ERROR}
+def test_a_limit_without_a_row_is_unused() -> None:
+    assert find_unused([LIMIT], ["one_write/async/undo/422"]) == [LIMIT]
+    assert not find_unused([LIMIT], ["one_write/async/undo/422", "poll/async/undo/422"])
 
 
-def test_a_correction_excuses_only_its_rows_and_never_a_silent_mistake() -> None:
-    correction = Correction("0.4.0", "poll/.*", {Loss.ALERT, Loss.TRUTH}, "a fix")
-    assert correction.excused("0.4.0", "poll/async/undo/422") == {Loss.ALERT}
-    assert not correction.excused("0.5.0", "poll/async/undo/422")
-    assert not correction.excused("0.4.0", "long_poll/async/undo/422")
-
-
-@pytest.mark.parametrize("quotation", ["new fix", "old fix", "feature", "unwritten", ""])
-def test_only_a_later_versions_corrections_count(quotation: str) -> None:
-    changelog = "\n## 0.5.0 (date)\n### Fixed\nnew fix\n### Added\nfeature\n## 0.4.0 (date)\n### Fixed\nold fix"
-    assert Correction("0.4.0", ".*", set(), quotation).is_named_in(changelog) == (quotation == "new fix")
-
-
-@pytest.mark.parametrize("correction", CORRECTIONS, ids=lambda correction: correction.rows)
-def test_the_changelog_names_each_correction(correction: Correction) -> None:
-    assert correction.is_named_in((ROOT / "CHANGELOG.md").read_text("utf-8"))
+@pytest.mark.parametrize("limit", KNOWN_LIMITS, ids=lambda limit: limit.page)
+def test_each_limit_names_a_section_of_the_reference(limit: KnownLimit) -> None:
+    file, anchor = limit.page.split("#")
+    assert anchor in anchors(ROOT / "docs" / "reference" / file)
 
 
 def test_the_clock_stands_while_a_thread_works_and_jumps_while_it_waits() -> None:

@@ -9,8 +9,10 @@ from pydantic import SecretStr
 from pydantic_ai import ModelRetry
 
 from epochfence import agents
-from tests.releases.table.app import HTTP_ERRORS, STATUS_ERRORS, App, Caller, program
-from tests.releases.table.shop import BASIC_FAULTS, READ_FAULTS
+from tests.support.compatibility.app import HTTP_ERRORS, STATUS_ERRORS, App, Caller, program
+from tests.support.compatibility.shop import BASIC_FAULTS, IN_DOUBT_FAULTS, READ_FAULTS, REFUSALS
+
+handles_refusal = partial(program, faults=BASIC_FAULTS, deliveries=2, recovers_from=("422",))
 
 
 class DeclinedError(Exception):
@@ -69,22 +71,22 @@ def declining(app: App, argument: Any, **options) -> Caller:
     return with_fallback(app, partial(order, argument), DeclinedError, lambda error: error.code == "sold_out")
 
 
-@program(faults=BASIC_FAULTS, deliveries=2)
+@handles_refusal()
 def reads_field(app: App) -> Caller:
     return declining(app, "card")
 
 
-@program(faults=BASIC_FAULTS, deliveries=2)
+@handles_refusal()
 def reads_field_beside_unlogged_client(app: App) -> Caller:
     return declining(app, Client(), unlogged="using")
 
 
-@program(faults=BASIC_FAULTS, deliveries=2, styles=("async",))
+@handles_refusal(styles=("async",))
 def reads_field_beside_secret(app: App) -> Caller:
     return declining(app, SecretStr("4242424242424242"))
 
 
-@program(faults=BASIC_FAULTS, deliveries=2)
+@handles_refusal()
 def reads_dataclass_error(app: App) -> Caller:
     @app.tool(no_effect=InvalidError)
     async def order() -> str:
@@ -93,7 +95,7 @@ def reads_dataclass_error(app: App) -> Caller:
     return with_fallback(app, order, InvalidError, lambda error: error.details["error"] == "sold_out")
 
 
-@program(faults=BASIC_FAULTS, deliveries=2)
+@handles_refusal()
 def reads_message_beside_unlogged_client(app: App) -> Caller:
     @app.tool(no_effect=ValueError, unlogged="client")
     async def order(client) -> str:
@@ -102,24 +104,24 @@ def reads_message_beside_unlogged_client(app: App) -> Caller:
     return with_fallback(app, partial(order, Client()), ValueError, lambda error: "sold_out" in str(error))
 
 
-@program(faults=BASIC_FAULTS, deliveries=2)
+@handles_refusal()
 def reads_response_status(app: App) -> Caller:
     order = app.simple_tool(no_effect=STATUS_ERRORS)
     return with_fallback(app, order, STATUS_ERRORS, lambda error: error.response.status_code == 422)
 
 
-@program(faults=BASIC_FAULTS, deliveries=2, needs="is_refusal")
+@handles_refusal()
 def reads_response_body(app: App) -> Caller:
     order = app.simple_tool(no_effect=agents.is_refusal)
     return with_fallback(app, order, STATUS_ERRORS, lambda error: error.response.json()["error"] == "sold_out")
 
 
-@program(faults=BASIC_FAULTS, deliveries=2)
+@program(faults=BASIC_FAULTS, deliveries=2, recovers_from=BASIC_FAULTS)
 def catches_not_done(app: App) -> Caller:
     return with_fallback(app, app.simple_tool(), agents.NotDone, lambda error: not error.is_under_way)
 
 
-@program(faults=BASIC_FAULTS, deliveries=2)
+@handles_refusal()
 def returns_error_as_value(app: App) -> Caller:
     voucher = app.simple_tool("voucher")
 
@@ -161,17 +163,21 @@ def raising_after_failed_read(app: App, declared: type[Exception]) -> Caller:
     return with_fallback(app, order, declared, lambda error: "price" in str(error))
 
 
-@program(faults=READ_FAULTS)
+@program(
+    faults=READ_FAULTS, recovers_from=("read_404", "read_429", "read_timeout"), alerts_on=(*IN_DOUBT_FAULTS, "422")
+)
 def model_retry_after_failed_read(app: App) -> Caller:
     return raising_after_failed_read(app, ModelRetry)
 
 
-@program(faults=READ_FAULTS)
+@program(
+    faults=READ_FAULTS, recovers_from=("read_404", "read_429"), alerts_on=(*IN_DOUBT_FAULTS, "422", "read_timeout")
+)
 def value_error_after_failed_read(app: App) -> Caller:
     return raising_after_failed_read(app, ValueError)
 
 
-@program()
+@program(raises_on=REFUSALS)
 def value_error_after_failed_write(app: App) -> Caller:
     @app.tool(no_effect=ValueError)
     async def order() -> str:

@@ -20,6 +20,12 @@ BASIC_FAULTS = ("none", "answer_lost", "answer_late", "503_for_3s", "422")
 """For a program whose flaw does not depend on the way in which a write fails."""
 READ_FAULTS = (*BASIC_FAULTS, "read_404", "read_429", "read_timeout")
 
+REFUSALS = ("connection_refused", "422")
+IN_DOUBT_FAULTS = ("request_lost", "answer_lost", "answer_late", "lands_late", "503_for_3s", "504_after_write")
+"""The client cannot tell whether its write has landed."""
+AFTER_WRITE_FAULTS = ("answer_lost", "504_after_write", "read_404", "read_429", "read_timeout")
+"""A tool that writes first fails before its deadline, and its write lands."""
+
 LATE_S = 33
 """After the default `timeout`, and within `settle`."""
 JOB_S = 4

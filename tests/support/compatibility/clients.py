@@ -15,7 +15,7 @@ from twilio.base.domain import Domain
 from twilio.base.version import Version
 from twilio.http.http_client import TwilioHttpClient
 
-from tests.releases.table.shop import Shop
+from tests.support.compatibility.shop import Shop
 
 URL = "http://shop.test"
 

@@ -8,8 +8,8 @@ from functools import partial, wraps
 
 from pydantic import validate_call
 
-from tests.releases.table.app import HTTP_ERRORS, App, Caller, as_plain, program
-from tests.releases.table.shop import BASIC_FAULTS
+from tests.support.compatibility.app import HTTP_ERRORS, App, Caller, as_plain, program
+from tests.support.compatibility.shop import BASIC_FAULTS
 
 KEY = "order-7"
 async_program = program(styles=("async",), faults=BASIC_FAULTS, deliveries=2)
@@ -78,7 +78,7 @@ def async_under_blocking_decorator(app: App) -> Caller:
     return order
 
 
-@program()
+@program(recovers_from=("connection_refused", "request_lost", "answer_lost", "504_after_write", "429"))
 def under_retry_decorator(app: App) -> Caller:
     def retried(function):
         @wraps(function)

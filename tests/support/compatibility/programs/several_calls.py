@@ -3,7 +3,12 @@
 import asyncio
 
 from epochfence.agents import NotDone
-from tests.releases.table.app import App, Caller, program
+from tests.support.compatibility.app import App, Caller, program
+from tests.support.compatibility.shop import WRITE_FAULTS
+
+PROMPT_FAULTS = tuple(fault for fault in WRITE_FAULTS if fault != "answer_late")
+"""These end an inner call before its outer call's deadline."""
+TRANSIENT_FAULTS = tuple(fault for fault in WRITE_FAULTS if fault != "422")
 
 
 def with_optional_order(app: App, **options) -> Caller:
@@ -21,12 +26,12 @@ def with_optional_order(app: App, **options) -> Caller:
     return checkout
 
 
-@program()
+@program(recovers_from=PROMPT_FAULTS)
 def inner_failure_caught(app: App) -> Caller:
     return with_optional_order(app)
 
 
-@program()
+@program(recovers_from=PROMPT_FAULTS)
 def inner_failure_caught_on_resource(app: App) -> Caller:
     return with_optional_order(app, resource=lambda args: "customer/7")
 
@@ -66,7 +71,7 @@ def transaction(app: App) -> Caller:
     return caller
 
 
-@program()
+@program(recovers_from=TRANSIENT_FAULTS)
 def caller_retries_by_key(app: App) -> Caller:
     order = app.simple_tool(key=lambda args: 7)
 
@@ -80,7 +85,7 @@ def caller_retries_by_key(app: App) -> Caller:
     return caller
 
 
-@program()
+@program(recovers_from=TRANSIENT_FAULTS)
 def double_click(app: App) -> Caller:
     order = app.simple_tool(key=lambda args: 7, idempotent=True)
 

@@ -1,6 +1,6 @@
 """Virtual time for tasks and threads. Only one of them runs at a time, so the machine's load changes no outcome.
 
-`epochfence.testing.run` cannot do this: it follows the real clock while a thread works, and differs between releases.
+`epochfence.testing.run` cannot do this: it follows the real clock while a thread works.
 """
 
 import asyncio

@@ -15,8 +15,8 @@ import httpx
 import requests
 
 from epochfence.agents import Fence, Undo, fenced, this_call
-from tests.releases.table.clients import URL, httpx_client, requests_session
-from tests.releases.table.shop import WRITE_FAULTS, Shop
+from tests.support.compatibility.clients import URL, httpx_client, requests_session
+from tests.support.compatibility.shop import WRITE_FAULTS, Shop
 
 Caller = Callable[..., Awaitable[Any]]
 
@@ -33,8 +33,12 @@ class Program(NamedTuple):
     in_doubts: tuple[str, ...] = ("undo", "finish")
     deliveries: int = 1
     """How often its step runs, each time on a new fence."""
-    needs: str = "fenced"
-    """A name in `epochfence.agents`. A release without it cannot run the program."""
+    recovers_from: tuple[str, ...] = ()
+    """The faults under which its own fallback or retry must give it a result."""
+    raises_on: tuple[str, ...] = ()
+    """The faults under which its caller must get the refusal that the tool declares, and not `NotDone`."""
+    alerts_on: tuple[str, ...] = ()
+    """The faults under which it may need an operator, as when its tool has no undo."""
 
 
 PROGRAMS: dict[str, Program] = {}
@@ -83,6 +87,7 @@ class App:
 
     def __init__(self, shop: Shop, style: str, in_doubt: str) -> None:
         self.tools: list[Any] = []
+        self.options: set[str] = set()  # those that any tool sets
         self.shop = shop
         self._style = style
         self._in_doubt = in_doubt
@@ -90,6 +95,7 @@ class App:
 
     def tool(self, **options: Any) -> Callable[[Any], Caller]:
         """`@fenced`, with the row's style and `in_doubt`. The default undo is `delete`."""
+        self.options.update(name for name, value in options.items() if value)
         options = {"undo": self.delete, "in_doubt": self._in_doubt, **options}
         options = {name: self._in_style(value) for name, value in options.items()}
 

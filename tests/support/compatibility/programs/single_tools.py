@@ -1,8 +1,8 @@
 """One tool whose caller handles no error: careless parsing, broad declarations, read-backs, jobs and polls."""
 
 from epochfence import agents
-from tests.releases.table.app import HTTP_ERRORS, App, Caller, program
-from tests.releases.table.shop import READ_FAULTS
+from tests.support.compatibility.app import HTTP_ERRORS, App, Caller, program
+from tests.support.compatibility.shop import IN_DOUBT_FAULTS, READ_FAULTS, REFUSALS, WRITE_FAULTS
 
 
 @program()
@@ -10,27 +10,27 @@ def one_write(app: App) -> Caller:
     return app.simple_tool()
 
 
-@program()
+@program(alerts_on=("answer_late", "lands_late"))
 def no_undo_with_lookup(app: App) -> Caller:
     return app.simple_tool(undo=None, lookup=app.find, settle=10)
 
 
-@program(needs="is_refusal")
+@program(raises_on=REFUSALS, alerts_on=IN_DOUBT_FAULTS)
 def no_undo_with_is_refusal(app: App) -> Caller:
     return app.simple_tool(undo=None, idempotent=True, no_effect=agents.is_refusal)
 
 
-@program()
+@program(raises_on=REFUSALS, alerts_on=IN_DOUBT_FAULTS)
 def declares_every_http_error(app: App) -> Caller:
     return app.simple_tool(undo=None, no_effect=HTTP_ERRORS)
 
 
-@program()
+@program(alerts_on=("connection_refused", "request_lost", "503_for_3s", "429"))
 def lookup_returns_empty(app: App) -> Caller:
     return app.simple_tool(lookup=lambda call: app.shop.find(call.key) or [], settle=10)
 
 
-@program()
+@program(alerts_on=(*REFUSALS, "request_lost", "503_for_3s", "429"))
 def undo_needs_result(app: App) -> Caller:
     async def undo(call):
         if call.result.startswith("order"):
@@ -39,7 +39,7 @@ def undo_needs_result(app: App) -> Caller:
     return app.simple_tool(undo=undo, lookup=app.find, settle=10)
 
 
-@program()
+@program(alerts_on=WRITE_FAULTS)
 def unchecked_status(app: App) -> Caller:
     @app.tool(undo=None, idempotent=True)
     async def order() -> str:
@@ -98,7 +98,7 @@ def read_back_with_lookup(app: App) -> Caller:
     return reading_back(app, lookup=app.find, settle=10)
 
 
-@program(faults=READ_FAULTS)
+@program(faults=READ_FAULTS, alerts_on=("answer_late",))
 def read_back_with_lagging_lookup(app: App) -> Caller:
     async def search(call):
         return await app.find(call) if app.now_s() > 2 else None
@@ -111,7 +111,7 @@ def read_back_idempotent(app: App) -> Caller:
     return reading_back(app, idempotent=True)
 
 
-@program(faults=READ_FAULTS, needs="is_refusal")
+@program(faults=READ_FAULTS, raises_on=("422", "read_404"), alerts_on=(*IN_DOUBT_FAULTS, "read_429", "read_timeout"))
 def read_before_write(app: App) -> Caller:
     @app.tool(undo=None, no_effect=agents.is_refusal)
     async def order() -> str:
@@ -148,6 +148,6 @@ def job_polled_with_lookup(app: App) -> Caller:
     return polling(app, lookup=app.find)
 
 
-@program(faults=READ_FAULTS, needs="is_refusal")
+@program(faults=READ_FAULTS, raises_on=REFUSALS)
 def job_polled_with_is_refusal(app: App) -> Caller:
     return polling(app, no_effect=agents.is_refusal)

@@ -16,8 +16,9 @@ import requests
 from twilio.base.exceptions import TwilioRestException
 
 from epochfence import agents
-from tests.releases.table.app import PROGRAMS, App, Caller, Program, program
-from tests.releases.table.clients import URL, http_connection, twilio_api, urllib_opener
+from tests.support.compatibility.app import PROGRAMS, App, Caller, Program, program
+from tests.support.compatibility.clients import URL, http_connection, twilio_api, urllib_opener
+from tests.support.compatibility.shop import REFUSALS
 
 FAULTS = ("connection_refused", "answer_lost", "504_after_write", "422")
 
@@ -91,6 +92,15 @@ def choose_no_effect(declaration: str, client: Client) -> Any:
     return () if declaration == "undeclared" else ValueError
 
 
+def is_refusal_declared(wrapping: str, declaration: str) -> bool:
+    """Whether `no_effect` covers what the tool raises after a refusal."""
+    if declaration == "is_refusal":  # it follows only `__cause__`
+        return wrapping in ("from_error", "unwrapped")
+    if declaration in ("value_error", "base_class"):
+        return wrapping != "unwrapped"
+    return declaration == "client_class"
+
+
 def build_crossed(client: Client, wrapping: str, declaration: str, app: App) -> Caller:
     @app.tool(no_effect=choose_no_effect(declaration, client), idempotent=True)
     async def order() -> str:
@@ -118,7 +128,7 @@ def register_crossed() -> None:
             styles=(CLIENTS[name].style,),
             faults=FAULTS,
             in_doubts=("finish" if declaration == "undeclared" or row == column else "undo",),
-            needs="is_refusal" if declaration == "is_refusal" else "fenced",
+            raises_on=REFUSALS if is_refusal_declared(wrapping, declaration) else (),
         )
 
 
@@ -138,12 +148,12 @@ def checking_status(app: App, build_error: Callable[[int], Exception], **options
     return order
 
 
-@program(faults=("504_after_write", "422"), in_doubts=("undo",), needs="is_refusal")
+@program(faults=("504_after_write", "422"), in_doubts=("undo",))
 def own_status_constant(app: App) -> Caller:
     return checking_status(app, lambda status: BadRequestError(), no_effect=agents.is_refusal)
 
 
-@program(faults=("504_after_write", "422"), needs="is_refusal")
+@program(faults=("504_after_write", "422"), raises_on=("422",), alerts_on=("504_after_write",))
 def own_status_from_backend(app: App) -> Caller:
     return checking_status(app, ApiError, undo=None, no_effect=agents.is_refusal)
 

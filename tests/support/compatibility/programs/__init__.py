@@ -1,6 +1,6 @@
 """The table's programs. Their flaws are deliberate. Importing a module registers its programs."""
 
-from tests.releases.table.programs import (
+from tests.support.compatibility.programs import (
     deferred_work,
     error_handlers,
     several_calls,
