@@ -144,7 +144,7 @@ test-all: compiled google-adk toolkits ## Run all tests that `make test` leaves 
 test-release: lint compiled google-adk toolkits ## Run all suites with every seed and case, of which the two above take a share: one to two hours
 	@EPOCHFENCE_TEST_ROTATION=all $(BIN)/python -m tests.support.runner.suites --types $(SUITES)
 
-compatibility: setup ## Judge imperfect tools under backend faults: 20 seconds (ROWS='one_write/*': print these)
+compatibility: setup ## Judge imperfect tools under backend faults: half a minute (ROWS='one_write/*': print these)
 	@set -f; $(BIN)/python -m tests.support.compatibility $(ROWS)
 
 bench: compiled ## Measure throughput, latency and scale, and write docs/reference/performance.md: 90 minutes (SECTIONS='file mcp': only these)

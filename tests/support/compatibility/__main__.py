@@ -1,6 +1,7 @@
 """Plays the rows that match the arguments. Exits with 1 if one fails."""
 
 import gc
+import inspect
 import logging
 import sys
 import warnings
@@ -34,8 +35,15 @@ def main(patterns: list[str]) -> int:
     return 1 if failed or unused else 0
 
 
+def report_unraisable(unraisable: "sys.UnraisableHookArgs") -> None:
+    """Some programs forget an await. Python's warning about that can itself raise, during garbage collection."""
+    if not inspect.iscoroutine(unraisable.object):
+        sys.__unraisablehook__(unraisable)
+
+
 if __name__ == "__main__":
     logging.disable(logging.CRITICAL)
     warnings.simplefilter("ignore")
+    sys.unraisablehook = report_unraisable
     gc.freeze()
     sys.exit(main(sys.argv[1:]))
