@@ -8,7 +8,6 @@ from contextlib import ExitStack, closing
 
 from tests.releases.earlier_version import environment_of
 from tests.support.processes.verbs import environment
-from tests.support.waiting import until
 
 AGENT = """
 import inspect, sqlite3, sys, threading, time
@@ -137,14 +136,6 @@ class Fleet(ExitStack):
         return (item,) in self._read("SELECT item FROM landed")
 
 
-def check_late_effect_is_removed(fleet, new):
-    """A replica of 0.2.0 runs beside `new`, and closes its call before the request lands."""
-    assert new.ask("in_step('late', lost, 'ghost')").startswith("NotDone")
-    until(lambda: fleet.has_landed("ghost"), "the late effect")
-    until(lambda: "ghost" not in fleet.items(), "its undo")
-    assert "another replica has closed a call" in new.logged()
-
-
 def check_a_step_is_shared(fleet, maker, other, chat):
     """`other` repeats a step of `maker`, and takes it back."""
     step = f"in_step({chat!r}, book, 'room')"
@@ -160,6 +151,4 @@ def check_a_key_is_held(fleet, maker, other, trip):
     assert "not undone" in maker.ask(f"fence.rollback_blocking('first {trip}')")
     assert fleet.items() == ["visa"]
     other.ask(f"fence.rollback_blocking('second {trip}')")
-    if fleet.items():
-        maker.ask(f"fence.rollback_blocking('first {trip}')")  # 0.3.0 knows no last release, so the maker asks again
     assert fleet.items() == []

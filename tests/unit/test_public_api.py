@@ -75,3 +75,9 @@ def test_a_wrong_name_is_an_attribute_error(package, name):
 def test_a_class_is_public_under_the_name_that_signatures_use(module, name, earlier):
     assert name in PUBLIC_API[module].split()
     assert getattr(import_module(module), name) is getattr(import_module(module), earlier)
+
+
+def test_each_name_of_the_last_release_is_still_public():
+    lines = (ROOT / "tests/releases/public_names.txt").read_text("utf-8").splitlines()
+    released = {(module, name) for module, names in (line.split(": ") for line in lines) for name in names.split()}
+    assert released - {(module, name) for module, names in PUBLIC_API.items() for name in names.split()} == set()

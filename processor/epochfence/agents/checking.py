@@ -19,7 +19,7 @@ from epochfence.agents.tool_options import FencedTool
 from epochfence.agents.values.arguments import CallArguments
 from epochfence.agents.values.stored_arguments import StoredArguments
 from epochfence.agents.values.undo_arguments import ArgumentMismatch, MismatchConsequence, recover_arguments
-from epochfence.audit import Archive, TimeRange, open_cluster, read_decisions
+from epochfence.audit import LogSource, TimeRange, open_cluster, read_decisions
 from epochfence.calls.tools import PersonNeeded
 from epochfence.calls.typed_ledger import parse_json_object
 from epochfence.clients.call_ids import for_business_key
@@ -95,7 +95,7 @@ class _StoredCall:
 
 def check_tools(
     tools: Iterable[object],
-    log: Archive | None = None,
+    log: LogSource | None = None,
     *,
     connection: Settings | str | None = None,
     name: str | None = None,
@@ -146,7 +146,7 @@ def check_tools(
     return _build_report(calls)
 
 
-def _open_log(log: Archive | None, connection: Settings | str | None) -> Archive:
+def _open_log(log: LogSource | None, connection: Settings | str | None) -> LogSource:
     if isinstance(log, str | PathLike):
         raise UsageError(
             "log= does not take an address or a path: write connection=ADDRESS, or log=open_export(DIRECTORY)"
@@ -184,7 +184,7 @@ def _build_report(calls: list[_StoredCall]) -> ToolCheck:
     return report
 
 
-def _iter_decisions(source_log: Archive, time_range: TimeRange) -> Iterator[Decision]:
+def _iter_decisions(source_log: LogSource, time_range: TimeRange) -> Iterator[Decision]:
     for partition in source_log.partitions:
         for logged in read_decisions(source_log, partition, time_range):
             yield logged.decision

@@ -8,7 +8,7 @@ from epochfence.clients.outcomes import (
     Escalated,
     Failed,
     Kept,
-    Running,
+    Permit,
     Unknown,
 )
 from epochfence.errors import ClusterError
@@ -16,7 +16,7 @@ from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
 
 OpenedState = (
-    Running
+    Permit
     | Committed  # succeeded
     | Failed  # failed without a side effect
     | Compensating  # aborted, and being undone

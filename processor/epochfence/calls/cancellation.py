@@ -11,7 +11,7 @@ from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState, OpenedState, is_settled, require_known, to_call_ref
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger
 from epochfence.clients.call_state import CallSubscription
-from epochfence.clients.outcomes import Committed, Compensating, Failed, Running
+from epochfence.clients.outcomes import Committed, Compensating, Failed, Permit
 from epochfence.clients.round_trip import new_id
 from epochfence.errors import ClusterError
 from epochfence.protocol.conventions.attempts import IMPLICIT_FIRST_LEASE, AttemptOutcome, Attempts
@@ -33,7 +33,7 @@ async def abort_call(call_log: CallLog, state: OpenedState, call: ToolCall) -> C
         if was_in_doubt and isinstance(state, Compensating) and state.epoch < call.max_epochs:
             with CallSubscription(call_log.connection, state.call_id, with_reason=False) as subscription:
                 return await send_timeout(call_log, state, Cause.CANCELLED, subscription)
-    if isinstance(state, Running):
+    if isinstance(state, Permit):
         return require_known(await call_log.planner.cancel(call.call_id))  # raises if the log does not respond
     return state
 

@@ -14,7 +14,7 @@ from epochfence.protocol.conventions.request_metadata import RequestView
 from epochfence.protocol.events import ToolCall
 
 
-class Seen(NamedTuple):
+class LoggedCall(NamedTuple):
     """A call in a conversation: its ledger entry, opening event and current state."""
 
     entry: dict[str, Any]
@@ -38,11 +38,8 @@ class Seen(NamedTuple):
         return not has_no_effect(self.state) and not has_no_effect(self.undo)
 
 
-LoggedCall = Seen  # `Seen` is the released name and must stay. Internal code uses `LoggedCall`.
-
-
 @dataclass
-class Unseen:
+class ConversationUpdates:
     """The changes since a bookmark, oldest first, and the new bookmark."""
 
     bookmark: str | None
@@ -66,4 +63,6 @@ class Unseen:
             self.lost_and_undone.append(lost)
 
 
-ConversationUpdates = Unseen  # `Unseen` is the released name and must stay. Internal code uses `ConversationUpdates`.
+# Only for pickles: see stored/class_names.py.
+Seen = LoggedCall
+Unseen = ConversationUpdates

@@ -20,7 +20,7 @@ from epochfence.calls.conversations import LoggedCall
 from epochfence.calls.repetition_rules import is_final
 from epochfence.calls.rollback.holding import record_reuse
 from epochfence.calls.typed_ledger import LedgerRecord
-from epochfence.clients.outcomes import Cancelled, Committed, Escalated, Running
+from epochfence.clients.outcomes import Cancelled, Committed, Escalated, Permit
 from epochfence.protocol.conventions.json_mapping import Fields
 from epochfence.protocol.conventions.ledgers import ConversationEntry, InterimReported, OutcomeReported, fit_into_label
 from epochfence.protocol.conventions.no_effect import NoEffectKind
@@ -97,7 +97,7 @@ async def _load_or_defer(
     if get_failure_kind(state) is NoEffectKind.DUPLICATE:
         # Not a real failure: the call was redirected to an earlier duplicate, which may have an effect.
         return None
-    has_ended = not isinstance(state, Running) and is_final(state)
+    has_ended = not isinstance(state, Permit) and is_final(state)
     is_new_escalation = isinstance(state, Escalated) and not is_escalation_reported
     outcome = None
     if has_ended or is_new_escalation:

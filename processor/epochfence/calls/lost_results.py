@@ -24,7 +24,7 @@ from epochfence.calls.run_state import ExecutionContext, ExecutionEvent
 from epochfence.calls.takeover import try_rule_out_second_attempt
 from epochfence.clients.attempt_verdict import classify_attempt, may_appear_later
 from epochfence.clients.function_runner import NoEffect, ToolRun
-from epochfence.clients.outcomes import Running
+from epochfence.clients.outcomes import Permit
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions import ledgers
 
@@ -59,7 +59,7 @@ async def execute_with_lookup(request: Request, context: ExecutionContext, old_v
 
 
 async def complete_by_lookup(
-    call_log: CallLog, request: Request, open_state: Running, shared_attempts: AttemptLedger | None
+    call_log: CallLog, request: Request, open_state: Permit, shared_attempts: AttemptLedger | None
 ) -> None:
     """Complete another process's open call with what `lookup` finds before the deadline. Ignore log errors.
 

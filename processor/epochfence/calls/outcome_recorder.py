@@ -16,7 +16,7 @@ from epochfence.calls.call_states import parse_call_kind
 from epochfence.calls.conversations import LoggedCall
 from epochfence.calls.repetition_rules import TAKEN_BACK, RunOutcome, is_final
 from epochfence.calls.request import CallResult, Request, Services
-from epochfence.clients.outcomes import Cancelled, Committed, Failed, Kept, KeptAnswer, Running
+from epochfence.clients.outcomes import Cancelled, Committed, Failed, Kept, KeptAnswer, Permit
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.finishing import uses_forward_recovery
 from epochfence.protocol.conventions.ledgers import CallRequested, InterimReported, OutcomeReported
@@ -92,7 +92,7 @@ async def record_reported(
         if isinstance(state, Committed | Kept) and uses_forward_recovery(reported.call.labels):
             # This entry ends the deduplication: from here on, an equal request is a new call, and not a retry.
             await ledger.append(OutcomeReported(reported.call.call_id, agent, metadata=None))
-        elif not isinstance(state, Running) and not is_final(state):
+        elif not isinstance(state, Permit) and not is_final(state):
             # The outcome can still change, as with "is being undone". Have a later turn report how it ended.
             await ledger.append(_build_interim_entry_for_lost_call(agent, conversation, reported))
 

@@ -36,7 +36,7 @@ from epochfence.calls.run_opener import CancellableWait
 from epochfence.calls.run_sequence import RunSequence
 from epochfence.calls.run_state import ExecutionPhase
 from epochfence.calls.step_progress import has_later_effect
-from epochfence.clients.outcomes import Cancelled, Committed, Compensated, Escalated, Failed, Running
+from epochfence.clients.outcomes import Cancelled, Committed, Compensated, Escalated, Failed, Permit
 from epochfence.protocol.conventions.relations import to_undo_id
 
 
@@ -155,7 +155,7 @@ class OutcomeReuse:
             return earlier
         if earlier.undo is not None and not isinstance(state, Cancelled):
             return replace(earlier, undo=state)
-        assert not isinstance(state, Running), "an aborted call cannot be open"
+        assert not isinstance(state, Permit), "an aborted call cannot be open"
         return replace(earlier, outcome=state)
 
     async def _has_later_effect(self, outcome: RunOutcome) -> bool:

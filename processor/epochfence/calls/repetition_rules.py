@@ -16,7 +16,7 @@ from epochfence.clients.outcomes import (
     Compensating,
     Escalated,
     Failed,
-    Running,
+    Permit,
     UnderWay,
 )
 from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
@@ -120,7 +120,7 @@ def to_caller_outcome(earlier: EarlierRun, *, is_undo_refused: bool) -> RunOutco
     state = earlier.effective_state
     if isinstance(state, Compensated) and is_undo_refused:  # undone, but a late effect could not be removed
         state = Escalated(state.call_id, state.incarnation, state.epoch, state.reason)
-    if isinstance(state, Running):  # the undo call is still open
+    if isinstance(state, Permit):  # the undo call is still open
         state = Compensating(state.call_id, state.incarnation, state.epoch)
     if earlier.undo is not None and isinstance(state, Compensating | Compensated | Escalated):
         return replace(state, call_id=earlier.outcome.call_id, reason=TAKEN_BACK)

@@ -20,7 +20,7 @@ from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState, to_call_ref
 from epochfence.calls.resources import FreeResource, Resources, get_writer
 from epochfence.calls.tools import PersonNeeded
-from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Kept, Running
+from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Kept, Permit
 from epochfence.errors import LogError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.failed_undos import has_no_undo
@@ -177,4 +177,4 @@ async def _has_undo_started(call_log: CallLog, call: CallRef) -> bool:
 
 
 def _is_running_or_undoing(state: CallState | None) -> bool:
-    return isinstance(state, Running | Compensating)
+    return isinstance(state, Permit | Compensating)

@@ -27,7 +27,7 @@ from epochfence.calls.request import OuterCallEndedError, Request, Services
 from epochfence.calls.run_sequence import RunSequence
 from epochfence.calls.start_limit import MAX_START_DELAY_MS, StartLimit
 from epochfence.clients.call_state import CallSubscription
-from epochfence.clients.outcomes import Cancelled, Escalated, Running
+from epochfence.clients.outcomes import Cancelled, Escalated, Permit
 from epochfence.clients.planner_call import CallDriver
 from epochfence.clients.round_trip import CallConflictError
 from epochfence.protocol.events import ToolCall
@@ -139,7 +139,7 @@ class RunOpener:
         event = build_opening_event(self._call_log, self._request, self._runs, idempotency_key, allowance_ms)
         response = await self._compete_to_start(driver, event)
         may_differ_by_chance = not response.is_identical_request and not self._runs.has_deduplication_key
-        if may_differ_by_chance and isinstance(response.state, Running):
+        if may_differ_by_chance and isinstance(response.state, Permit):
             # With no deduplication key to derive it from, the idempotency key may be random, and the only difference.
             # Compete again with the stored one, in case its sender never started the tool.
             stored_event = await self._call_log.fetch_tool_call(call_id, response.state.incarnation)
@@ -161,7 +161,7 @@ class RunOpener:
             if (existing_state := error.standing) is None:
                 raise
             return OpenResponse(require_known(existing_state))
-        if not isinstance(state, Running) or not driver.has_started:
+        if not isinstance(state, Permit) or not driver.has_started:
             return OpenResponse(state, event)
         was_opened_by_other_request = not state.opened_here
         elapsed_s = loop.time() - sent_s

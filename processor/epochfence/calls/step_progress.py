@@ -26,11 +26,11 @@ async def has_later_effect(log: CallLog, failed: OpenedState, identity: Identity
     label = ledgers.fit_into_label(conversation)
     if failed_call.labels.get(CONVERSATION_LABEL, label) != label:
         return False  # the step only repeated another conversation's keyed call
-    ledger = log.ledger(ledgers.conversation(conversation))
-    head = await ledger.fetch_head() if CONVERSATION_LABEL in failed_call.labels else None
-    if head is None:
-        # Without a ledger, fall back to checking whether the step's next call exists.
+    if CONVERSATION_LABEL not in failed_call.labels:
+        # Release 0.2.0 listed its calls in no ledger, so check whether the step's next call exists.
         return identity.next_in_step is not None and await log.fetch_state(identity.next_in_step) is not None
+    ledger = log.ledger(ledgers.conversation(conversation))
+    head = await ledger.fetch_head()
     for call_id in await _read_later_call_ids(ledger, head, failed_call, identity.step):
         state = await log.fetch_state(call_id)
         if isinstance(state, Cancelled | None) or not await log.may_have_effect(call_id):

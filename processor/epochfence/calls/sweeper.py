@@ -25,7 +25,7 @@ from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.unfinished_call import UnfinishedCall
 from epochfence.clients.closing_search import may_be_kept_by_operator
 from epochfence.clients.compensator import Compensator
-from epochfence.clients.outcomes import Running
+from epochfence.clients.outcomes import Permit
 from epochfence.clients.planner_call import claim_unused_start_right, may_have_unused_start_right
 from epochfence.clients.round_trip import cancel_and_wait, new_id, submit_event
 from epochfence.errors import EpochfenceError
@@ -194,7 +194,7 @@ async def close_if_never_started(log: CallLog, call: UnfinishedCall) -> None:
     await log.planner.fail(permit, NOT_STARTED_PAYLOAD)
 
 
-async def _block_further_attempts(log: CallLog, call: UnfinishedCall, permit: Running) -> bool:
+async def _block_further_attempts(log: CallLog, call: UnfinishedCall, permit: Permit) -> bool:
     """Mark the first attempt of an `in_doubt="finish"` call as refused, since retries need no start right.
 
     Return False if a caller has already started a retry.

@@ -5,7 +5,7 @@ If a client repeats a booking that succeeded an hour ago, the result is only in 
 `CallSubscription.submit` sends an event and waits for its decision, and `resolve_state` then fetches what is missing:
 
     Status         Meaning                      Returned as                 May need an earlier decision for
-    INFLIGHT       the tool may run             Running                     the timeout and idempotency key
+    INFLIGHT       the tool may run             Permit                      the timeout and idempotency key
     CANCELLED      cancelled before it opened   Cancelled
     COMPENSATING   aborted, being undone        Compensating                the abort reason
     ESCALATED      waiting for an operator      Escalated                   the abort reason
@@ -20,7 +20,7 @@ from typing import NamedTuple
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.decision_cache import SEARCH_TIMEOUT_S, DecisionCache, dispatches_undo
 from epochfence.clients.final_outcome import fetch_final_outcome, require_incarnation
-from epochfence.clients.outcomes import Cancelled, Compensating, Escalated, PermitOrOutcome, Running, Unknown
+from epochfence.clients.outcomes import Cancelled, Compensating, Escalated, Permit, PermitOrOutcome, Unknown
 from epochfence.clients.round_trip import CallConflictError, CallRefusedError, NoSuchCallError, new_id, submit_event
 from epochfence.errors import ClusterError
 from epochfence.log.committed_decision import CommittedDecision
@@ -28,7 +28,7 @@ from epochfence.protocol.admission import Parameters, find_fault
 from epochfence.protocol.conventions.reason_codes import parse_event_reason
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.events import Event
-from epochfence.protocol.vocabulary import EventType, Reason, Status
+from epochfence.protocol.vocabulary import RULES_VERSION, EventType, Reason, Status
 from epochfence.system.asyncio_compat import timeout
 
 _HINT_BY_REASON = {
@@ -67,6 +67,8 @@ class CallSubscription:
         self._connection = connection
         self._watch = connection.watch(call_id)
         self._cache = DecisionCache(connection, call_id, with_reason=with_reason)
+        self.rules_version = RULES_VERSION
+        """The rules under which the last event from `submit` was decided."""
 
     def __enter__(self) -> "CallSubscription":
         return self
@@ -98,6 +100,7 @@ class CallSubscription:
         self._cache.search_timeout_s = min(SEARCH_TIMEOUT_S, timeout_ms / 1000 / 2)
         try:
             record = await submit_event(self._connection, self, event, timeout_ms)
+            self.rules_version = record.decision.rules_version
             if record.decision.status is None:
                 raise _build_no_call_error(record.decision, event)
             if record.decision.status is Status.INFLIGHT and record.decision.dispatch is not None:
@@ -137,7 +140,7 @@ class CallSubscription:
         state_class = Compensating if decision.status is Status.COMPENSATING else Escalated
         return state_class(decision.call_id, require_incarnation(decision), decision.live_epoch, reason)
 
-    async def _build_running_state(self, record: CommittedDecision, is_own_event: bool) -> Running:
+    async def _build_running_state(self, record: CommittedDecision, is_own_event: bool) -> Permit:
         """Describe an open call, with the key and timeout from its dispatch or, failing that, from its ToolCall.
 
         The deadline counts from now, because only the client that caused the dispatch knows when the tool started.
@@ -156,7 +159,7 @@ class CallSubscription:
             call = await self._connection.tool_call(record.partition, incarnation)
             key = call.idempotency_key or f"{call.call_id}@{incarnation}"
             timeout_ms = call.timeout_ms
-        return Running(
+        return Permit(
             call_id=decision.call_id,
             incarnation=incarnation,
             epoch=decision.live_epoch,

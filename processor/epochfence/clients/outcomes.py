@@ -45,9 +45,6 @@ class Permit(HasUuid):
         return FenceToken(self.incarnation, self.epoch)
 
 
-Running = Permit  # seen as the state of a call, which any process may be running. `Permit` is the released name
-
-
 @dataclass(frozen=True, slots=True)
 class Committed:
     """The tool succeeded, and `payload` is the call's final result."""

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from confluent_kafka import KafkaError, KafkaException, Message
 
-from epochfence.clients.connections.interface import Acknowledged as Acknowledged
+from epochfence.clients.connections.interface import Acknowledged
 from epochfence.errors import ClusterError, EpochfenceError, UsageError, get_missing, tag_not_found
 from epochfence.log.file.options import ProcessorOptions
 from epochfence.log.file.paths import is_file_address, resolve_log_path

@@ -12,7 +12,8 @@ from functools import partial
 from types import TracebackType
 
 from epochfence.clients.compensator import CompensationRun, Compensator
-from epochfence.clients.connections.interface import Appended, Batch, Connection, Watch
+from epochfence.clients.connections.interface import Appended, Connection, Watch
+from epochfence.clients.connections.log_reader import Batch
 from epochfence.clients.connections.opening import connect
 from epochfence.clients.function_runner import ToolRun
 from epochfence.clients.gateway import ToolGateway

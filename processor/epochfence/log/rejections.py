@@ -59,7 +59,7 @@ def is_sender_fault(decision: Decision) -> bool:
     if reason is Reason.WRONG_INCARNATION:
         return not decision.is_question
     if reason is Reason.MALFORMED and decision.rules_version < MIN_LEDGER_RULES_VERSION:
-        # Older rules versions reject ledger requests, which is how a client detects that they are unsupported.
+        # Rules 1 and 2 reject ledger requests, which is how a client learns that the processor still applies them.
         return not decision.call_id.startswith(LEDGER_PREFIX)
     return True
 

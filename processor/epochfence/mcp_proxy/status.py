@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from epochfence.calls.call_states import NO_RUNNER
 from epochfence.clients import connect
-from epochfence.clients.connections.interface import ListsCalls
+from epochfence.clients.connections.log_reader import LogReader
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.mcp_proxy.config import read_config
 from epochfence.mcp_proxy.fence.outstanding_calls import read_outstanding_calls
@@ -109,7 +109,7 @@ async def _fetch_open_calls(server_name: str, blocker_by_call_id: dict[str, str 
         return not record.closed and record.tool.startswith(f"{server_name}/")
 
     async with connect() as connection:
-        if not isinstance(connection, ListsCalls):
+        if not isinstance(connection, LogReader):
             raise EpochfenceError("this log cannot list calls")
         records = await connection.calls(is_open)
     return [

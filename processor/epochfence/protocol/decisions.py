@@ -119,6 +119,11 @@ class Checkpoint:
     chain: Chain
     continues: bytes | None = None
 
+    @property
+    def rules_version(self) -> int:
+        """The rules under which the transaction was decided."""
+        return int(self.decisions_topic_id.partition(_RULES_VERSION_SEPARATOR)[2] or 1)
+
     def topic_ids(self, decisions_topic: str) -> dict[str, str]:
         """Return the ids of the input topics and the decisions topic, by name."""
         ids = {position.topic: position.topic_id for position in self.inputs}

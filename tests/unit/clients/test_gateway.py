@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from epochfence.clients.connections.interface import Batch
+from epochfence.clients.connections.log_reader import Batch
 from epochfence.clients.function_runner import ToolRun
 from epochfence.clients.journal.file import MemoryJournal
 from epochfence.clients.journal.interfaces import Entry, Start

@@ -7,7 +7,8 @@ import pytest
 
 from epochfence.mcp_proxy.authoring.server_state import build_success_pattern
 from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess, guess_undo
-from epochfence.mcp_proxy.transport.tool_hints import NO_OBSERVATIONS, ObservedCalls, parse_tool, split_singular_words
+from epochfence.mcp_proxy.transport.tool_hints import NO_OBSERVATIONS, ObservedCalls, parse_tool
+from epochfence.text.names import split_singular_words
 
 
 def listed(name: str, *takes: str, gives: dict[str, Any] | None = None, reads: bool | None = None) -> dict[str, Any]:

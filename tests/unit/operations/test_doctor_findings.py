@@ -11,12 +11,8 @@ import pytest
 from confluent_kafka.admin import BrokerMetadata, ClusterMetadata, PartitionMetadata, TopicMetadata
 
 from epochfence.log.file.database import LogFile
-from epochfence.log.kafka.open_transactions import (
-    CannotAskError,
-    OpenTransaction,
-    _build_open_transaction,
-    translate_security_config,
-)
+from epochfence.log.kafka.kafka_python_security import translate_security_config
+from epochfence.log.kafka.open_transactions import CannotAskError, OpenTransaction, _build_open_transaction
 from epochfence.operations.consumer_group_lag import InputOffsets
 from epochfence.operations.diagnostics.cluster_health import _check_internal_topics, _check_replicas
 from epochfence.operations.diagnostics.doctor import _check_readiness, _check_schema_registry, run_checks

@@ -14,7 +14,7 @@ import org.apache.avro.SchemaNormalization;
  */
 final class Words {
     private static final Path FOLDER = Path.of(System.getProperty("schemas"));
-    private static final Path EARLIER = FOLDER.resolveSibling("processor/epochfence/compat/schemas");
+    private static final Path EARLIER = FOLDER.resolveSibling("processor/epochfence/stored/schemas");
 
     static final int RULES_VERSION = Integer.parseInt(System.getProperty("rules"));
     static final int HEADER_BYTES = 10;

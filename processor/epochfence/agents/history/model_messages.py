@@ -8,11 +8,9 @@ that is added to a later message to the model.
 from collections.abc import Sequence
 from dataclasses import replace
 
-from epochfence.agents.legacy.advice import ADVICE_UNTIL_0_6
 from epochfence.calls.advice import texts
 from epochfence.calls.advice.rules import NOT_DONE_EFFECTS, AbortedState, Advice, AdviceInputs, classify_effect
 from epochfence.calls.advice.texts import ADVICE, FLAGGED
-from epochfence.calls.typed_ledger import parse_json_object as parse_json_object
 from epochfence.clients.outcomes import (
     Cancelled,
     Committed,
@@ -25,6 +23,7 @@ from epochfence.clients.outcomes import (
 )
 from epochfence.clients.tool_errors.returned_errors import ToolReportedError
 from epochfence.errors import ClusterError, PortableError
+from epochfence.stored.advice_texts import ADVICE_UNTIL_0_6
 
 _RETRY_IF_STILL_WANTED = ADVICE[Advice.RETRY_IF_STILL_WANTED]
 _DO_NOT_REPEAT = ADVICE[Advice.DO_NOT_REPEAT]

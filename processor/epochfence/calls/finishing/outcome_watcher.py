@@ -17,7 +17,7 @@ from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_att
 from epochfence.calls.finishing.attempt_state import LEASE_MARGIN_MS, has_ended_without_result, lease_end_ms
 from epochfence.calls.finishing.client_retries import EffectStatus
 from epochfence.clients.cluster_retries import retry
-from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Failed, Running
+from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Failed, Permit
 
 DELIVERY_RETENTION_S = 24 * 3600
 
@@ -153,7 +153,7 @@ class OutcomeWatcher:
         attempts, _ = await AttemptLedger(self.call_log, to_call_ref(state), initial).read()
         result_due_ms = max(lease_end_ms(attempts), attempts.lands_until_ms + LEASE_MARGIN_MS)
         remaining_ms = result_due_ms - self.call_log.now_ms()
-        may_succeed = isinstance(state, Running | Compensating) and not has_ended_without_result(attempts)
+        may_succeed = isinstance(state, Permit | Compensating) and not has_ended_without_result(attempts)
         if may_succeed and remaining_ms > 0:
             return remaining_ms / 1000
         if call.status is EffectStatus.RUNNING:  # another task may have resolved it during the read

@@ -18,7 +18,7 @@ from epochfence.calls.run_state import ToolExecution
 from epochfence.calls.tools import Tool
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.function_runner import NoEffect
-from epochfence.clients.outcomes import Escalated, Kept, Running
+from epochfence.clients.outcomes import Escalated, Kept, Permit
 from epochfence.clients.round_trip import new_id
 from epochfence.protocol.conventions.attempts import Attempts
 from epochfence.protocol.conventions.finishing import ResultSource
@@ -28,7 +28,7 @@ from epochfence.protocol.events import Timeout
 from epochfence.protocol.vocabulary import Cause
 
 
-async def release_dead_attempt(call_log: CallLog, tool: Tool, permit: Running) -> None:
+async def release_dead_attempt(call_log: CallLog, tool: Tool, permit: Permit) -> None:
     """Release the lease of an attempt whose process has exited, so that the call's recovery starts at once."""
     lands_until_ms = call_log.now_ms() + tool.timeout_ms + tool.settle_ms  # its request may take effect until then
     ledger = AttemptLedger(call_log, to_call_ref(permit), Attempts())

@@ -7,7 +7,7 @@ The caller that opened the call in the event log uses `start_first_attempt` and 
 process, uses `join`. Once an attempt has failed or is overdue, the loop does what `rules.next_step` says: wait, look
 the result up, retry, or give up. To give up, it aborts the call, and a background task does the rest.
 
-The log reports the call as `Running`, and then as `Committed` (succeeded) or `Failed`. An aborted call is instead
+The log reports the call as `Permit`, and then as `Committed` (succeeded) or `Failed`. An aborted call is instead
 `Compensating`, and then `Compensated` or `Escalated` to an operator. An abort is not the end: if a result turns up
 late, the background task can still *keep* it instead of running the undo.
 
@@ -29,13 +29,13 @@ from epochfence.calls.finishing.rules import RecoveryAction, RecoveryInputs, can
 from epochfence.calls.finishing.waiting_caller import WaitingCaller
 from epochfence.calls.lookup_polling import build_lookup_argument
 from epochfence.calls.prerequisites import Prerequisites
-from epochfence.calls.repetition_rules import is_final
-from epochfence.calls.request import Request, RunOutcome, Services
+from epochfence.calls.repetition_rules import RunOutcome, is_final
+from epochfence.calls.request import Request, Services
 from epochfence.calls.resources import FreeResource
 from epochfence.calls.run_state import ExecutionPhase, ToolExecution
 from epochfence.clients.call_state import CallSubscription
 from epochfence.clients.function_runner import NoEffect
-from epochfence.clients.outcomes import Compensated, Compensating, Escalated, Running, UnderWay
+from epochfence.clients.outcomes import Compensated, Compensating, Escalated, Permit, UnderWay
 from epochfence.clients.round_trip import build_state_query, new_id
 from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
 from epochfence.protocol.conventions.finishing import ResultSource
@@ -109,10 +109,10 @@ class RetryLoop:
     async def _run_loop(self, state: CallState) -> RunOutcome:
         while True:
             state = await self._state_cache.apply_queued_decisions(state)
-            if not isinstance(state, Running) and is_final(state):
+            if not isinstance(state, Permit) and is_final(state):
                 self.caller.mark_call_ended()
                 return state
-            if isinstance(state, Running) and self._is_attempt_on_time:
+            if isinstance(state, Permit) and self._is_attempt_on_time:
                 state = await self._wait_for_change(state, self.execution.deadline_s)
                 continue
             inputs = await self._load_inputs(state)
@@ -144,7 +144,7 @@ class RetryLoop:
 
     async def _wait_for_resend(self, state: CallState, inputs: RecoveryInputs) -> CallState:
         """Wait until no request can land, and then for the escalation. A late result ends the wait."""
-        if isinstance(state, Running):
+        if isinstance(state, Permit):
             return await self._abort_if_running(state)
         ready_at_ms = rules.resend_at_ms(self._call.options, inputs.attempts)
         until_ms = ready_at_ms if inputs.now_ms < ready_at_ms else None
@@ -203,7 +203,7 @@ class RetryLoop:
         """Load the inputs for `rules.next_step`. Skip the log while the call is open and our attempt is running."""
         open_calls, call_id = self._services.open_calls, self.execution.call_id
         was_running = open_calls.is_tool_running(call_id)  # for any caller in this process
-        if not (self._launcher.is_attempt_running and isinstance(state, Running)):
+        if not (self._launcher.is_attempt_running and isinstance(state, Permit)):
             await self._state_cache.refresh()
         if was_running and not open_calls.is_tool_running(call_id):
             await self._state_cache.refresh()  # the attempt finished during the first read, which may thus be stale
@@ -253,7 +253,7 @@ class RetryLoop:
 
     async def _abort_if_running(self, state: CallState) -> RunOutcome:
         """Abort the call in the log, citing the latest attempt's error if there is one, and return its new state."""
-        if not isinstance(state, Running):
+        if not isinstance(state, Permit):
             return state
         call_log = self._call.call_log
         now_ms = call_log.connection.now_ms()
@@ -268,7 +268,7 @@ class RetryLoop:
             # A call stays in its first epoch until it is aborted, so this cannot abort it twice.
             event = Timeout(new_id(), state.call_id, FIRST_EPOCH, state.incarnation, cause, call_log.source, now_ms)
         state = require_known(await self._subscription.submit(event, call_log.answer_timeout_ms))
-        assert not isinstance(state, Running), "an event of the live epoch has ended it"
+        assert not isinstance(state, Permit), "an event of the live epoch has ended it"
         return state
 
 

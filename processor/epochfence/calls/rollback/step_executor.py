@@ -3,7 +3,7 @@
 Undo functions are not called here, because a crash would lose them. Instead, aborting a call makes the log dispatch its
 undo as a durable job, which any process with the tool can run. Say a hotel is still being booked, after a flight:
 
-1. The hotel call is `Running`. Abort it, and wait while its undo runs (`Compensating`).
+1. The hotel call is `Permit`. Abort it, and wait while its undo runs (`Compensating`).
 2. The flight has succeeded (`Committed`), and a success cannot be aborted. So open an *undo call*, a dummy that stands
    in for the flight, abort that, and wait in the same way. Announce this first, so that the model learns of it.
 
@@ -57,7 +57,7 @@ from epochfence.calls.rollback.undo_targets import SuccessfulCall, build_undo_ca
 from epochfence.calls.rollback.wait_limits import RollbackParent
 from epochfence.clients.call_state import CallSubscription
 from epochfence.clients.cluster_retries import retry
-from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed, Kept, Running
+from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed, Kept, Permit
 from epochfence.clients.round_trip import new_id
 from epochfence.protocol.conventions.failed_undos import has_no_undo
 from epochfence.protocol.conventions.relations import parse_undo_order, to_undo_id
@@ -260,7 +260,7 @@ class StepExecutor:
         target = SuccessfulCall(success, call, self._loader.may_have_nested_calls(step.loaded))
         self._context.targets_by_undo_id[undo_call.call_id] = target
         state = await open_dummy_call(call_log, undo_call, subscription)
-        if not isinstance(state, Running | Cancelled) and not await call_log.is_undo_of(state, success):
+        if not isinstance(state, Permit | Cancelled) and not await call_log.is_undo_of(state, success):
             raise ReusedIdError(undo_call.call_id)
         if not call_log.info.expires_by_time:
             return await abort_dummy_call(call_log, state, subscription)

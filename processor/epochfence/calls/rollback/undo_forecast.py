@@ -9,7 +9,7 @@ from epochfence.calls.call_states import CallState, has_no_effect, to_call_ref
 from epochfence.calls.resource_conflicts import ResourceConflicts
 from epochfence.calls.rollback.plan_types import LoadedCall, UndoStep
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason
-from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Kept, Running
+from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Kept, Permit
 from epochfence.protocol.conventions.failed_undos import has_no_undo
 from epochfence.protocol.conventions.relations import to_undo_id
 
@@ -113,7 +113,7 @@ class UndoForecaster:
             state = await self._call_log.fetch_state(loaded.call.call_id)
         if isinstance(state, Committed):
             state = await self._fetch_undo_call(state)
-        return None if isinstance(state, Running | Cancelled) else state  # still in flight, or never opened
+        return None if isinstance(state, Permit | Cancelled) else state  # still in flight, or never opened
 
     async def _fetch_undo_call(self, success: Committed) -> CallState | None:
         """Ignore an undo call that never opened, or that belongs to an expired call with the same id."""

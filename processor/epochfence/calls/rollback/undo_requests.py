@@ -25,7 +25,7 @@ from epochfence.calls.cancellation import send_timeout
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason
 from epochfence.clients.call_state import CallSubscription
 from epochfence.clients.operator import NothingToResolveError, Operator
-from epochfence.clients.outcomes import Cancelled, Compensating, Escalated, Kept, Running
+from epochfence.clients.outcomes import Cancelled, Compensating, Escalated, Kept, Permit
 from epochfence.clients.planner import Terms
 from epochfence.clients.round_trip import CallConflictError, new_id
 from epochfence.errors import UsageError
@@ -64,7 +64,7 @@ async def open_dummy_call(call_log: CallLog, call: ToolCall, subscription: CallS
 
 async def abort_dummy_call(call_log: CallLog, state: CallState, subscription: CallSubscription) -> CallState:
     """Abort a call opened by `open_dummy_call`, unless another process already has."""
-    return await send_timeout(call_log, state, Cause.CANCELLED, subscription) if isinstance(state, Running) else state
+    return await send_timeout(call_log, state, Cause.CANCELLED, subscription) if isinstance(state, Permit) else state
 
 
 async def retry_escalated_undo(call_log: CallLog, undo: Escalated) -> None:

@@ -168,7 +168,7 @@ def evaluate_lease(
     entry = UndoLeaseEntry(key, completed_stage, newest.doubt_until_ms)
     if completed_stage >= stage:
         return LeaseState.DONE, entry
-    # Ignore the never-expiring lease that exists only to block 0.3.0 replicas.
+    # The barrier never expires, and no process holds it.
     is_leased = now_ms < newest.lease_until_ms < LEGACY_UNDO_BARRIER.lease_until_ms
     return (LeaseState.TAKEN if is_leased else LeaseState.FREE), entry
 

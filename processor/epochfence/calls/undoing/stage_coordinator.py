@@ -71,7 +71,7 @@ class StageCoordinator:
             if undo is not None and not self._assume_lease_unused:
                 await self._guard.catch_up_with_log()  # a lagging replica must not take the locks or the lease
             call = self._guard.get_call_or_raise_if_not_due()
-            lease_entry = await self._lease.load_newest(call, assume_empty=self._assume_lease_unused)
+            lease_entry = await self._lease.load_newest(assume_empty=self._assume_lease_unused)
             self._assume_lease_unused = False
             call = self._guard.get_call_or_raise_if_not_due()  # the call may have changed during the read
             self._failed_undo_in_flight_until_ms = lease_entry.doubt_until_ms
@@ -115,12 +115,12 @@ class StageCoordinator:
         `base_entry` is the template for lease entries: it has the progress so far, and no holder.
         """
         if undo is None:
-            return await self._lease.compare_and_append(call, done_entry)
+            return await self._lease.compare_and_append(done_entry)
         if self._lock_resources is not None:
             await self._lock_resources()
         async with self._slots.acquire():
             self._guard.raise_if_undo_not_needed()
-            if not await self._lease.acquire(call, base_entry):
+            if not await self._lease.acquire(base_entry):
                 return False
             try:
                 await self._run_undo(call, base_entry, undo)
@@ -128,7 +128,7 @@ class StageCoordinator:
                 return False
         entry = await self._lease.record_doubt(done_entry)
         self._failed_undo_in_flight_until_ms = entry.doubt_until_ms
-        release = self._lease.release(call, entry)
+        release = self._lease.release(entry)
         if entry.completed_stage == UndoStage.FINAL:
             self._final_release_task = self._guard.spawn(release)
         else:
@@ -141,9 +141,9 @@ class StageCoordinator:
         hang_limit_ms = max(self._lease.duration_ms, _MIN_HANG_LIMIT_MS) * 2 ** min(call.undo_failures, _MAX_DOUBLINGS)
         try:
             async with timeout(hang_limit_ms / 1000):
-                await undo(partial(self._lease.confirm, call, base_entry))
+                await undo(partial(self._lease.confirm, base_entry))
         except Exception as error:
-            await self._lease.release_after_error(call, base_entry, error, attempt_seq)
+            await self._lease.release_after_error(base_entry, error, attempt_seq)
             if isinstance(error, PersonNeeded | NoAnswer):  # includes LeaseUnconfirmedError, a NoAnswer
                 raise
             raise UndoFailedError(error) from None

@@ -23,14 +23,16 @@ from epochfence.clients.cluster_retries import retry_delays_s
 from epochfence.clients.connections import file_reading
 from epochfence.clients.connections.file_reading import SentEvent
 from epochfence.clients.connections.file_searches import SearchQueue
-from epochfence.clients.connections.interface import Appended, Batch, ConnectionClosedError, LogConnection, OwnerLoop
+from epochfence.clients.connections.interface import Appended, ConnectionClosedError, LogConnection, OwnerLoop
+from epochfence.clients.connections.log_reader import Batch
 from epochfence.errors import ClusterError, EpochfenceError, LogError, UsageError
 from epochfence.log.committed_decision import CommittedDecision, decode_committed
 from epochfence.log.file import messages
-from epochfence.log.file.database import LogFile, Row, translate_file_errors
+from epochfence.log.file.database import LogFile, translate_file_errors
 from epochfence.log.file.history import FileSchemaLookup
 from epochfence.log.file.messages import AppendAck, AppendNack, DecisionRecord, EventToAppend, MessageParser
 from epochfence.log.file.options import ProcessorOptions
+from epochfence.log.file.packs import Row
 from epochfence.log.file.processor_launcher import connect_to_processor
 from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES, CommittedRecord, TooLargeError
 from epochfence.log.recent_records import RecentRecords
@@ -157,6 +159,7 @@ class FileConnection(LogConnection):
         self._path = path
         self._options = ProcessorOptions.from_settings(settings)
         self._max_body_bytes = settings.max_body_bytes
+        self._rules_version = settings.rules_version
         self._decoder = OutputDecoder(FileSchemaLookup(path))
         self._decode_call = EventDecoder("tool-calls", FileSchemaLookup(path))
         self._live_buffers: set[_LiveBuffer] = set()

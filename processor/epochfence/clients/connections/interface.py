@@ -15,8 +15,7 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
-from epochfence.clients.connections.log_reader import Batch as Batch
-from epochfence.clients.connections.log_reader import LogReader
+from epochfence.clients.connections.log_reader import Batch, LogReader
 from epochfence.clients.connections.outage import OutageTracker
 from epochfence.clients.reading.call_watches import CallWatch, WatchRegistry
 from epochfence.errors import EpochfenceError, MisplacedError
@@ -198,7 +197,8 @@ class LogConnection(LogReader, ABC):
     _topic_metadata: TopicLayout
     _recent: RecentRecords
     _max_body_bytes: int
-    """The client's own setting, used until a checkpoint in the log provides the processor's."""
+    _rules_version: int
+    """The client's own settings, used until a checkpoint in the log provides the processor's."""
 
     def __init__(self, prefix: str) -> None:
         self.prefix = prefix
@@ -289,6 +289,11 @@ class LogConnection(LogReader, ABC):
         checkpoint = await self._fetch_checkpoint()
         return None if checkpoint is None else checkpoint.retention_ms
 
+    async def rules_version(self) -> int:
+        """Fetch the rules version of one partition's last decision, or the local setting if the log is empty."""
+        checkpoint = await self._fetch_checkpoint()
+        return self._rules_version if checkpoint is None else checkpoint.rules_version
+
     async def _search_cache(self, partition: int, search: Callable[[], Value | None]) -> Value | None:
         """Run `search` against the cache. On a miss, a subclass may load more of `partition` and retry."""
         return search()
@@ -310,7 +315,3 @@ class LogConnection(LogReader, ABC):
     @abstractmethod
     async def _fetch_checkpoint(self) -> Checkpoint | None:
         """Read a checkpoint with the processor's current settings, or None if there are no decisions yet."""
-
-
-# Backward-compatible aliases.
-KnowsArchive = KnowsRetention = ListsCalls = LooksBack = ReadsNearby = SkipsFinishedCalls = LogReader

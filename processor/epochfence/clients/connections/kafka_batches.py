@@ -1,7 +1,6 @@
 """The steps, in order, that turn a raw Kafka fetch into a batch of `KafkaConnection.read`."""
 
-from epochfence.clients.connections.interface import Batch
-from epochfence.clients.connections.log_reader import BatchWithVoidTail
+from epochfence.clients.connections.log_reader import Batch, BatchWithVoidTail
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import CommittedRecord
 from epochfence.log.kafka.reader import FetchedBatch

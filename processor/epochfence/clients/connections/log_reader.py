@@ -10,6 +10,7 @@ from typing import NamedTuple
 from epochfence.errors import UsageError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.protocol.records import CallRecord
+from epochfence.protocol.vocabulary import RULES_VERSION
 
 _ASSUMED_MAX_BODY_BYTES = 200_000
 
@@ -100,6 +101,10 @@ class LogReader:
     async def retention_ms(self) -> int | None:
         """Fetch how long the processor retains closed calls, or None if that is not known yet."""
         return None
+
+    async def rules_version(self) -> int:
+        """Fetch the version of the rules under which the log was last decided. The processor may be newer by now."""
+        return RULES_VERSION
 
 
 _QUERY_METHODS = [name for name in vars(LogReader) if not name.startswith("_")]

@@ -5,7 +5,8 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Se
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, ParamSpec, Protocol, TypeVar, runtime_checkable
 
-from epochfence.clients.connections.interface import Batch, Connection
+from epochfence.clients.connections.interface import Connection
+from epochfence.clients.connections.log_reader import Batch
 from epochfence.clients.misuse import warn_of_argument
 from epochfence.clients.option_rules import check_options
 from epochfence.clients.reading.decision_filter import EVERY_DECISION, DecisionFilter

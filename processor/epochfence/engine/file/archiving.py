@@ -14,7 +14,8 @@ from itertools import islice
 from epochfence.errors import LogError
 from epochfence.log.archive_marks import needs_only_newest_entry
 from epochfence.log.file.archive_commands import ARCHIVE_DIRECTORY_KEY, ArchiveCommandResult, archived_checkpoint_key
-from epochfence.log.file.database import LogFile, Row
+from epochfence.log.file.database import LogFile
+from epochfence.log.file.packs import Row
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.ledgers import LEDGER_PREFIX, LEDGER_ROW_PREFIX, parse_ledger_response, to_ledger_state
 from epochfence.wire.codec import OutputDecoder, encode_checkpoint

@@ -23,9 +23,10 @@ from epochfence.engine.startup_recovery import Recovery
 from epochfence.engine.task import CommitResult, PartitionTask
 from epochfence.engine.watchdog import Watchdog, build_watchdog_timeout
 from epochfence.errors import ClusterError
-from epochfence.log.file.database import LogFile, Row
+from epochfence.log.file.database import LogFile
 from epochfence.log.file.history import FileHistory
 from epochfence.log.file.messages import DecisionRecord
+from epochfence.log.file.packs import Row
 from epochfence.log.file.records import PACK_BYTES
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Timeout

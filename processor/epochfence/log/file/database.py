@@ -29,8 +29,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from epochfence.errors import ClusterError, EpochfenceError, LogError, UsageError, tag_not_found
-from epochfence.log.file.packs import BackReference
-from epochfence.log.file.packs import Row as Row
+from epochfence.log.file.packs import BackReference, Row
 from epochfence.log.file.processor_lock import LOCK_SUFFIX
 from epochfence.log.file.records import MAX_OFFSET, PACKED_TOPICS, PACKS_FORMAT, InputOffsetsParser, RecordStore
 from epochfence.log.file.sqlite_fork_lock import sqlite_fork_guard

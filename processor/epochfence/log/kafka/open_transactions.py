@@ -14,7 +14,7 @@ from confluent_kafka import TopicPartition
 
 from epochfence.errors import AccessError
 from epochfence.log.kafka.kafka_python_security import CannotAskError as CannotAskError
-from epochfence.log.kafka.kafka_python_security import translate_security_config as translate_security_config
+from epochfence.log.kafka.kafka_python_security import translate_security_config
 from epochfence.settings import Settings
 
 _TIMEOUT_MS = 10_000

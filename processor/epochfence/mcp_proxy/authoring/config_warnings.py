@@ -7,8 +7,8 @@ from pathlib import Path
 
 from epochfence.logger import Logger
 from epochfence.mcp_proxy.authoring import config_mistakes, proofs, suspect_values
+from epochfence.mcp_proxy.authoring.stored_drafts import may_be_legacy_guess
 from epochfence.mcp_proxy.config import Config, ToolConfig
-from epochfence.mcp_proxy.legacy.guessed_undos import may_be_legacy_guess
 from epochfence.mcp_proxy.state_directory import DaemonFiles
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
 from epochfence.text.printable import printable

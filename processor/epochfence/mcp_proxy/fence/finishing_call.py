@@ -34,7 +34,7 @@ from epochfence.mcp_proxy.transport.tasks import ServerTask, is_task_handle
 
 
 def has_fallen_back_to_undo(execution: ToolExecution) -> bool:
-    """Whether the call was resubmitted in "undo" mode, because the log is too old for the configured "finish" mode."""
+    """Whether the call runs in "undo" mode, because its config was reloaded while it waited for the log."""
     return execution.tool.in_doubt != "finish"
 
 

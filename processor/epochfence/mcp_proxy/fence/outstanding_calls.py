@@ -4,8 +4,8 @@ import json
 from contextlib import suppress
 from typing import NamedTuple
 
-from epochfence.mcp_proxy.legacy.stored_state import LegacyCallJournal
 from epochfence.mcp_proxy.state_directory import DaemonFiles
+from epochfence.stored.proxy_state import LegacyCallJournal
 
 
 class OutstandingCall(NamedTuple):

@@ -10,7 +10,7 @@ from typing import Any
 from epochfence.calls.call_states import is_settled
 from epochfence.calls.runtime import CallRuntime
 from epochfence.clients import Escalated
-from epochfence.clients.outcomes import Running
+from epochfence.clients.outcomes import Permit
 from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.fence.runtime_mapping import hash_normalized
 from epochfence.mcp_proxy.json_paths import fill_template
@@ -64,6 +64,6 @@ async def explain_blocker(runtime: CallRuntime, candidate_ids: Iterable[str]) ->
             resolve_hint = f"`{format_command('resolve', call_id, '--keep')}` (`--done` if the call's effect is gone)"
             status = f"is flagged for an operator, who can free the object with {resolve_hint}"
         else:
-            status = "is running" if isinstance(state, Running) else "is being undone or checked"
+            status = "is running" if isinstance(state, Permit) else "is being undone or checked"
         return f"{BLOCKED_MESSAGE}: the call {call_id} {status}"
     return f"{UNKNOWN_BLOCKER}. `epochfence mcp status` shows the calls that are not over"

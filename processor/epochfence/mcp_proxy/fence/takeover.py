@@ -6,10 +6,10 @@ from epochfence.calls.finishing.deliveries import DeliveryTracker
 from epochfence.calls.finishing.remote_attempt import release_dead_attempt
 from epochfence.calls.runtime import CallRuntime
 from epochfence.clients.cluster_retries import retry
-from epochfence.clients.outcomes import Running
+from epochfence.clients.outcomes import Permit
 from epochfence.mcp_proxy.fence.fenced_call import ReadBody
-from epochfence.mcp_proxy.legacy.stored_state import LegacyCallJournal
-from epochfence.mcp_proxy.legacy.undelivered_calls import import_open_call
+from epochfence.mcp_proxy.fence.stored_outcomes import import_open_call
+from epochfence.stored.proxy_state import LegacyCallJournal
 
 
 async def abort_lost_calls(
@@ -24,7 +24,7 @@ async def abort_lost_calls(
     lost_by_id = {call.call_id: call for call in own_calls if not call.aborted_at_ms}
     for call_id in {*lost_by_id, *legacy_journal.unfinished} - runtime.unfinished.executions.keys():
         state = await retry(partial(runtime.log.fetch_state, call_id))
-        if not isinstance(state, Running):
+        if not isinstance(state, Permit):
             continue
         call = lost_by_id.get(call_id)
         if call is not None and call.recovers_forward:

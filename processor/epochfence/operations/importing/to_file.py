@@ -9,8 +9,9 @@ from typing import cast
 
 from epochfence.engine.file.table import parse_input_ends, parse_table_row
 from epochfence.errors import UsageError
-from epochfence.log.file.database import SCHEMAS, TOPICS, LogFile, Row, translate_file_errors
+from epochfence.log.file.database import SCHEMAS, TOPICS, LogFile, translate_file_errors
 from epochfence.log.file.history import REGISTRY_KEY_PREFIX
+from epochfence.log.file.packs import Row
 from epochfence.log.file.records import MAX_OFFSET, PACKED_TOPICS
 from epochfence.log.interface import LogRecord
 from epochfence.log.topics import DECISIONS, EPOCH_TABLE

@@ -15,10 +15,7 @@ IMPLICIT_FIRST_LEASE = -1
 """A `lease_until_ms` from a writer that does not know the timeout. Readers substitute the first attempt's lease."""
 
 LEGACY_UNDO_BARRIER = UndoLeaseEntry(lease_until_ms=2**62)
-"""A lease that never expires, written as the call's first undo lease before any attempt is recorded.
-
-Version 0.3.0 would undo a call that is still being retried, but it never does so while another process has the lease.
-"""
+"""Releases 0.4.0 to 0.9.0 wrote this as a finishing call's first undo lease. It stands for no undo, so skip it."""
 
 
 class AttemptOutcome(StrEnum):

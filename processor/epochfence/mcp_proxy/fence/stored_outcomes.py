@@ -7,15 +7,15 @@ from epochfence.calls.finishing.client_retries import EffectStatus
 from epochfence.calls.finishing.deliveries import DeliveryTracker
 from epochfence.calls.finishing.outcome_watcher import TrackedOutcome
 from epochfence.calls.runtime import CallRuntime
-from epochfence.clients.outcomes import Running
+from epochfence.clients.outcomes import Permit
 from epochfence.mcp_proxy.fence.fenced_call import ReadBody
 from epochfence.mcp_proxy.fence.runtime_mapping import hash_call
-from epochfence.mcp_proxy.legacy.stored_state import UndeliveredCall, read_undelivered_calls
 from epochfence.mcp_proxy.state_directory import DaemonFiles
+from epochfence.stored.proxy_state import UndeliveredCall, read_undelivered_calls
 
 
 async def import_open_call(
-    runtime: CallRuntime, deliveries: DeliveryTracker, call: Running, read_body: ReadBody
+    runtime: CallRuntime, deliveries: DeliveryTracker, call: Permit, read_body: ReadBody
 ) -> None:
     """Mark a call that was running when its daemon died as undelivered."""
     event = await runtime.log.fetch_tool_call(call.call_id, call.incarnation)

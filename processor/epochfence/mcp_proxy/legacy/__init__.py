@@ -1,1 +1,0 @@
-"""Support for the state files, calls and configs of older MCP proxy releases."""
