@@ -9,7 +9,9 @@ import os
 import select
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import BinaryIO
+from typing import BinaryIO, cast
+
+import webencodings
 
 from epochfence.errors import UsageError
 
@@ -22,9 +24,10 @@ FILE_MAX_BYTES = 16 << 20
 BLANK_LINES_MAX = 100_000  # consecutive ones
 NUL_ERROR_MESSAGE = "it has NUL characters, as UTF-16 without a byte order mark has: save it as UTF-8"
 _CHUNK_BYTES = 1 << 16
-_DOS_EOF = b"\x1a"  # Ctrl-Z, which `copy a+b c` appends on Windows
 _SQLITE_HEADER = b"SQLite format 3\0"
-_UTF_16_BOMS = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
+_MARK_INVALID = "epochfence.mark_invalid"
+"""An error handler for decoding. Its mark becomes the byte 0xFF, so only the line with the error is invalid UTF-8."""
+codecs.register_error(_MARK_INVALID, lambda error: ("\udcff", cast(UnicodeDecodeError, error).end))
 
 
 class TextError(ValueError):
@@ -33,13 +36,11 @@ class TextError(ValueError):
 
 def decode_text(data: bytes) -> str:
     """Decode UTF-8 (with or without a BOM) or UTF-16 (with a BOM). Raise TextError for anything else."""
-    encoding = "utf-16" if data.startswith(_UTF_16_BOMS) else "utf-8-sig"
     try:
-        decoded_text = data.decode(encoding)
+        decoded_text: str = webencodings.decode(data, "utf-8", errors="strict")[0]
     except UnicodeDecodeError as error:
-        line_number = data.count(b"\n", 0, error.start) + 1
-        encoding_name = encoding.removesuffix("-sig").upper()
-        raise TextError(f"line {line_number} is not in {encoding_name}: save it as UTF-8") from None
+        line_number = error.object.count(b"\n", 0, error.start) + 1
+        raise TextError(f"line {line_number} is not in {error.encoding.upper()}: save it as UTF-8") from None
     if "\0" in decoded_text:
         raise TextError(NUL_ERROR_MESSAGE)
     return decoded_text
@@ -87,7 +88,7 @@ def iter_lines(chunks: Iterable[bytes | None]) -> Iterator[bytes | None]:
     for line in _split_lines(_transcode_to_utf_8(chunks)):
         if line is None:
             yield None
-        elif line.strip() in (b"", codecs.BOM_UTF8, _DOS_EOF):
+        elif line.strip() in (b"", codecs.BOM_UTF8):
             pending_blank_lines += 1
             if pending_blank_lines > BLANK_LINES_MAX:
                 raise TextError(f"blank, as are {BLANK_LINES_MAX:,} before it")
@@ -116,31 +117,15 @@ def _split_lines(chunks: Iterable[bytes | None]) -> Iterator[bytes | None]:
 
 
 def _split_on_carriage_returns(line: bytes) -> list[bytes]:
+    """Unlike universal newlines, this takes CR CR LF for one line end. A line's number is its event's default id."""
     return line.rstrip(b"\r").split(b"\r")
 
 
 def _transcode_to_utf_8(chunks: Iterable[bytes | None]) -> Iterator[bytes | None]:
-    chunks = iter(chunks)
-    # Read just enough to detect a two-byte BOM, which may be split across chunks.
-    prefix = b""
+    decoder = webencodings.IncrementalDecoder("utf-8", errors=_MARK_INVALID)
     for chunk in chunks:
-        prefix += chunk or b""
-        if chunk is None:
-            yield None
-        elif len(prefix) > 1 or prefix[:1] not in (b"\xff", b"\xfe"):
-            break
-    if not prefix.startswith(_UTF_16_BOMS):
-        yield prefix
-        yield from chunks
-        return
-    # With surrogatepass, a lone surrogate invalidates only its own line instead of the whole stream.
-    decoder = codecs.getincrementaldecoder("utf-16")("surrogatepass")
-    yield decoder.decode(prefix).encode("utf-8", "surrogatepass")
-    for chunk in chunks:
-        yield None if chunk is None else decoder.decode(chunk).encode("utf-8", "surrogatepass")
-    if decoder.getstate()[0]:
-        # The input ended mid-character. Emit invalid UTF-8 so that the last line fails to decode.
-        yield b"\xff"
+        yield None if chunk is None else decoder.decode(chunk).encode("utf-8", "surrogateescape")
+    yield decoder.decode(b"", final=True).encode("utf-8", "surrogateescape")
 
 
 class LineInput:

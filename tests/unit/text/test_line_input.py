@@ -89,7 +89,6 @@ SAVED = {
     "by Windows, twice": TEXT.replace("\n", "\r\r\n").encode(),
     "by an old Mac": TEXT.replace("\n", "\r").encode(),
     "with blank lines at the end": TEXT.encode() + b"\n \r\n\t\n\n",
-    "by Windows' copy": TEXT.encode() + b"\r\n\x1a",
     "by PowerShell": TEXT.replace("\n", "\r\n").encode("utf-16"),
     "in UTF-16 with its high bytes first": b"\xfe\xff" + TEXT.encode("utf-16-be"),
 }
@@ -100,7 +99,7 @@ SAVED = {
 def test_a_text_has_the_same_lines_however_it_was_saved_and_arrives(saved: bytes, length: int) -> None:
     pieces = [saved[start : start + length] for start in range(0, len(saved), length)]
     found = [line for line in iter_lines(pieces) if line is not None]
-    assert [found[0].removeprefix(b"\xef\xbb\xbf"), *found[1:]] == LINES
+    assert found == LINES
 
 
 @pytest.mark.parametrize("text", [b"", b"\n", b"\r\n \n", b"\xef\xbb\xbf", b"\xff\xfe", "\n".encode("utf-16")])
@@ -113,6 +112,10 @@ def test_invalid_utf_16_spoils_only_one_line() -> None:
     assert (first, third) == (b"a", b"b\xff")
     with pytest.raises(UnicodeDecodeError):
         str(second, "utf-8")
+
+
+def test_a_lone_surrogate_whose_bytes_are_valid_utf_8_is_not_misread() -> None:
+    assert list(iter_lines([b"\xfe\xff\xd8\x80" + "a\nb".encode("utf-16-be")])) == [b"\xffa", b"b"]
 
 
 def test_blank_lines_without_an_end_are_refused() -> None:
