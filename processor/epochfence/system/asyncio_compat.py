@@ -1,67 +1,30 @@
-"""Replacements for `asyncio.timeout` and `asyncio.timeout_at`, with two differences.
+"""`asyncio.timeout` and `asyncio.timeout_at`, made to work during the cleanup of a cancelled task.
 
-- They work during the cleanup of a cancelled task, where Python before 3.11.3 raises CancelledError instead of
-  TimeoutError (python/cpython#102780). Debian 12 ships 3.11.2.
-- They use a `LazyTimer`, so a block that finishes quickly never schedules an event loop timer of its own.
+There, Python before 3.11.3 raises CancelledError instead of TimeoutError, so a call that is made in a `finally` block
+would lose its outcome. Debian 12 ships 3.11.2.
 """
 
 import asyncio
-from types import TracebackType
+import sys
+from typing import TYPE_CHECKING
 
-from epochfence.system.lazy_timer import LazyTimer
+if TYPE_CHECKING or sys.version_info >= (3, 11, 3):
+    TimeLimit = asyncio.Timeout
+else:
 
+    class TimeLimit(asyncio.Timeout):
+        """Ignores the cancellations that the task received before the block."""
 
-class TimeLimit:
-    """A single-use equivalent of `asyncio.Timeout`. `deadline_s` is in event loop time, or None for no limit."""
+        async def __aenter__(self):
+            await super().__aenter__()
+            self._cancellations_at_entry = self._task.cancelling()
+            return self
 
-    __slots__ = ("_cancellations_at_entry", "_deadline_s", "_is_expired", "_task", "_timer")
-
-    def __init__(self, deadline_s: float | None) -> None:
-        self._deadline_s = deadline_s
-        self._timer: LazyTimer | None = None
-        self._is_expired = False
-
-    async def __aenter__(self) -> "TimeLimit":
-        task = asyncio.current_task()
-        if task is None:
-            raise RuntimeError("a time limit works only inside a task")
-        self._task = task
-        self._cancellations_at_entry = task.cancelling()
-        if self._deadline_s is not None:
-            self._timer = LazyTimer(self._deadline_s, self._expire)
-        return self
-
-    async def __aexit__(
-        self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        self._cancel_timer()
-        if not self._is_expired:
-            return
-        is_cancelled_externally = self._task.uncancel() > self._cancellations_at_entry
-        if isinstance(error, asyncio.CancelledError) and not is_cancelled_externally:
-            raise TimeoutError from error
-
-    def expired(self) -> bool:
-        return self._is_expired
-
-    def when(self) -> float | None:
-        return self._deadline_s
-
-    def reschedule(self, deadline_s: float | None) -> None:
-        """Move the deadline. Only valid inside the block, before it has expired."""
-        self._cancel_timer()
-        self._deadline_s = deadline_s
-        if deadline_s is not None:
-            self._timer = LazyTimer(deadline_s, self._expire)
-
-    def _cancel_timer(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        self._timer = None  # breaks a reference cycle, to spare the garbage collector
-
-    def _expire(self) -> None:
-        self._is_expired = True
-        self._task.cancel()
+        async def __aexit__(self, exc_type, error, traceback):
+            await super().__aexit__(None, None, None)  # stops the timer, and withdraws its cancellation
+            is_cancelled_externally = self._task.cancelling() > self._cancellations_at_entry
+            if self.expired() and isinstance(error, asyncio.CancelledError) and not is_cancelled_externally:
+                raise TimeoutError from error
 
 
 def timeout(delay_s: float | None) -> TimeLimit:

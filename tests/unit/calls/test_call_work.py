@@ -13,7 +13,7 @@ CALLS = 50
 
 @pytest.mark.parametrize("seats", [range(CALLS), [7] * CALLS], ids=["different calls", "equal calls"])
 @pytest.mark.parametrize("in_doubt", ["undo", "finish"])
-def test_a_call_needs_three_events_three_tasks_and_no_timer(in_doubt, seats):
+def test_a_call_needs_three_events_and_three_tasks(in_doubt, seats):
     cluster, reserved = MemoryCluster(), []
 
     @fenced(undo=lambda call: None, in_doubt=in_doubt, idempotent=True)
@@ -32,10 +32,9 @@ def test_a_call_needs_three_events_three_tasks_and_no_timer(in_doubt, seats):
             with (
                 mock.patch.object(cluster, "append", wraps=cluster.append) as events,
                 mock.patch.object(loop, "create_task", wraps=loop.create_task) as tasks,
-                mock.patch.object(loop, "call_at", wraps=loop.call_at) as timers,
             ):
                 answers = [await ask(fence, step, seat) for step, seat in enumerate(seats)]
-        return answers, [round(counter.call_count / CALLS) for counter in (events, tasks, timers)]
+        return answers, [round(counter.call_count / CALLS) for counter in (events, tasks)]
 
-    assert run(scene()) == (list(range(2, CALLS + 2)), [3, 3, 0])
+    assert run(scene()) == (list(range(2, CALLS + 2)), [3, 3])
     assert reserved == [-1, *seats]

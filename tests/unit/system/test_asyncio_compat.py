@@ -3,7 +3,6 @@
 import asyncio
 from contextlib import suppress
 from functools import partial
-from unittest import mock
 
 import pytest
 
@@ -68,7 +67,7 @@ async def end_of_block(limit, takes_s, cancel_after_s=None, earlier_cancellation
     return await asyncio.create_task(block())
 
 
-@pytest.mark.parametrize("limit_s", [None, -1, 0, 0.1, 0.25, 0.26, 60])
+@pytest.mark.parametrize("limit_s", [None, -1, 0, 0.1, 60])
 @pytest.mark.parametrize("takes_s", [0, 0.01, 0.3, 100])
 @pytest.mark.parametrize("cancel_after_s", [None, 0.2, 60])
 def test_a_block_ends_as_under_the_timeout_of_asyncio(limit_s, takes_s, cancel_after_s):
@@ -79,29 +78,3 @@ def test_a_block_ends_as_under_the_timeout_of_asyncio(limit_s, takes_s, cancel_a
 
 def test_a_limit_expires_in_a_task_that_was_cancelled_before():
     assert run(end_of_block(partial(timeout, 5), 10, earlier_cancellations=1)) == (TimeoutError, 5, 1)
-
-
-def test_each_of_many_limits_expires_on_time():
-    limits_s = [0.05 * number for number in range(1, 12)]
-
-    async def begun_after(pause_s, limit_s):
-        await asyncio.sleep(pause_s)
-        return await end_of_block(partial(timeout, limit_s), 10)
-
-    async def scene():
-        return await asyncio.gather(*(begun_after(pause_s, limit_s) for pause_s in limits_s for limit_s in limits_s))
-
-    assert run(scene()) == [(TimeoutError, limit_s, 0) for _ in limits_s for limit_s in limits_s]
-
-
-def test_blocks_that_end_soon_share_one_timer_of_the_event_loop():
-    async def scene():
-        loop = asyncio.get_running_loop()
-        with mock.patch.object(loop, "call_at", wraps=loop.call_at) as call_at:
-            for _ in range(100):
-                async with timeout(10):
-                    await asyncio.sleep(0)
-        await asyncio.sleep(20)  # no limit of a block that has ended may cancel this
-        return call_at.call_count
-
-    assert run(scene()) == 1
