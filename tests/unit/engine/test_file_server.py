@@ -14,9 +14,9 @@ from epochfence.engine.file import decider as decider_module
 from epochfence.engine.file import server as server_module
 from epochfence.engine.file.decider import Decider
 from epochfence.engine.file.server import Server
-from epochfence.log.file import archive_commands, messages
+from epochfence.log.file import archive_commands, messages, paths
 from epochfence.log.file.messages import EventToAppend
-from epochfence.log.file.paths import call_with_socket_path, open_socket
+from epochfence.log.file.paths import call_with_socket_path, open_socket, socket_path
 from epochfence.protocol.admission import Parameters
 from epochfence.wire.schemas import INPUT_TOPICS
 from tests.support.logs.builders import call
@@ -41,6 +41,24 @@ def server(decider: Decider, tmp_path: Path) -> Iterator[Server]:
     server = Server(decider, tmp_path / "agent.epochfence", None)
     yield server
     server.close()
+
+
+def test_a_processor_listens_in_a_deep_folder_without_proc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As on macOS. Root may enter any directory, so the test checks the mode of the symlink's directory."""
+    path = tmp_path / ("long" * 30) / "agent.epochfence"
+    path.parent.mkdir()
+    modes = []
+    symlink_to = Path.symlink_to
+
+    def record_mode(link: Path, target: Path) -> None:
+        modes.append(link.parent.stat().st_mode & 0o777)
+        symlink_to(link, target)
+
+    monkeypatch.setattr(paths, "_PROC_FD_DIRECTORY", Path("/nowhere"))
+    monkeypatch.setattr(Path, "symlink_to", record_mode)
+    with closing(Decider(path, PREFIX, Parameters(), 0)) as decider, closing(Server(decider, path, None)):
+        assert socket_path(path).stat().st_mode & 0o777 == 0o600
+    assert modes == [0o700]
 
 
 def test_after_a_night_without_a_processor_an_old_call_is_overdue(

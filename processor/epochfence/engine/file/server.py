@@ -12,6 +12,7 @@ import socket
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from epochfence import __version__
@@ -46,20 +47,26 @@ _Batch = list[tuple[_Client | None, EventToAppend]]
 """Events with their senders. The watchdog's timeouts have no sender."""
 
 
+def _bind_privately(listener: socket.socket, address: str) -> None:
+    """The umask covers only the bind: a directory that is created under it cannot be entered."""
+    old_umask = os.umask(0o177)  # a chmod after the bind would briefly let other users connect
+    try:
+        listener.bind(address)
+    finally:
+        os.umask(old_umask)
+
+
 def _listen(path: Path) -> socket.socket:
     listener = open_socket()
     socket_path(path).unlink(missing_ok=True)  # left by a killed processor
-    old_umask = os.umask(0o177)  # a chmod after the bind would briefly let other users connect
     try:
-        call_with_socket_path(path, listener.bind)
+        call_with_socket_path(path, partial(_bind_privately, listener))
         listener.listen(_LISTEN_BACKLOG)
     except OSError as error:
         listener.close()
         raise UsageError(
             f"{path}: cannot create a Unix socket in its directory ({error.strerror}): choose another directory"
         ) from None
-    finally:
-        os.umask(old_umask)
     listener.setblocking(False)
     return listener
 

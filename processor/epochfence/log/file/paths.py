@@ -84,7 +84,8 @@ def socket_path(path: Path) -> Path:
 def call_with_socket_path(path: Path, operation: Callable[[str], None]) -> None:
     """Call `operation` (bind or connect) with the socket path for the log at `path`.
 
-    A path over the length limit is shortened through /proc/self/fd or a temporary symlink.
+    A path over the length limit is shortened. Linux does that through /proc/self/fd, which also works if the temporary
+    directory is full or read-only. macOS has no such path, and needs a temporary symlink.
     """
     full_path = socket_path(path)
     if len(os.fsencode(full_path)) <= _MAX_SOCKET_PATH_BYTES:
