@@ -60,6 +60,19 @@ def test_names_that_need_a_database_are_there_beside_the_others(name: str) -> No
     subprocess.run([sys.executable, "-c", statement], check=True)
 
 
+@pytest.mark.parametrize(
+    ("package", "extra", "statement"),
+    [
+        ("starlette", "console", "from epochfence.cli.console import console; console()"),
+        ("obstore", "backup", "from epochfence.audit.backups.stores import open_store; open_store('s3://backups/log')"),
+        ("authlib", "registry", "from epochfence.wire.registry import _open_client; _open_client([], 1)"),
+    ],
+)
+def test_an_extra_that_a_subcommand_needs_is_a_usage_error(package: str, extra: str, statement: str) -> None:
+    said = f"UsageError: {package} is not installed: this needs the extra `{extra}`: {format_install_command(extra)}"
+    assert raised_without(package, statement).endswith(said)
+
+
 def test_a_name_that_there_is_not() -> None:
     assert "cannot import name 'FenceGard'" in raised_without("none", "from epochfence.clients import FenceGard")
 

@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import SplitResult, unquote, urlsplit
 
-from epochfence.errors import ClusterError, UsageError, format_install_command
+from epochfence.errors import ClusterError, UsageError, extra
 from epochfence.system.backoff import backoff_delays
 from epochfence.system.bounded_dict import BoundedDict
 
@@ -135,11 +135,8 @@ class Registry:
 
 
 def _open_client(addresses: list[SplitResult], timeout_ms: int) -> "SchemaRegistryClient":
-    try:
+    with extra("registry", is_usage_error=True):
         from confluent_kafka.schema_registry import SchemaRegistryClient
-    except ImportError:
-        command = format_install_command("registry")
-        raise UsageError(f"a schema registry needs the extra `registry`: {command}") from None
     options: dict[str, object] = {
         "url": ",".join(_strip_credentials(address) for address in addresses),
         # Without a timeout, a hung registry would block the partition forever.

@@ -12,7 +12,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import Protocol
 
-from epochfence.errors import AccessError, ClusterError, UsageError, format_install_command
+from epochfence.errors import AccessError, ClusterError, UsageError, extra
 from epochfence.system.files import sync_to_disk
 from epochfence.text.input import expand_home
 from epochfence.text.local_paths import is_url
@@ -140,11 +140,9 @@ class BucketStore:
         self._prefix = _VARIABLE_PREFIXES[url[:2]]
         self._variables = f"the variables {self._prefix}*"
         _validate_variables(self._prefix)
-        try:
+        with extra("backup", is_usage_error=True):
             from obstore.exceptions import BaseError
             from obstore.store import from_url
-        except ImportError:
-            raise UsageError(f"a URL needs the extra `backup`: run {format_install_command('backup')}") from None
         try:
             self._store = from_url(url, retry_config={"max_retries": _MAX_RETRIES, "retry_timeout": _RETRY_TIMEOUT})
         except (BaseError, OSError, ValueError):
