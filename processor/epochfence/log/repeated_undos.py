@@ -8,7 +8,6 @@ For example, an operator closes a call, and then its undo succeeds. That OK is f
 Only an OK from a second undo execution is a repeat.
 """
 
-from collections import OrderedDict
 from typing import NamedTuple
 
 from epochfence.log.doubt_resolutions import KEPT_MARKER
@@ -16,6 +15,7 @@ from epochfence.protocol.conventions.reason_codes import ReasonCode, parse_event
 from epochfence.protocol.conventions.resolutions import KEPT_EXECUTION_ID
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Outcome, Reason, Verdict
+from epochfence.system.bounded_dict import BoundedDict
 
 _MAX_CALLS = 10_000
 _MANUAL_MARKER = ReasonCode.UNDONE_BY_HAND.encode()
@@ -31,7 +31,7 @@ class RepeatedUndoDetector:
     """Tracks one partition's OKs. Replaying a decision, as after an aborted transaction, gives the same result."""
 
     def __init__(self) -> None:
-        self._closed_without_undo: OrderedDict[bytes, _ClosedWithoutUndo] = OrderedDict()
+        self._closed_without_undo: BoundedDict[bytes, _ClosedWithoutUndo] = BoundedDict(_MAX_CALLS)
 
     def may_be_relevant(self, key: bytes, value: bytes) -> bool:
         """Check, without decoding it, whether `observe` must see this Compensation even if it is not flagged."""
@@ -45,7 +45,7 @@ class RepeatedUndoDetector:
         is_double = decision.reason is Reason.DOUBLE_COMPENSATION
         if not _is_from_undo(decision):
             if not is_double:
-                self._store(key, _ClosedWithoutUndo(decision.incarnation))
+                self._closed_without_undo[key] = _ClosedWithoutUndo(decision.incarnation)
             return False
         if not is_double:
             if decision.verdict is not Verdict.REJECT:  # the first OK under a new key, after a late effect
@@ -55,15 +55,9 @@ class RepeatedUndoDetector:
         if closed is None or closed.incarnation != decision.incarnation:
             return True
         if closed.first_execution_id is None:
-            self._store(key, closed._replace(first_execution_id=decision.execution_id))
+            self._closed_without_undo[key] = closed._replace(first_execution_id=decision.execution_id)
             return False
         return closed.first_execution_id != decision.execution_id
-
-    def _store(self, key: bytes, closed: _ClosedWithoutUndo) -> None:
-        self._closed_without_undo[key] = closed
-        self._closed_without_undo.move_to_end(key)
-        if len(self._closed_without_undo) > _MAX_CALLS:
-            self._closed_without_undo.popitem(last=False)
 
 
 def _is_from_undo(decision: Decision) -> bool:

@@ -14,6 +14,7 @@ After the daemon restarts, an account's undos therefore wait until one of its cl
 
 import asyncio
 from typing import NamedTuple
+from weakref import WeakValueDictionary
 
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.config import ServerConfig
@@ -21,6 +22,7 @@ from epochfence.mcp_proxy.transport.initialization import initialize_session
 from epochfence.mcp_proxy.transport.servers import Handshake, create_server
 from epochfence.mcp_proxy.transport.session import PassThrough, Session
 from epochfence.system.asyncio_compat import timeout
+from epochfence.system.bounded_dict import BoundedDict
 from epochfence.system.tasks import RunningTasks
 
 _HANDSHAKE_TIMEOUT_S = 60.0
@@ -52,10 +54,11 @@ class _UndoSession(NamedTuple):
 class UndoSessionPool:
     def __init__(self, server: ServerConfig) -> None:
         self._config = server
-        self._client_by_digest: dict[str, _KnownClient] = {}
+        self._client_by_digest: BoundedDict[str, _KnownClient] = BoundedDict(_MAX_CLIENTS)
         """Each account's latest client, under each of the account's digests. Ordered from oldest to newest."""
         self._sessions: dict[str, _UndoSession] = {}
-        self._locks: dict[str, asyncio.Lock] = {}
+        self._locks: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        """A lock lasts while an undo holds it or waits for it."""
         self._idle_timers: dict[Session, asyncio.TimerHandle] = {}
         self._tasks = RunningTasks()
 
@@ -65,13 +68,8 @@ class UndoSessionPool:
         account = session.account
         for digest in (account.legacy_digest, account.exact_digest or None, logged_digest):
             if digest is not None:
-                self._client_by_digest.pop(digest, None)  # so that the new entry is the newest
                 client = _KnownClient(handshake._replace(stderr=None, inherited_fds=()), session)
                 self._client_by_digest[digest] = client
-        while len(self._client_by_digest) > _MAX_CLIENTS:
-            oldest = next(iter(self._client_by_digest))
-            del self._client_by_digest[oldest]
-            self._locks.pop(oldest, None)
 
     async def get_session(self, digest: str | None) -> Session:
         """Return a session with the credentials of the account that `digest` identifies.
