@@ -1,4 +1,8 @@
-"""A minimal TOML writer, since the standard library can only read TOML, and the location of its syntax errors."""
+"""Write TOML keys, and locate syntax errors.
+
+Each key takes exactly one line, because it is inserted into a table that the user wrote, or shown in a comment or a
+message. tomli-w cannot do that: it gives a nested table a header, which would capture the user's keys below it.
+"""
 
 import json
 import re
