@@ -68,7 +68,7 @@ async def leave_finishing_call(shop, office, first_lease):
 
 
 @pytest.mark.parametrize(
-    ("first_lease", "state"), [(LEGACY_UNDO_BARRIER, "done"), (UndoLeaseEntry(lease_until_ms=1), "undone")]
+    ("first_lease", "state"), [(LEGACY_UNDO_BARRIER, "kept"), (UndoLeaseEntry(lease_until_ms=1), "undone")]
 )
 @scene
 async def test_a_finishing_call_is_completed_unless_an_undo_of_it_is_stored(shop, first_lease, state):
