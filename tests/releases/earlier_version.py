@@ -19,6 +19,19 @@ VERSION_0_7_1 = "8356b53"
 VERSION_0_8_0 = "0fbccd2"
 VERSION_0_9_0 = "2566b48"
 
+COMMIT_BY_FORMAT = {
+    1: "df7abd2",
+    2: VERSION_0_2_0,
+    3: VERSION_0_3_0,
+    4: VERSION_0_4_0,
+    5: VERSION_0_5_0,
+    6: VERSION_0_6_0,
+    7: VERSION_0_7_1,
+    8: VERSION_0_8_0,
+    9: VERSION_0_9_0,
+}
+"""The release that writes each format version (docs/protocol.md)."""
+
 
 def _git(*command: str) -> bytes:
     return subprocess.run(["git", *command], cwd=ROOT, capture_output=True, check=True).stdout
