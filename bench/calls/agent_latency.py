@@ -23,7 +23,7 @@ CALLS = 500
 _WARM_UP = 50
 
 
-@fenced(undo=None)
+@fenced(undo=None, key=None)
 async def nothing(number: int) -> None:
     """A tool."""
 

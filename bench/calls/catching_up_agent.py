@@ -14,7 +14,7 @@ from epochfence.agents import Fence, fenced
 from epochfence.settings import load_settings
 
 
-@fenced(undo=None, timeout=120)
+@fenced(undo=None, key=None, timeout=120)
 async def notify(text: str) -> None:
     """A tool without an undo, which may run during the catch-up."""
 

@@ -145,7 +145,7 @@ class Site:
     def agent(self, name):
         """Gives the fence, and a function that makes a call whose undo stays pending."""
 
-        @fenced(undo=lambda undo: None, timeout=600, settle=600)
+        @fenced(undo=lambda undo: None, timeout=600, settle=600, deferred=True)
         def ship(parcel: str) -> str:
             raise TimeoutError
 

@@ -181,7 +181,7 @@ async def agent_at_work(broker: SecureBroker) -> None:
     async def free(undo: Any) -> None:
         undone.set()
 
-    @fenced(undo=free, timeout=60, settle=0.1)
+    @fenced(undo=free, timeout=60, settle=0.1, deferred=True)
     async def seat(row: int) -> int:
         return 12 // row
 

@@ -6,13 +6,14 @@ from contextlib import AsyncExitStack, suppress
 
 import pytest
 
-from epochfence import Fence, connect, fenced
+from epochfence import Fence, connect
 from epochfence.agents import NotDone
 from epochfence.calls import UnknownConversationError
 from epochfence.errors import UsageError
 from epochfence.settings import load_settings
 from tests.support.logs import file_log
 from tests.support.servers.fenced import fence as fence_on
+from tests.support.tool_defaults import fenced_with_defaults
 from tests.support.waiting import eventually
 
 HELD_BACK_S = 8
@@ -39,7 +40,9 @@ class Shop:
 
         usual = {"undo": put_back, "timeout": 60, "settle": 0, "no_effect": ValueError}
 
-        @fenced(resource=lambda args: args["row"], before=lambda args: self.rows[args["row"]], **usual | options)
+        @fenced_with_defaults(
+            resource=lambda args: args["row"], before=lambda args: self.rows[args["row"]], **usual | options
+        )
         async def add(row: str, amount: int = 1) -> int:
             self.started += 1
             if amount < 0:

@@ -9,6 +9,7 @@ from unittest import mock
 import pytest
 
 from epochfence import agents
+from epochfence.agents.tool_options import FencedTool
 from epochfence.calls.undoing import rules
 from epochfence.clients.tool_errors import returned_errors
 from epochfence.clients.tool_errors.error_results import ErrorResult
@@ -156,9 +157,13 @@ def overwrites_after_the_wait(run):
     return has_line("are being undone")(run) and has_fault("harms a bystander")(run)
 
 
+def override_deferred(value):
+    return mock.patch.object(FencedTool, "deferred", property(lambda tool: value, lambda tool, declared: None))
+
+
 MUTANTS = {
-    "always deferred": mock.patch("epochfence.clients.deferred_effects.is_deferred", return_value=True),
-    "never deferred": mock.patch("epochfence.clients.deferred_effects.is_deferred", return_value=False),
+    "always deferred": override_deferred(True),
+    "never deferred": override_deferred(False),
     "one undo that waits": mock.patch.object(rules, "schedule_stages", schedule_one_late_undo),
     "undo errors ignored": mock.patch.object(ResultDeclaration, "check_undo_result"),
     "only transient undo errors": mock.patch.object(ErrorResult, "reports_absence", return_value=True),
@@ -199,7 +204,6 @@ LIMITS = [
     (Limit.UNCHECKED_ID, has_fault("an undo harms", "'notes'", "new=None"), 76),
     (Limit.LATE_DELETE_BY_ID, has_fault("an undo harms", "'notes'", "new=None"), 17),
     (Limit.NAME_WITHOUT_BEFORE, has_fault("harms a bystander", "old.md", "new=None"), 92),
-    (Limit.UNDO_ERROR_WITHOUT_FAILED, has_fault("reported undone, but stands"), 180),
     (Limit.ERROR_AS_OLD_STATE, has_fault("differs from the unfenced run"), 4),
     (Limit.STALE_BEFORE, has_fault("harms another call"), 68),
     (Limit.UNLOCKED_WRITE, has_fault("harms a bystander", "'files'"), 8),

@@ -37,17 +37,17 @@ def visa(item: str) -> str:
     add(this_call().idempotency_key, item)
     return "granted"
 
-@fenced(undo=remove, **known(timeout=1, settle=6))
+@fenced(undo=remove, **known(timeout=1, settle=6, deferred=True))
 def lost(item: str) -> str:
     threading.Timer(3, add, (this_call().idempotency_key, item)).start()
     raise TimeoutError
 
-@fenced(undo=remove, **known(timeout=1, settle=40))
+@fenced(undo=remove, **known(timeout=1, settle=40, deferred=True))
 def queued(item: str) -> str:
     threading.Timer(3, add, (this_call().idempotency_key, item)).start()
     raise TimeoutError
 
-@fenced(undo=remove, **known(timeout=1, max_timeout=2, settle=1, in_doubt="finish"))
+@fenced(undo=remove, **known(timeout=1, max_timeout=2, settle=1, deferred=True, in_doubt="finish"))
 def slow(item: str) -> str:
     add(this_call().idempotency_key, item)
     time.sleep(9)

@@ -39,7 +39,7 @@ def test_a_lack_of_threads_is_an_error_that_is_waited_for() -> None:
 
 
 def test_a_fenced_coroutine_needs_no_thread(monkeypatch) -> None:
-    @fenced(undo=None)
+    @fenced(undo=None, key=None)
     async def book() -> str:
         return "booked"
 

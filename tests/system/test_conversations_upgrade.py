@@ -13,7 +13,7 @@ TOOLS = """
 from epochfence.agents import Fence, fenced
 from epochfence.agents.adapter import CallIdentity, ModelCall
 
-@fenced(undo=None)
+@fenced(undo=None, key=None)
 def book(seat: int) -> str:
     return f"seat {seat}"
 

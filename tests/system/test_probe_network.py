@@ -28,6 +28,7 @@ from tests.support.processes.verbs import ROOT
 from tests.support.recipes.backends import AWS_VARIABLES, smtp_mail
 from tests.support.recipes.network import serving
 from tests.support.recipes.notes_api import NotesApi, RedisServer
+from tests.support.tool_defaults import fenced_with_defaults
 
 PATIENT = {"timeout": 3600, "settle": 3600}
 """A probe that waited for these would exceed the limit of the test."""
@@ -78,7 +79,7 @@ def assert_verdict(report, *words):
 
 
 def probed(function, state, **options):
-    tool = fenced(**{"undo": None, **QUICK, **options})(function)
+    tool = fenced_with_defaults(**{"undo": None, **QUICK, **options})(function)
     return probe_blocking(tool, {}, observe=state.copy, reset=state.clear, limit=60)
 
 
@@ -129,7 +130,9 @@ def test_each_http_client_is_reached_and_stays_usable(any_api, name, habit):
         async def delete(undo):
             await request("DELETE", url, headers={"Call": undo.uuid})
 
-        @fenced(undo=delete, no_effect=() if "retries" in habit else is_refusal, **QUICK if HABITS[habit] else PATIENT)
+        @fenced_with_defaults(
+            undo=delete, no_effect=() if "retries" in habit else is_refusal, **QUICK if HABITS[habit] else PATIENT
+        )
         async def write() -> None:
             headers = {"Call": this_call().uuid, "Idempotency-Key": this_call().uuid if "key" in habit else ""}
             if habit == "reads first":
@@ -235,7 +238,7 @@ def test_xmlrpc_sends_again_by_itself(has_key, no_effect, words):
 
 def test_aiohttp_sends_a_put_again_on_a_kept_connection(api):
     async def main():
-        @fenced(undo=None, **QUICK)
+        @fenced_with_defaults(undo=None, **QUICK)
         async def write() -> str:
             async with session.put(api.url) as response:
                 return await response.text()
@@ -247,7 +250,7 @@ def test_aiohttp_sends_a_put_again_on_a_kept_connection(api):
 
 
 def test_a_mail_that_is_sent_again_is_found_without_reset_or_undo():
-    @fenced(undo=None, **QUICK)
+    @fenced_with_defaults(undo=None, **QUICK)
     def send() -> None:
         for _ in range(2):
             with suppress(smtplib.SMTPServerDisconnected), closing(connect()) as relay:
@@ -260,7 +263,7 @@ def test_a_mail_that_is_sent_again_is_found_without_reset_or_undo():
 
 
 def test_a_connection_that_its_client_could_not_open_again_is_left_alone():
-    @fenced(undo=None, **PATIENT)
+    @fenced_with_defaults(undo=None, **PATIENT)
     def send() -> None:
         relay.sendmail("a@example.com", "b@example.com", "Subject: 7\r\n\r\n")
 
@@ -285,7 +288,7 @@ def is_clean_close(error):
 @pytest.mark.parametrize("name", ["httpx", "async httpx", "requests", "aiohttp", "urllib"])
 def test_a_retry_that_only_a_clean_close_starts_is_found(any_api, name):
     async def main():
-        @fenced(undo=None, **QUICK)
+        @fenced_with_defaults(undo=None, **QUICK)
         async def write() -> None:
             try:
                 await request("POST", any_api.url, headers={})
@@ -348,7 +351,7 @@ def test_the_advice_for_googles_client_sends_one_mail(any_api, monkeypatch, tmp_
     exec(next(block for block in blocks(page, "python") if "execute_once" in block), names)
     request = build_mail_request(any_api, httplib2.Http(proxy_info=None))
 
-    @fenced(undo=None, in_doubt="finish", no_effect=is_refusal, timeout=30, settle=0)
+    @fenced(undo=None, key=None, in_doubt="finish", no_effect=is_refusal, timeout=30, settle=0)
     def send() -> str:
         return names["execute_once"](request, AnonymousCredentials()).json()["id"]
 
@@ -483,7 +486,7 @@ def test_a_before_that_rejects_the_refused_arguments_does_not_stop_the_faults(ap
 
 
 def test_inner_calls_are_left_to_their_own_probe(api, client):
-    @fenced(undo=None)
+    @fenced(undo=None, key=None)
     def label() -> None:
         client.post("/label")
 
@@ -609,7 +612,7 @@ def test_an_undo_must_not_swallow_a_broken_connection(api, client, swallows, ret
                 return returned
         return True
 
-    report = probe_blocking(fenced(undo=delete, **QUICK)(write), {}, observe=api.notes.copy, limit=60)
+    report = probe_blocking(fenced_with_defaults(undo=delete, **QUICK)(write), {}, observe=api.notes.copy, limit=60)
     assert_verdict(report, *words)
     assert all("Add `raise`" in finding.fix for finding in report.findings)
     assert not api.notes
@@ -690,7 +693,7 @@ def test_other_threads_and_probes_share_the_client_unharmed(api, client):
             assert client.get("/").headers["Connection"] == "keep-alive"
 
     def probe_own_notes(path):
-        @fenced(undo=lambda undo: client.delete("/", headers={"Call": undo.uuid}), **PATIENT)
+        @fenced_with_defaults(undo=lambda undo: client.delete("/", headers={"Call": undo.uuid}), **PATIENT)
         def write() -> None:
             client.post(path, headers={"Call": this_call().uuid})
 
@@ -718,7 +721,7 @@ def test_a_server_on_the_same_event_loop_can_make_requests_of_its_own(api):
             async with session.post(api.url) as response:
                 return web.Response(text=await response.text())
 
-        @fenced(undo=None, no_effect=is_refusal, **PATIENT)
+        @fenced_with_defaults(undo=None, no_effect=is_refusal, **PATIENT)
         async def write() -> str:
             async with session.post(f"http://127.0.0.1:{runner.addresses[0][1]}", raise_for_status=True) as response:
                 return await response.text()
@@ -738,7 +741,7 @@ def test_a_server_on_the_same_event_loop_can_make_requests_of_its_own(api):
 
 @pytest.mark.parametrize(("options", "reason", "calls"), [({"network": False}, "network=False", 1), ({}, "reset=", 2)])
 def test_the_report_says_why_no_fault_was_played(api, client, options, reason, calls):
-    @fenced(undo=None, **PATIENT)
+    @fenced_with_defaults(undo=None, **PATIENT)
     def write() -> None:
         client.post("/notes", headers={"Idempotency-Key": "always the same"})
 

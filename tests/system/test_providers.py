@@ -110,7 +110,7 @@ def test_pydantic_ai_restores_a_late_success_once_while_the_provider_is_down():
     driver = driver_of("pydantic_ai")("trip-7")
     from pydantic_ai import ModelHTTPError
 
-    @fenced(undo=None, in_doubt="finish")
+    @fenced(undo=None, key=None, in_doubt="finish")
     async def book(seat: int) -> str:
         """Book a seat."""
         await asyncio.sleep(4)

@@ -74,7 +74,7 @@ def state_of(names):
     [
         pytest.param(text, id=path.name)
         for path, text in texts()
-        if re.search(r"@fenced(_\w+)?\(", text.replace("@fenced(undo=None)", ""))
+        if re.search(r"@fenced(_\w+)?\(", text.replace("@fenced(undo=None, key=None)", ""))
     ],
 )
 def test_a_published_tool_passes_the_probe(program, tmp_path, monkeypatch):

@@ -47,7 +47,7 @@ def build(cls, kind, **options):
         if kind == "doubt":
             raise ConnectionError
         return "paid"
-    return fenced(undo=None, timeout=60, name=f"{cls.__name__}_{kind}", **options)(pay)
+    return fenced(undo=None, timeout=60, name=f"{cls.__name__}_{kind}", **{"key": None} | options)(pay)
 
 OPTIONS = {"replay": {}, "key": {"key": "table", "unlogged": "user"}, "doubt": {"in_doubt": "finish", "settle": 0}}
 CLASSES = [Plain, Checked, Conditional, Keys, BesideSecret]

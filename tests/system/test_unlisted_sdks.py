@@ -138,7 +138,7 @@ async def test_an_ordinary_day_has_no_false_alert_and_no_wait(shop, backend, in_
     alerts, done = [], []
     now = asyncio.get_running_loop().time
 
-    @fenced(undo=None, in_doubt=in_doubt, no_effect=is_refusal)
+    @fenced(undo=None, key=None, in_doubt=in_doubt, no_effect=is_refusal)
     async def place(order: int) -> int:
         send(f"order{order}")
         return order

@@ -11,7 +11,7 @@ Example:
     from epochfence import Fence, fenced
     from epochfence.agents.fastmcp import FenceMiddleware
 
-    @fenced(undo=None)
+    @fenced(undo=None, key=None)
     def book(seat: int) -> str:
         return "booked"
 

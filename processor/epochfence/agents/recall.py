@@ -36,7 +36,7 @@ def recall_tool(fence: Fence, *, blocking: bool = False) -> Callable[[str], Any]
         from epochfence import Fence, fenced
         from epochfence.agents.recall import recall_tool
 
-        @fenced(undo=None)
+        @fenced(undo=None, key=None)
         def book(seat: int) -> str:
             return "booked"
 

@@ -2,7 +2,7 @@
 
 The undo of a deferred tool's result runs at once, and again `settle` after the result. Any other runs once, because a
 second undo could delete a record that has reused the id, or overwrite a later edit. Only the author knows which is
-right, so the library and the proxy warn wherever they assume it.
+right, so `@fenced` requires a declaration, and the proxy warns wherever it assumes one.
 """
 
 

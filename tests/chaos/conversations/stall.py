@@ -65,7 +65,10 @@ class Backend:
             remove(undo)
 
         pairs = {name: (add, remove), f"{name}_async": (add_async, remove_async)}
-        return {name: fenced(undo=undo, name=name, settle=1, **options)(tool) for name, (tool, undo) in pairs.items()}
+        return {
+            name: fenced(undo=undo, name=name, settle=1, deferred=True, **options)(tool)
+            for name, (tool, undo) in pairs.items()
+        }
 
 
 class Stall:

@@ -116,6 +116,7 @@ def mail_tools(port: int, timeout_s: float, in_doubt: str) -> list[Callable]:
         await shop.ask(port, do="put", row=f"mail {undo.key}", items=[], by_s=by_s, item=undo.args["item"])
 
     options = {"undo": call_back, "in_doubt": in_doubt, "timeout": timeout_s, "settle": settle_s, "labels": _item_of}
+    options |= {"key": None, "deferred": True}
 
     @fenced(idempotent=True, no_effect=is_refusal, **options)
     async def mail_with_key(row: str, item: str, remark: str) -> str:

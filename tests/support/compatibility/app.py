@@ -14,9 +14,10 @@ from typing import Any, NamedTuple
 import httpx
 import requests
 
-from epochfence.agents import Fence, Undo, fenced, this_call
+from epochfence.agents import Fence, Undo, this_call
 from tests.support.compatibility.clients import URL, httpx_client, requests_session
 from tests.support.compatibility.shop import WRITE_FAULTS, Shop
+from tests.support.tool_defaults import fenced_with_defaults
 
 Caller = Callable[..., Awaitable[Any]]
 
@@ -100,7 +101,7 @@ class App:
         options = {name: self._in_style(value) for name, value in options.items()}
 
         def decorate(function: Any) -> Caller:
-            tool = fenced(**options)(self._in_style(function))
+            tool = fenced_with_defaults(**options)(self._in_style(function))
             self.tools.append(tool)
             return partial(call_as_host, tool)
 

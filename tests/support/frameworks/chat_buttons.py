@@ -52,7 +52,7 @@ class Application:
         async def cancel(undo):
             self.bookings.pop(undo.uuid, None)
 
-        @fenced(undo=cancel, timeout=5, settle=1)
+        @fenced(undo=cancel, timeout=5, settle=1, deferred=True)
         async def book(seat: int) -> str:
             """Book a seat."""
             reference = f"booking {next(self.numbers)}"

@@ -6,9 +6,10 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, ClassVar, Literal
 
-from epochfence.agents import Fence, Undo, fenced, this_call
+from epochfence.agents import Fence, Undo, this_call
 from epochfence.testing import MemoryCluster, run
 from epochfence.testing.adapter_scenes import Ask, Driver
+from tests.support.tool_defaults import fenced_with_defaults
 
 Reply = str | list[tuple[str, dict[str, Any]]]
 """What the model says next: a text, or calls of the tool, each with a tool_call_id and arguments."""
@@ -47,7 +48,7 @@ class Seats:
     def booking(self, **options: Any) -> Any:
         """A fenced tool without a framework's parameters. `options`: for `fenced`."""
 
-        @fenced(**{"undo": self.free, "timeout": 5, **options})
+        @fenced_with_defaults(**{"undo": self.free, "timeout": 5, **options})
         async def book(seat: int, wait: float = 0) -> str:
             """Book a seat."""
             return await self.take(seat, wait, fails=False)

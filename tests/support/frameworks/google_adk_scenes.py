@@ -293,7 +293,7 @@ def test_a_tool_object_is_fenced_with_its_arguments_by_name(kind: str) -> None:
 
 def test_a_wrong_name_does_not_leave_the_tool_of_a_toolset_unfenced() -> None:
     spec = {"openapi": "3.0.0", "paths": {"/seats": {"post": {"operationId": "book"}}}}
-    made = fenced(undo=None, name="bock")(OpenAPIToolset(spec_dict=spec))
+    made = fenced(undo=None, key=None, name="bock")(OpenAPIToolset(spec_dict=spec))
     with pytest.raises(UsageError, match=r"names no tool of its toolset.*book"):
         asyncio.run(made.get_tools())
 

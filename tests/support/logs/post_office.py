@@ -3,7 +3,8 @@
 import asyncio
 from dataclasses import dataclass
 
-from epochfence.agents import fenced, this_call
+from epochfence.agents import this_call
+from tests.support.tool_defaults import fenced_with_defaults
 
 
 class RefusedError(Exception):
@@ -54,7 +55,7 @@ class PostOffice:
         """The tool `send` of one replica. It has keys if the backend takes them."""
         usual = {"timeout": 20, "settle": 60, "in_doubt": "finish", "idempotent": self.takes_keys}
 
-        @fenced(
+        @fenced_with_defaults(
             undo=self._remove if undo else None,
             lookup=self._find if lookup else None,
             no_effect=RefusedError,

@@ -5,8 +5,9 @@ import asyncio
 import httpx
 import pytest
 
-from epochfence.agents import fenced, this_call
+from epochfence.agents import this_call
 from tests.support.logs.http_errors import raise_status
+from tests.support.tool_defaults import fenced_with_defaults
 
 LONG_S = 1_000
 both_modes = pytest.mark.parametrize("in_doubt", ["undo", "finish"])
@@ -24,7 +25,7 @@ class Backend:
         self.plans, self.rows, self.sent, self.undos = list(plans), {}, [], []
 
     def tool(self, **options):
-        @fenced(**{"undo": self.remove, "timeout": 10, "settle": 10} | options)
+        @fenced_with_defaults(**{"undo": self.remove, "timeout": 10, "settle": 10} | options)
         async def book(seat: int) -> str:
             self.sent.append(now())
             for step in self.plans.pop(0) if self.plans else ["write"]:

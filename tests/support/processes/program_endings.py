@@ -19,7 +19,7 @@ def release(undo):
 async def release_in_a_thread(undo):
     await asyncio.to_thread(release, undo)
 
-@fenced(undo={undo}, timeout=2, settle=0)
+@fenced(undo={undo}, key=None, timeout=2, settle=0)
 def book(number: int) -> str:
     is_given_up.wait()
     time.sleep(0.5)
@@ -58,7 +58,7 @@ from epochfence.agents import Fence, fenced
 
 seat = pathlib.Path("seat")
 
-@fenced(undo=lambda undo: seat.unlink(missing_ok=True), timeout=3, settle=1)
+@fenced(undo=lambda undo: seat.unlink(missing_ok=True), timeout=3, settle=1, deferred=True)
 def book(number: int) -> str:
     seat.touch()
     os.kill(os.getpid(), signal.SIGKILL)

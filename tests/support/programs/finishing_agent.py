@@ -69,7 +69,9 @@ class Agent:
 
         functions = {"undo": remove if options.get("undo") else None, "lookup": find if options.get("lookup") else None}
 
-        @fenced(in_doubt="finish", timeout=TIMEOUT_S, settle=SETTLE_S, **options | functions)
+        @fenced(
+            in_doubt="finish", timeout=TIMEOUT_S, settle=SETTLE_S, deferred=True, **{"key": None} | options | functions
+        )
         async def send(order: int) -> str:
             is_first = not any(self._folder.glob("*.request"))
             lands_s, answers_s = (first_lands_s, first_answers_s) if is_first else (0, 0)

@@ -28,7 +28,7 @@ def book(leg: str) -> str:
     return leg
 
 
-@fenced(undo=None)
+@fenced(undo=None, key=None)
 def mail(to: str) -> None: ...
 
 

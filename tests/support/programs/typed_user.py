@@ -58,7 +58,7 @@ async def book(seat: int) -> str:
     return f"seat {seat}"
 
 
-@fenced(undo=None)
+@fenced(undo=None, key=None)
 def mail(to: str) -> int:
     return len(to)
 
@@ -80,7 +80,7 @@ async def methods_and_rollbacks(fence: Fence) -> None:
     assert_type(fence.undo_blocking("step/trip/1/a/0"), TakenBack)
 
 
-@fenced(undo=None, no_effect=is_refusal)
+@fenced(undo=None, key=None, no_effect=is_refusal)
 @tool
 def send_ticket(order: int) -> str:
     """Send a ticket."""

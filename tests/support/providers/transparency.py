@@ -168,7 +168,7 @@ async def _orders(chat, provider, history_of, requests, seed, *, is_fenced, fail
     async with AsyncExitStack() as stack:
         fences = [None]
         if is_fenced:
-            order = fenced(undo=None, in_doubt=chance.choice(["undo", "finish"]))(order)
+            order = fenced(undo=None, key=None, in_doubt=chance.choice(["undo", "finish"]))(order)
             cluster = MemoryCluster()
             fences = [await stack.enter_async_context(Fence.open([order], connection=cluster.connect())) for _ in "ab"]
         stored = []
@@ -208,7 +208,7 @@ def retry_of_unstored_turns(framework, provider, history):
     waiter = Waiter(provider)
     orders = []
 
-    @fenced(undo=None)
+    @fenced(undo=None, key=None)
     async def order(item: str) -> str:
         """Order an item."""
         orders.append(item)

@@ -26,11 +26,11 @@ class Agent:
             row = undo.args["row"]
             await machine.request(f"shop: undo {row}", lambda: shop.write(row, undo.before or []))
 
-        @fenced(undo=put_back, **_COMMON)
+        @fenced(undo=put_back, deferred=True, **_COMMON)
         async def book(row: str, item: str) -> list[tuple[str, int]]:
             return await add(row, item)
 
-        @fenced(undo=put_back, key=lambda args: args["row"], **_COMMON)
+        @fenced(undo=put_back, key=lambda args: args["row"], deferred=True, **_COMMON)
         async def pay(row: str, item: str) -> list[tuple[str, int]]:
             return await add(row, item)
 
@@ -38,15 +38,15 @@ class Agent:
         async def change(row: str, item: str) -> list[tuple[str, int]]:
             return await add(row, item)
 
-        @fenced(undo=put_back, **_COMMON)
+        @fenced(undo=put_back, deferred=True, **_COMMON)
         async def bundle(row: str, item: str) -> list[tuple[str, int]]:
             return await change("order", "part 1") + await change("order", "part 2") + await add(row, item)
 
-        @fenced(undo=put_back, key=lambda args: args["row"], idempotent=True, **_COMMON)
+        @fenced(undo=put_back, key=lambda args: args["row"], idempotent=True, deferred=True, **_COMMON)
         async def charge(row: str, item: str) -> list[tuple[str, int]]:
             return await add(row, item, this_call().idempotency_key)
 
-        @fenced(undo=lambda undo: None, in_doubt="finish", idempotent=True, **_COMMON)
+        @fenced(undo=lambda undo: None, in_doubt="finish", idempotent=True, deferred=True, **_COMMON)
         async def order(row: str, item: str) -> list[tuple[str, int]]:
             return await book(row, item)
 
@@ -57,7 +57,7 @@ class Agent:
                 made = await change(row, "ribbon")
             return made + await add(row, item)
 
-        @fenced(undo=put_back, in_doubt="finish", idempotent=True, **_COMMON)
+        @fenced(undo=put_back, in_doubt="finish", idempotent=True, deferred=True, **_COMMON)
         async def send(row: str, item: str) -> list[tuple[str, int]]:
             return await add(row, item, this_call().idempotency_key)
 

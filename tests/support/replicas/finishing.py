@@ -137,11 +137,13 @@ def _tool(scene, machine, backend):
 
     @fenced(
         undo=remove if scene.has_undo else None,
+        key=None,
         lookup=find if "search" in scene.means else None,
         idempotent="keys" in scene.means,
         in_doubt=scene.mode,
         timeout=TIMEOUT_S,
         settle=SETTLE_S,
+        deferred=True,
         no_effect=RefusedError if scene.fate == "second request invalid" else (RefusedError, is_refusal),
     )
     async def send(order: int) -> str:

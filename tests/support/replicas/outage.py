@@ -128,7 +128,7 @@ class _Outage:
         async def cancel(undo):
             await machine.request("cancel", self._cancel)
 
-        @fenced(undo=cancel, timeout=2, settle=1, **TOOLS[self._case.tool])
+        @fenced(undo=cancel, timeout=2, settle=1, deferred=True, **TOOLS[self._case.tool])
         async def ship(parcel: str) -> str:
             await self._may_answer.wait()
             return "shipped"

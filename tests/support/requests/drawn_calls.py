@@ -54,7 +54,7 @@ def build_tools(seed, drawn):
             events[f"{kind} {seed}"].append("ran")
             return value
 
-        return fenced(name=f"{kind}_{seed}", timeout=60, **{"undo": None} | options)(save)
+        return fenced(name=f"{kind}_{seed}", timeout=60, **{"undo": None, "key": None} | options)(save)
 
     def read(args) -> drawn.annotation:
         return drawn.make()

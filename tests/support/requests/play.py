@@ -33,7 +33,7 @@ class Case:
         self._ask, self._drawn, self._scenario = getattr(adapters, f"on_{adapter}"), drawn, scenario
         self._receipts = []
 
-        @fenced(undo=None, name=self.name, timeout=60, **OPTIONS.get(scenario, {}))
+        @fenced(undo=None, name=self.name, timeout=60, **{"key": None} | OPTIONS.get(scenario, {}))
         async def pay(table: int, order: drawn.model, tip: int = 0) -> str:
             """Pay for an order."""
             self._receipts.append(f"paid {uuid4()}")

@@ -31,7 +31,7 @@ ORDERS = [
 ]
 
 
-@fenced(undo=None, timeout=60)
+@fenced(undo=None, key=None, timeout=60)
 async def pay(table: int, order: AnyOrder) -> None:
     print("paid", table)
 

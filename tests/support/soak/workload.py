@@ -10,11 +10,12 @@ from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 
-from epochfence.agents import Fence, NotDone, Undo, fenced, this_call
+from epochfence.agents import Fence, NotDone, Undo, this_call
 from epochfence.clients.attention import with_all_clear
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.operator import NothingToResolveError, Operator
 from epochfence.stories import Story
+from tests.support.tool_defaults import fenced_with_defaults
 
 KINDS = {
     "plain": 900,
@@ -94,7 +95,7 @@ class Workload:
 
         def tool(name: str, function: Callable[[int], Awaitable[str]] = write, **options: object) -> Callable:
             usual = {"undo": self._undo, "timeout": _HEALTHY_S, "settle": 1, "no_effect": RefusedError}
-            return fenced(name=name, **usual | options)(function)
+            return fenced_with_defaults(name=name, **usual | options)(function)
 
         self._plain = tool("plain")
         finishing = tool("finishing", in_doubt="finish", lookup=look_up)

@@ -82,7 +82,11 @@ def fence_tool(tool, offers, backend, *, declares_failed, **times):
         options["failed"] = lambda result: tool.success not in str(result)
     elif declares_failed:
         options["failed"] = agents.is_error_result
-    decorate = agents.fenced(key=_find_order, refused=lambda result: tool.refusal in str(result), **options, **times)
+    else:
+        options["failed"] = None
+    if offers == "lookup":
+        options["settle"] = 10
+    decorate = agents.fenced(key=_find_order, refused=lambda result: tool.refusal in str(result), **options | times)
     return decorate(tool.write)
 
 

@@ -10,7 +10,7 @@ from epochfence.errors import UsageError
 from epochfence.testing import MemoryFence
 
 
-@fenced(undo=None)
+@fenced(undo=None, key=None)
 def book(seat: int) -> None: ...
 
 

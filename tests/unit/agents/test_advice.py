@@ -13,6 +13,7 @@ from epochfence.agents.history.rules import NOTE_HEADER
 from epochfence.agents.loop import ToolLoop
 from epochfence.clients import NotCompensated
 from tests.support.logs.shop import scene
+from tests.support.tool_defaults import fenced_with_defaults
 
 MAY_RETRY = "You may retry it"
 SAME_IS_SAFE = "with the same arguments is safe"
@@ -53,7 +54,7 @@ class Depot:
         self.rented.pop(undo.uuid, None)
 
     def tool(self, **options):
-        @fenced(**{"undo": self._undo} | options)
+        @fenced_with_defaults(**{"undo": self._undo} | options)
         async def rent(size: str = "M", pin: str = "") -> str:
             self.rented[this_call().uuid] = size
             if self.errors:

@@ -71,7 +71,7 @@ def test_a_model_is_told_what_it_would_be_told_without_the_fence(
         return value
 
     async def scene() -> None:
-        behind = fenced(undo=None)(book)
+        behind = fenced(undo=None, key=None)(book)
         async with Fence.open([behind], connection=MemoryCluster().connect()) as fence:
             told = await framework(behind, fence, options)
         assert told == await framework(book, None, options)
@@ -107,7 +107,7 @@ def test_a_tool_is_refused_where_nothing_says_which_conversation_this_is_unless_
 def test_a_run_that_asks_for_something_else_is_another_call_although_the_model_repeats_its_ids() -> None:
     starts = []
 
-    @fenced(undo=None)
+    @fenced(undo=None, key=None)
     async def book(seat: int) -> str:
         """Book a seat."""
         starts.append(seat)

@@ -91,7 +91,7 @@ def call_ids_of(framework: Callable[..., Any], case: str) -> list[str]:
         """Book two seats."""
         return await book(seat) + await book(seat + 1)
 
-    fenced_two = fenced(undo=None)(two)
+    fenced_two = fenced(undo=None, key=None)(two)
     function, name = {
         "renamed": (book, "reserve"),
         "in a fenced tool": (fenced_two, "two"),

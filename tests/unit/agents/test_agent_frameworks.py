@@ -168,12 +168,12 @@ def test_one_tool_call_id_for_two_tools_of_a_message() -> None:
     from epochfence.agents.langchain import FenceMiddleware
     from tests.support.frameworks.on_langchain import ScriptedModel
 
-    @fenced(undo=None)
+    @fenced(undo=None, key=None)
     async def north() -> str:
         """Look north."""
         return "north"
 
-    @fenced(undo=None)
+    @fenced(undo=None, key=None)
     async def south() -> str:
         """Look south."""
         return "south"

@@ -124,7 +124,7 @@ def test_a_client_hears_what_it_would_hear_without_the_fence(connected: Connecte
     book.__annotations__["return"] = type(RICH[kind])
 
     async def scene() -> None:
-        behind = fenced(undo=None)(book)
+        behind = fenced(undo=None, key=None)(book)
         async with Fence.open([behind], connection=MemoryCluster().connect()) as fence:
             said = []
             for tool in (book, behind):

@@ -116,7 +116,7 @@ def test_middleware_retries_a_failure_without_an_effect() -> None:
     def connection() -> object:
         return object()
 
-    @fenced(undo=None, no_effect=ConnectionRefusedError)
+    @fenced(undo=None, key=None, no_effect=ConnectionRefusedError)
     async def book(seat: int, database: object = Depends(connection)) -> str:
         tries.append(seat)
         if len(tries) < 3:

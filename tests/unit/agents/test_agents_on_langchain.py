@@ -116,7 +116,7 @@ def test_a_late_success_is_in_no_stream() -> None:
 def test_middleware_retries_a_failure_without_an_effect(retry_on: Any, retries_first: bool) -> None:
     tries, script = [], Script(books(1))
 
-    @fenced(undo=None, no_effect=ConnectionRefusedError)
+    @fenced(undo=None, key=None, no_effect=ConnectionRefusedError)
     async def book(seat: int) -> str:
         """Book a seat."""
         tries.append(seat)
@@ -322,7 +322,7 @@ def test_parallel_tools_that_ask_a_person_have_one_effect_each() -> None:
 def test_a_retry_of_a_tool_without_a_fence_repeats_the_fenced_calls_in_it(order: int, in_doubt: Any) -> None:
     seats, script = Seats(), Script(Ask("book_all", {}, "call_1"))
 
-    @fenced(undo=None, in_doubt=in_doubt)
+    @fenced(undo=None, key=None, in_doubt=in_doubt)
     async def book(seat: int) -> str:
         return await seats.take(seat, 0, fails=seat == 2)
 

@@ -126,7 +126,7 @@ def test_a_history_processor_that_trims_causes_no_restoring() -> None:
 def test_a_restored_answer_has_its_picture() -> None:
     picture = BinaryImage(b"\x89PNG\xff", media_type="image/png")
 
-    @fenced(undo=None)
+    @fenced(undo=None, key=None)
     async def book(seat: int) -> ToolReturn:
         """Book a seat."""
         return ToolReturn({"seat": seat}, content=["look", picture], metadata={"row": 3})

@@ -81,7 +81,7 @@ async def test_a_lookup_that_may_mean_absent_proves_nothing(shop, in_doubt, noth
     async def search(call):
         return nothing
 
-    @fenced(undo=None, in_doubt=in_doubt, lookup=search, timeout=1, settle=1)
+    @fenced(undo=None, key=None, in_doubt=in_doubt, lookup=search, timeout=1, settle=1)
     async def send():
         tries.append(1)
         raise ConnectionResetError
@@ -123,11 +123,11 @@ async def test_no_error_carries_an_unlogged_value_into_the_log(shop, in_doubt, n
 async def test_the_calls_around_an_unlogged_value_store_no_message_either(shop):
     heard = []
 
-    @fenced(undo=None, unlogged="card", no_effect=is_refusal)
+    @fenced(undo=None, key=None, unlogged="card", no_effect=is_refusal)
     async def pay(card: dict):
         raise_status(402, ECHO)
 
-    @fenced(undo=None)
+    @fenced(undo=None, key=None)
     async def checkout():
         try:
             await pay({"number": CARD})
@@ -148,7 +148,7 @@ async def test_the_calls_around_an_unlogged_value_store_no_message_either(shop):
 
 @scene
 async def test_the_model_reads_the_reason_without_the_value(shop):
-    @fenced(undo=None, unlogged="card")
+    @fenced(undo=None, key=None, unlogged="card")
     async def pay(card: dict):
         raise_status(402, f"{CARD} has expired")
 

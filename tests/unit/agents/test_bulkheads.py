@@ -59,11 +59,11 @@ def call(shop, fence, tool, *args):
 
 @in_real_time
 async def test_a_stalled_tool_holds_up_only_its_own_calls(shop):
-    @fenced(undo=None)
+    @fenced(undo=None, key=None)
     def ship(order: int) -> None:
         stall.request(order)
 
-    @fenced(undo=None)
+    @fenced(undo=None, key=None)
     def mail() -> str:
         return "sent"
 
@@ -80,12 +80,12 @@ async def test_a_stalled_tool_holds_up_only_its_own_calls(shop):
 async def test_tools_that_call_each_other_do_not_deadlock(shop):
     both_run = threading.Barrier(2, timeout=30)
 
-    @fenced(undo=None)
+    @fenced(undo=None, key=None)
     def ping(depth: int) -> int:
         both_run.wait()
         return depth and pong(depth - 1) + 1
 
-    @fenced(undo=None)
+    @fenced(undo=None, key=None)
     def pong(depth: int) -> int:
         both_run.wait()
         return depth and ping(depth - 1) + 1
@@ -101,7 +101,7 @@ async def test_a_coroutine_behind_a_plain_function_holds_no_slot(shop):
     async def meet(order: int) -> None:
         await all_run.wait()
 
-    decorated = fenced(undo=None, name="decorated")(wraps(meet)(lambda order: meet(order)))
+    decorated = fenced(undo=None, key=None, name="decorated")(wraps(meet)(lambda order: meet(order)))
     reading = fenced(undo=lambda undo: None, resource=lambda args: args["order"], before=lambda args: 0)(meet)
     fence = await shop.open(decorated, reading)
     calls = [shop.ask(fence, tool, order) for tool in (decorated, reading) for order in (1, 2)]
@@ -118,7 +118,9 @@ async def test_a_stalled_lookup_holds_up_only_those_of_its_tool(shop):
     async def loses_answer(order: int) -> str:
         raise ConnectionResetError
 
-    ship, mail = (fenced(undo=None, lookup=find, name=name)(loses_answer) for name in ("ship", "mail"))
+    ship, mail = (
+        fenced(undo=None, key=None, lookup=find, settle=10, name=name)(loses_answer) for name in ("ship", "mail")
+    )
     fence = await shop.open(ship, mail)
     with Stall() as stall:
         calls = asyncio.gather(*(shop.ask(fence, ship, order) for order in (1, 2)))

@@ -39,4 +39,4 @@ def test_a_fenced_function_keeps_annotations_that_were_assigned_to_it():
         return seat
 
     book.__annotations__ = {"seat": int}
-    assert get_type_hints(fenced(undo=None)(book)) == {"seat": int}
+    assert get_type_hints(fenced(undo=None, key=None)(book)) == {"seat": int}

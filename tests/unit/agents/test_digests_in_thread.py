@@ -10,6 +10,7 @@ from pydantic import BaseModel, SecretStr
 from epochfence import Fence, fenced
 from epochfence.agents.loop import ToolLoop
 from epochfence.testing import MemoryCluster
+from tests.support.tool_defaults import fenced_with_defaults
 
 
 class Card(BaseModel):
@@ -32,7 +33,7 @@ def threads(monkeypatch):
 def test_the_event_loop_computes_no_digest_and_calls_still_differ_by_their_secrets(threads):
     charged = []
 
-    @fenced(undo=None, unlogged="card")
+    @fenced(undo=None, key=None, unlogged="card")
     async def charge(card: str) -> None:
         charged.append(card)
 
@@ -56,7 +57,7 @@ def test_the_event_loop_computes_no_digest_and_calls_still_differ_by_their_secre
 def test_neither_does_it_for_a_nested_secret_a_key_or_a_tool_with_a_resource(threads, options):
     charged = []
 
-    @fenced(undo=None, **options)
+    @fenced_with_defaults(undo=None, **options)
     async def charge(card: Card) -> None:
         charged.append(card.number.get_secret_value())
 
@@ -76,7 +77,7 @@ def test_neither_does_it_for_a_nested_secret_a_key_or_a_tool_with_a_resource(thr
 def test_no_call_on_a_resource_overtakes_one_that_waits_for_its_digest():
     done = []
 
-    @fenced(undo=None, resource=lambda args: "account")
+    @fenced(undo=None, key=None, resource=lambda args: "account")
     async def pay(number: int, card: Card | None) -> None:
         done.append(number)
 

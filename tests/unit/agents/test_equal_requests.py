@@ -23,6 +23,7 @@ from epochfence.errors import UsageError
 from epochfence.settings import load_settings
 from tests.support.logs.shop import scene
 from tests.support.requests.adapters import on_loop, on_pydantic_ai
+from tests.support.tool_defaults import fenced_with_defaults
 
 REFUSED = "same key and other arguments"
 TEA = {"table": 7, "order": {"item": "tea", "pin": "7391x"}}
@@ -55,7 +56,7 @@ class Till:
         self.paid, self.errors = [], list(errors)
 
     def tool(self, annotation=Order, **options):
-        @fenced(**{"undo": None, "timeout": 30, "settle": 5} | options)
+        @fenced_with_defaults(**{"undo": None, "timeout": 30, "settle": 5} | options)
         async def pay(table: int, order: annotation, user: str = "") -> str:
             self.paid.append(order)
             if self.errors:
@@ -241,7 +242,7 @@ async def test_a_replay_in_another_spelling_takes_over_from_a_dead_process(shop,
     started = asyncio.Event()
 
     def create_tool(seconds):
-        @fenced(undo=None, idempotent=True, in_doubt=in_doubt, timeout=60)
+        @fenced(undo=None, key=None, idempotent=True, in_doubt=in_doubt, timeout=60)
         async def pay(table: int, pin: SecretStr) -> str:
             started.set()
             await asyncio.sleep(seconds)
@@ -277,7 +278,7 @@ async def test_another_users_equal_json_does_not_wait_for_an_undo(shop):
 async def test_a_step_tells_unlogged_values_apart(shop, content):
     attached = []
 
-    @fenced(undo=None, unlogged="content")
+    @fenced(undo=None, key=None, unlogged="content")
     async def attach(content=None) -> int:
         attached.append(content)
         return len(attached)
@@ -293,7 +294,7 @@ async def test_a_step_tells_unlogged_values_apart(shop, content):
 async def test_an_unlogged_file_is_compared_and_reaches_the_tool_unread(shop, header):
     uploaded = []
 
-    @fenced(undo=None, unlogged="file")
+    @fenced(undo=None, key=None, unlogged="file")
     async def upload(file) -> None:
         uploaded.append(file.read())
 
@@ -336,7 +337,7 @@ async def test_a_replay_on_an_object_with_only_a_secret_warns(shop, has_id):
         def __init__(self, token):
             self._token = token
 
-        @fenced(undo=None)
+        @fenced(undo=None, key=None)
         async def charge(self) -> None:
             pass
 

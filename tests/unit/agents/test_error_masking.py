@@ -51,7 +51,7 @@ def test_credentials_in_text(text, shown):
 
 
 def test_secrets_in_a_set_stay_out_of_a_stored_error(monkeypatch):
-    @fenced(undo=None, no_effect=ValueError)
+    @fenced(undo=None, key=None, no_effect=ValueError)
     async def revoke(keys: set[SecretStr]) -> None:
         raise ValueError(f"unknown: {[key.get_secret_value() for key in keys]}")
 

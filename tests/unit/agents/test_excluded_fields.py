@@ -81,7 +81,7 @@ def read_log(shop):
 )
 @scene
 async def test_it_is_in_neither_the_arguments_nor_the_result(shop, annotation, value):
-    @fenced(undo=None)
+    @fenced(undo=None, key=None)
     async def save(label: str, one: annotation, *more: annotation, **named: annotation) -> annotation:
         return one
 
@@ -94,7 +94,7 @@ async def test_it_is_in_neither_a_default_nor_an_error(shop):
     class DeclinedError(Exception):
         pass
 
-    @fenced(undo=None, no_effect=DeclinedError)
+    @fenced(undo=None, key=None, no_effect=DeclinedError)
     async def save(card: Card = Card(PIN, uses=4711)) -> None:  # noqa: B008
         error = DeclinedError()
         error.card = card
@@ -142,7 +142,7 @@ class PlainSetting(TypedDict):
 @pytest.mark.parametrize("kind", ["secret", "plain"])
 @scene
 async def test_a_tag_chooses_the_member_of_a_union(shop, kind):
-    @fenced(undo=None)
+    @fenced(undo=None, key=None)
     async def save(setting: SecretSetting | PlainSetting) -> None:
         pass
 
@@ -157,7 +157,7 @@ async def test_no_digest_of_a_models_call_is_a_fast_hash_of_it(shop, monkeypatch
     monkeypatch.setattr("epochfence.calls.equality.DigestKey.digest", lambda *_, **__: "0" * 32)
     monkeypatch.setattr(hashlib, "scrypt", lambda *_, **__: bytes(16))
 
-    @fenced(undo=None)
+    @fenced(undo=None, key=None)
     async def pay(table: int, card: annotation) -> str:
         return "paid"
 
@@ -193,7 +193,7 @@ async def test_exclude_if_withholds_no_empty_value_and_no_default(shop, fields):
 async def test_a_second_attempt_gets_the_field_although_the_first_has_changed_it(shop):
     seen = []
 
-    @fenced(undo=None, in_doubt="finish", idempotent=True)
+    @fenced(undo=None, key=None, in_doubt="finish", idempotent=True)
     async def pay(card: Card) -> None:
         seen.append(dataclasses.replace(card))
         card.pin, card.uses = "", 1

@@ -85,7 +85,7 @@ async def test_a_fenced_tool_finishes_its_inner_calls_and_a_transaction_is_undon
             return await chat.book(1, wait=2) + await chat.book(2)
 
     if is_fenced:
-        helper = fenced(undo=None)(helper)
+        helper = fenced(undo=None, key=None)(helper)
         chat.fence = await shop.open(helper, chat.book)
     run = await chat.start(Model(HELP), tools=[helper])
     await chat.send(Model())
@@ -217,7 +217,7 @@ async def test_a_loop_may_rewind_before_it_begins(shop):
 async def test_the_blocking_forms_raise_too(shop):
     starts = []
 
-    @fenced(undo=None)
+    @fenced(undo=None, key=None)
     def book() -> None:
         starts.append("book")
 

@@ -30,7 +30,7 @@ class Shop:
                 raise RuntimeError("503")
             self.refunds.append(undo.args["order"])
 
-        @fenced(undo=refund, timeout=1, settle=1)
+        @fenced(undo=refund, timeout=1, settle=1, deferred=True)
         async def charge(order: int, seconds: float = 0) -> str:
             await asyncio.sleep(seconds)
             return "ch_1"
@@ -39,7 +39,7 @@ class Shop:
         async def invoice(order: int) -> str:
             return await charge(order + 1)
 
-        @fenced(undo=None, timeout=1)
+        @fenced(undo=None, key=None, timeout=1)
         async def mail(order: int) -> None:
             pass
 
@@ -110,7 +110,7 @@ def test_a_conversation_shows_keyed_and_inner_calls_and_their_rollback():
 def test_an_unlogged_argument_does_not_reach_the_log_in_the_message_of_an_error():
     cluster = MemoryCluster()
 
-    @fenced(undo=None, timeout=1, unlogged=["card"])
+    @fenced(undo=None, key=None, timeout=1, unlogged=["card"])
     async def charge(order: int, card: str) -> None:
         raise ConnectionError(f"no answer for card {card}")
 

@@ -19,10 +19,10 @@ def buy(order: Order, card: str, tip: Decimal = Decimal("1.50")) -> None: ...
 
 
 def test_a_tool_with_a_pydantic_model_keeps_its_signature() -> None:
-    tool = find_fenced_tool(fenced(undo=None, unlogged="card")(buy))
+    tool = find_fenced_tool(fenced(undo=None, key=None, unlogged="card")(buy))
     assert tool.parameters.digest == "10cad872"
 
 
 def test_the_stub_of_a_framework_tool_keeps_its_signature() -> None:
-    options = WrapOptions(find_fenced_tool(fenced(undo=None)(buy)), decorate=lambda tool: tool)
+    options = WrapOptions(find_fenced_tool(fenced(undo=None, key=None)(buy)), decorate=lambda tool: tool)
     assert make_fenced_stub("book", options).parameters.digest == "542162ba"

@@ -11,7 +11,7 @@ from epochfence.clients.misuse import warn_of_argument
 from epochfence.testing import MemoryFence
 
 
-@fenced(undo=None)
+@fenced(undo=None, key=None)
 def book(seat: int) -> None: ...
 
 

@@ -288,9 +288,9 @@ def test_close_timeout_must_be_seconds(seconds):
 def test_help_shows_the_real_defaults_and_a_stated_default_counts_as_stated():
     assert "settle: float | datetime.timedelta = 10," in str(inspect.signature(fenced))
     assert "object at" not in str(inspect.signature(fenced))
-    silent, stated = (find_fenced_tool(fenced(undo=None, **options)(lambda: 1)) for options in ({}, {"settle": 10}))
-    assert silent.settle_ms == stated.settle_ms == 10_000
-    assert (silent.has_settle, stated.has_settle) == (False, True)
+    assert find_fenced_tool(fenced(undo=repr)(lambda: 1)).settle_ms == 10_000
+    with pytest.raises(UsageError, match="needs deferred="):
+        fenced(undo=repr, settle=10)
 
 
 @scene

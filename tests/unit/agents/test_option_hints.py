@@ -37,9 +37,8 @@ def collect_advice(tool_options, fence_options, field="what_to_do"):
 
 @pytest.mark.parametrize("option", OPTIONS)
 def test_every_example_is_accepted(option):
-    declare(
-        **{"in_doubt": "finish", option: eval(OPTION_EXAMPLES[option], globals(), {"is_error_result": is_error_result})}
-    )
+    example = eval(OPTION_EXAMPLES[option], globals(), {"is_error_result": is_error_result})
+    declare(**{"in_doubt": "finish", "settle": 0, "deferred": False, option: example})
 
 
 @pytest.mark.parametrize("value", [object(), [1], -1])

@@ -6,8 +6,9 @@ from typing import Any
 import pytest
 from pydantic import BaseModel
 
-from epochfence.agents import KeyConflictWarning, fenced
+from epochfence.agents import KeyConflictWarning
 from tests.support.logs.shop import scene
+from tests.support.tool_defaults import fenced_with_defaults
 
 HOLDERS = [
     lambda item: frozenset([item, "other"]),
@@ -35,7 +36,7 @@ def draw_plans(seed):
 def build_transfer(**options):
     runs = []
 
-    @fenced(undo=None, **options)
+    @fenced_with_defaults(undo=None, **options)
     async def transfer(batch: int, plan: Plan) -> int:
         runs.append(plan)
         return len(runs)

@@ -279,7 +279,7 @@ def test_refused_says_which_errors_of_a_server_had_no_effect(kind):
 )
 def test_an_object_with_many_tools_gets_advice(given):
     with pytest.raises(UsageError, match="has many tools"):
-        fenced(undo=None)(given)
+        fenced(undo=None, key=None)(given)
 
 
 def test_a_released_program_still_reads_keyword_arguments_under_the_name_of_their_parameter():
@@ -345,7 +345,7 @@ def test_a_tool_cannot_be_fenced_twice():
 
 
 def test_the_options_may_follow_the_tool():
-    made = fenced(tool(Shop().book), undo=None, timeout=7)
+    made = fenced(tool(Shop().book), undo=None, key=None, timeout=7)
     assert made.func.__fenced__.timeout_ms == 7000
 
 

@@ -158,7 +158,7 @@ def test_langchain_answers_the_user_although_the_restored_tool_would_end_the_run
 def test_langchain_restores_a_call_without_its_unlogged_argument():
     script = Script(Ask("book", {"seat": 1, "card": "4111"}, "call_1"))
 
-    @fenced(undo=None, unlogged="card")
+    @fenced(undo=None, key=None, unlogged="card")
     async def book(seat: int, card: str) -> str:
         """Book a seat."""
         return "booked"
@@ -288,7 +288,7 @@ def test_an_answer_stays_in_place_in_a_history_that_a_browser_keeps():
 
 
 def test_pydantic_ai_still_refuses_a_prompt_while_a_call_waits_for_its_approval():
-    @fenced(undo=None)
+    @fenced(undo=None, key=None)
     async def book(seat: int) -> str:
         """Book a seat."""
         raise pydantic_ai.ApprovalRequired
@@ -367,7 +367,7 @@ def test_a_handoff_that_removes_the_tools_gets_no_answer_back_and_keeps_the_note
 def test_answers_that_are_too_large_for_one_entry_are_stored_one_by_one():
     script = Script(books(1), books(2), books(3))
 
-    @fenced(undo=None)
+    @fenced(undo=None, key=None)
     async def book(seat: int) -> str:
         """Book a seat."""
         return str(seat) * 100_000

@@ -13,6 +13,7 @@ from epochfence.clients import Compensator, Failed, MemoryJournal, Planner, Tool
 from epochfence.errors import UsageError
 from tests.support.logs.refusing_backend import LONG_S, Backend, both_modes, play
 from tests.support.logs.shop import scene
+from tests.support.tool_defaults import fenced_with_defaults
 
 BAD_GATEWAY = "Error: 502 Bad Gateway"
 TAKEN = "Error: seat taken"
@@ -37,7 +38,7 @@ class Seats:
         return self.lookup_errors.pop(0) if self.lookup_errors else self.rows.get(call.uuid)
 
     def tool(self, **options):
-        @fenced(**{"undo": self.remove, "failed": is_error_result, "timeout": 10, "settle": 10} | options)
+        @fenced_with_defaults(**{"undo": self.remove, "failed": is_error_result, "timeout": 10, "settle": 10} | options)
         async def book(seat, pin=""):
             return await self.write(this_call())
 
@@ -73,13 +74,12 @@ async def test_a_finishing_tool_recovers_from_a_returned_error(shop, way):
     assert (heard, len(seats.rows)) == ("booked", 1)
 
 
-@pytest.mark.parametrize(("failed", "warnings"), [(None, 1), (lambda _: False, 0)])
+@pytest.mark.parametrize("failed", [None, lambda _: False])
 @scene
-async def test_an_undeclared_error_is_a_success_with_one_warning(shop, failed, warnings, caplog):
+async def test_a_result_that_failed_does_not_cover_is_a_success(shop, failed, caplog):
     book = Seats(BAD_GATEWAY, BAD_GATEWAY).tool(failed=failed)
     fence = await shop.open(book)
     assert [await shop.ask(fence, book, seat) for seat in (1, 2)] == [BAD_GATEWAY] * 2
-    assert caplog.text.count("failed=is_error_result") == warnings
     assert "Bad Gateway" not in caplog.text
 
 
@@ -102,7 +102,7 @@ async def test_a_predicate_that_raises_leaves_the_call_in_doubt(shop):
 @pytest.mark.parametrize("failed", ["Error", ValueError, asyncio.sleep])
 def test_failed_must_be_a_plain_predicate(failed):
     with pytest.raises(UsageError, match="failed"):
-        fenced(undo=None, failed=failed)
+        fenced(undo=None, key=None, failed=failed)
     with pytest.raises(UsageError, match="failed"):
         ToolGateway(None, {"book": print}, journal=MemoryJournal(), failed=failed)
 
@@ -178,19 +178,6 @@ async def test_with_failed_an_undo_that_returns_an_error_is_retried_and_then_esc
 async def test_with_failed_an_undo_may_say_that_nothing_is_there(shop, value, failed, caplog):
     await play(shop, Seats(TAKEN, undo_errors=[value] * 100).tool(failed=failed))
     assert (shop.for_a_person(), caplog.text.count("counts as undone")) == ([], 0)
-
-
-@scene
-async def test_without_failed_each_error_of_an_undo_gets_a_warning(shop, caplog):
-    book = Seats(undo_errors=["Error: not found", "Error: 409 Conflict"]).tool(failed=None)
-    fence = await shop.open(book)
-    for seat in (1, 2):
-        await shop.ask(fence, book, seat)
-    report = await fence.rollback("trip")
-    warnings = [record.getMessage() for record in caplog.records if "counts as undone" in record.getMessage()]
-    assert len(warnings) == 2
-    assert all(call.call_id in warning for call, warning in zip(report.undone, warnings, strict=True))
-    assert "Conflict" not in caplog.text
 
 
 @dataclass

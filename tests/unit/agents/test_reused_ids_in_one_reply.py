@@ -25,11 +25,11 @@ class Trip:
             self.taken.append(seat)
             return answer.format(seat)
 
-        @fenced(undo=None)
+        @fenced(undo=None, key=None)
         async def book(seat: int) -> str:
             return take(seat)
 
-        @fenced(undo=None)
+        @fenced(undo=None, key=None)
         async def meal(seat: int) -> str:
             return take(seat)
 

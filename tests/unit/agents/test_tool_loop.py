@@ -210,7 +210,7 @@ async def test_the_model_reads_the_stored_form_of_an_answer(shop, answer):
         return answer
 
     book.__annotations__["return"] = type(answer)
-    fence = await shop.open(book := fenced(undo=None)(book))
+    fence = await shop.open(book := fenced(undo=None, key=None)(book))
     first = await turn(fence, book, [user("one")], "{}", ends=False)
     assert answers(first) == answers(await turn(fence, book, [user("one")])) == ['{"id": 1}']
 

@@ -67,7 +67,7 @@ async def test_an_argument_is_converted_by_its_annotation(shop, annotation, sent
         seen.append((type(value), value))
 
     tool.__annotations__["value"] = annotation
-    fence = await shop.open(tool := fenced(undo=None)(tool))
+    fence = await shop.open(tool := fenced(undo=None, key=None)(tool))
     text = await call(fence, tool, {"value": sent}, validate=validate)
     assert seen == ([] if got is REFUSED else [(type(got), got)])
     assert ("had no effect: value" in text) == (got is REFUSED)

@@ -26,7 +26,7 @@ def booking(shop, **options):
     async def free(undo):
         shop.rows[undo.args["hotel"]] = 0
 
-    @fenced(**{"undo": free, "timeout": 10, "settle": 1, "deferred": True} | options)
+    @fenced(**{"undo": free, "key": None, "timeout": 10, "settle": 1, "deferred": True} | options)
     async def book(hotel: str, takes: float = 0.1) -> str:
         await asyncio.sleep(takes)
         shop.rows[hotel] += 1

@@ -56,11 +56,12 @@ class Theatre:
 
 @pytest.mark.parametrize("option", ["undo", "lookup"])
 @pytest.mark.parametrize(
-    "function", [release, Theatre(), Theatre().__call__, partial(Theatre(), notify=True), fenced(undo=None)(release)]
+    "function",
+    [release, Theatre(), Theatre().__call__, partial(Theatre(), notify=True), fenced(undo=None, key=None)(release)],
 )
 def test_a_function_with_the_tools_signature_is_refused_with_its_fix(option, function):
     with pytest.raises(UsageError, match=rf'write {option}=lambda undo: \w+\(undo.args\["seat"\]\)'):
-        fenced(**{"undo": None, option: function})(book)
+        fenced(**{"undo": None, "key": None, "settle": 0, option: function})(book)
 
 
 @pytest.mark.parametrize(
@@ -75,7 +76,7 @@ def test_the_lookup_of_a_frameworks_tool_is_checked_before_it_is_wrapped():
     from langchain_core.tools import tool
 
     with pytest.raises(UsageError, match="lookup= gets an Undo"):
-        fenced(undo=None, lookup=release)(tool(response_format="content_and_artifact")(book))
+        fenced(undo=None, key=None, lookup=release, settle=10)(tool(response_format="content_and_artifact")(book))
 
 
 @pytest.mark.parametrize(
@@ -142,11 +143,11 @@ def test_the_log_names_the_authors_line_of_a_failure_in_a_library(in_doubt, capl
     async def search(undo):
         json.loads("<html>")
 
-    @fenced(undo=cancel, in_doubt=in_doubt, timeout=1, settle=1)
+    @fenced(undo=cancel, in_doubt=in_doubt, timeout=1, settle=1, deferred=True)
     async def order():
         json.loads("<html>")
 
-    searched = fenced(undo=None, lookup=search, in_doubt=in_doubt, timeout=1, settle=1, name="searched")(
+    searched = fenced(undo=None, key=None, lookup=search, in_doubt=in_doubt, timeout=1, settle=1, name="searched")(
         order.__wrapped__
     )
 

@@ -19,7 +19,7 @@ from epochfence.errors import UsageError
 from epochfence.testing import MemoryCluster, MemoryFence, run
 
 
-@fenced(undo=None)
+@fenced(undo=None, key=None)
 def book(seat: int) -> None: ...
 
 
@@ -66,7 +66,7 @@ def test_a_default_may_have_an_unset_field():
     class Order:
         options: Options = default
 
-    @fenced(undo=None)
+    @fenced(undo=None, key=None)
     def book(order: Order): ...
 
     parameters = find_fenced_tool(book).parameters

@@ -20,7 +20,7 @@ from epochfence.testing import MemoryCluster, MemoryFence, run
 def reserve(seat: int) -> None: ...
 
 
-book = fenced(undo=None, name="book")(reserve)
+book = fenced(undo=None, key=None, name="book")(reserve)
 NAMES = {value.__name__: value for value in (Fence, MemoryFence, fenced, reserve, this_call)}
 
 
@@ -37,7 +37,7 @@ NAMES = {value.__name__: value for value in (Fence, MemoryFence, fenced, reserve
         ("fenced(in_doubt='finish')", UsageError, "Pass undo=FUNCTION"),
         ("fenced(key='seats')(reserve)", UsageError, "Did you mean 'seat'?"),
         ("fenced(unlogged='seats')(reserve)", UsageError, "Did you mean 'seat'?"),
-        ("fenced(undo=None)(reserve)(1)", UsageError, "Add this function to the list"),
+        ("fenced(undo=None, key=None)(reserve)(1)", UsageError, "Add this function to the list"),
         ("book(1)", UsageError, "fence.step("),
         ("book(1)", UsageError, " from epochfence.agents."),
         ("fenced(resource='seat')", UsageError, "resource=lambda args:"),
@@ -101,7 +101,7 @@ def test_a_suspect_time_warns_once_and_is_used_as_written(option, value, warning
     misuse._warned_durations.clear()
     with capture_logs() as logs:
         for _ in range(2):
-            tool = fenced(undo=None, **{option: value})(reserve)
+            tool = fenced(undo=None, key=None, **{option: value})(reserve)
     assert getattr(tool.__fenced__, f"{option}_ms") == 30_000_000
     assert [f"write {option}=30." in line["what_to_do"] for line in logs] == [True] * warning_count
 
@@ -125,7 +125,7 @@ def test_each_time_option_of_a_fence_is_checked(long, short, warning_count):
     ("options", "fix"),
     [
         ({"undo": lambda undo: this_call()}, "undo.uuid"),
-        ({"undo": None, "idempotent": "seat"}, "use key="),
+        ({"undo": None, "key": None, "idempotent": "seat"}, "use key="),
         ({"undo": lambda undo: book(1)}, "an undo must not call it"),
         ({"undo": lambda undo: fenced(undo=None, key="seat")(reserve)(1)}, "Add this function to the list"),
     ],
@@ -197,7 +197,7 @@ def test_each_rejected_lookup_result_is_logged_with_the_fix():
     async def look(undo):
         return False
 
-    @fenced(undo=None, in_doubt="finish", lookup=look, timeout=1, settle=1)
+    @fenced(undo=None, key=None, in_doubt="finish", lookup=look, timeout=1, settle=1)
     async def hold() -> None:
         raise ConnectionResetError
 

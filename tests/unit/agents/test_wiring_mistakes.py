@@ -14,7 +14,7 @@ from epochfence.testing import MemoryFence
 CONFIG = {"configurable": {"thread_id": "trip"}}
 
 
-@fenced(undo=None)
+@fenced(undo=None, key=None)
 def book(seat: int) -> None:
     """Book a seat."""
 

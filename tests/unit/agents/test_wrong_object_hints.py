@@ -10,12 +10,12 @@ from epochfence.errors import UsageError
 from epochfence.testing import MemoryFence, probe_blocking
 
 
-@fenced(undo=None)
+@fenced(undo=None, key=None)
 def book(seat: int) -> None: ...
 
 
 class Shop:
-    @fenced(undo=None)
+    @fenced(undo=None, key=None)
     def buy(self) -> None: ...
 
     @property
@@ -26,7 +26,7 @@ class Shop:
 @pytest.mark.parametrize("names", ["card, cvc", ["card cvc"], ["card", "card,cvc"]])
 def test_the_advice_for_joined_names_keeps_every_secret_unlogged(names):
     with pytest.raises(UsageError, match=r"unlogged=\('card', 'cvc'\)"):
-        fenced(undo=None, unlogged=names)(lambda card, cvc: None)
+        fenced(undo=None, key=None, unlogged=names)(lambda card, cvc: None)
 
 
 @pytest.mark.parametrize(

@@ -34,7 +34,7 @@ async def repeat_a_step(shop, endings, hours=0.05):
     async def cancel(undo):
         pass
 
-    @fenced(undo=cancel, no_effect=RefusedError, timeout=1, settle=1)
+    @fenced(undo=cancel, no_effect=RefusedError, timeout=1, settle=1, deferred=True)
     async def order() -> str:
         if ending == "refused":
             raise RefusedError

@@ -41,16 +41,16 @@ def make_tools(note):
     async def undo(_):
         pass
 
-    @fenced(undo=undo, settle=1)
+    @fenced(undo=undo, settle=1, deferred=True)
     async def reserve(seat: int) -> None:
         note()
 
-    @fenced(undo=undo, settle=1)
+    @fenced(undo=undo, settle=1, deferred=True)
     async def book() -> None:
         note()
         await reserve(2)
 
-    @fenced(undo=undo, key="order", settle=1)
+    @fenced(undo=undo, key="order", settle=1, deferred=True)
     async def ship(order: int) -> None:
         note()
         if this_call().call_id == "key/ship/7":
@@ -60,12 +60,12 @@ def make_tools(note):
     async def enrol(card: str) -> None:
         note()
 
-    @fenced(undo=None, unlogged=["card"], settle=1)
+    @fenced(undo=None, key=None, unlogged=["card"], settle=1)
     async def charge(card: str) -> None:
         note()
         raise TimeoutError(card)
 
-    @fenced(undo=None, in_doubt="finish", idempotent=True)
+    @fenced(undo=None, key=None, in_doubt="finish", idempotent=True)
     async def pay() -> None:
         note()
         if this_call().attempt == 1:

@@ -26,6 +26,7 @@ from tests.support.logs.memory_archive import MemoryArchive
 from tests.support.logs.shop import scene
 from tests.support.mcp_peers.fenced_journal import World
 from tests.support.processes.audit_verb import run_audit
+from tests.support.tool_defaults import fenced_with_defaults
 from tests.support.waiting import until
 
 FIRST, SECOND = "step/chat/0/a/0", "step/chat/1/a/0"
@@ -41,7 +42,7 @@ def send_mails(*calls, **options):
     cluster = MemoryCluster()
     backend = {}
 
-    @fenced(undo=None, unlogged=["pin"], **options)
+    @fenced_with_defaults(undo=None, unlogged=["pin"], **options)
     async def mail(to: str, pin: str = "") -> str:
         if backend["is_down"]:
             raise ConnectionResetError
@@ -123,7 +124,7 @@ class Letter(BaseModel):
 async def test_the_audit_and_the_fence_agree_on_which_calls_of_a_model_are_equal(shop, first, second, is_equal):
     errors = [ConnectionResetError()]
 
-    @fenced(undo=None, in_doubt="finish", allow_resend=True)
+    @fenced(undo=None, key=None, in_doubt="finish", allow_resend=True)
     async def post(letter: Letter | None = None, copies: int = 1) -> str:
         if errors:
             raise errors.pop()

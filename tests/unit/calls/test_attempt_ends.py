@@ -114,7 +114,7 @@ async def test_a_record_that_awaits_to_itself_is_an_answer(shop):
         def __await__(self):
             return asyncio.sleep(0, self).__await__()
 
-    @fenced(undo=None)
+    @fenced(undo=None, key=None)
     async def book(seat):
         return Record(seat=seat)
 
@@ -148,7 +148,7 @@ async def test_work_that_cannot_be_awaited_is_no_success(shop, body, options, ca
 
 @scene
 async def test_a_generator_over_a_finished_write_is_an_answer(shop):
-    @fenced(undo=None)
+    @fenced(undo=None, key=None)
     async def book(seat):
         return yields(seat)
 
@@ -218,7 +218,7 @@ async def test_an_idempotent_tool_is_repeated_while_its_read_back_may_lag(shop, 
 
 @scene
 async def test_an_error_in_a_returned_generator_is_the_tools_error(shop):
-    @fenced(undo=None)
+    @fenced(undo=None, key=None)
     async def book(seat):
         return (1 / 0 for _ in range(seat))
 
@@ -265,14 +265,14 @@ async def test_the_last_attempt_is_still_looked_up(shop):
 def test_an_unfit_max_attempts_is_refused(limit):
     assert "max_attempts" in inspect.signature(fenced).parameters
     with pytest.raises(UsageError, match="max_attempts"):
-        fenced(undo=None, max_attempts=limit)
+        fenced(undo=None, key=None, max_attempts=limit)
 
 
 @scene
 async def test_a_job_that_is_accepted_late_is_undone_after_settle(shop):
     backend = Backend()
 
-    @fenced(undo=backend.remove, timeout=10, settle=60)
+    @fenced(undo=backend.remove, timeout=10, settle=60, deferred=True)
     async def book(seat: int) -> str:
         await asyncio.sleep(12)
         asyncio.get_running_loop().call_later(55, backend.rows.update, {this_call().uuid: seat})

@@ -151,7 +151,7 @@ def test_an_installed_package_is_a_library_unless_it_declares_the_option(folder,
     (root / f"{name}.py").write_text(
         "from epochfence.agents import fenced\n"
         "class CourierError(Exception): status_code = 503\n"
-        "def declare(): fenced(undo=None, no_effect=CourierError)\n"
+        "def declare(): fenced(undo=None, key=None, no_effect=CourierError)\n"
     )
     monkeypatch.syspath_prepend(root)
     module = import_module(name)

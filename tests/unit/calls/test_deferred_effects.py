@@ -10,7 +10,6 @@ from tests.support.logs.shop import scene
 
 LONG_S = 120
 WITH_BEFORE = {"resource": lambda args: "row", "before": lambda args: 0}
-WARNING = "does not declare deferred="
 
 
 def build_tool(undo_times_s, *, takes_s=0, **options):
@@ -32,8 +31,6 @@ TABLE = [
     ({"deferred": True}, [0, 10]),
     ({"settle": 8, "deferred": True} | WITH_BEFORE, [0, 8]),
     ({"settle": 0, "deferred": True}, [0]),
-    ({"settle": 8}, [0, 8]),
-    ({"settle": 8, "resource": lambda args: "row"}, [0, 8]),
     ({"settle": 8} | WITH_BEFORE, [0]),
     ({}, [0]),
 ]
@@ -62,33 +59,10 @@ async def test_when_a_late_result_is_undone(shop, options, delays_s):
     assert [time_s - undo_times_s[0] for time_s in undo_times_s] == delays_s
 
 
-@pytest.mark.parametrize(("options", "assumed"), [({}, True), (WITH_BEFORE, False)])
-@scene
-async def test_an_undeclared_tool_with_settle_warns_once_before_its_first_call(shop, options, assumed, caplog):
-    write = build_tool([], settle=8, **options)
-    await shop.open(write)
-    await shop.open(write)
-    (warning,) = [record.getMessage() for record in caplog.records if WARNING in record.getMessage()]
-    assert "write" in warning
-    assert f"deferred={assumed} is assumed" in warning
-    assert "add deferred=False" in warning
-    assert "deferred=True" in warning
-
-
-@pytest.mark.parametrize(
-    "options",
-    [{}, {"settle": 0}, {"settle": 8, "undo": None}, {"settle": 8, "deferred": True}, {"settle": 8, "deferred": False}],
-)
-@scene
-async def test_no_warning_where_nothing_is_assumed(shop, options, caplog):
-    await shop.open(build_tool([], **options))
-    assert WARNING not in caplog.text
-
-
 @pytest.mark.parametrize("value", ["false", 1, 60])
 def test_deferred_must_be_a_bool(value):
     with pytest.raises(UsageError, match="write deferred=True or deferred=False"):
-        fenced(undo=None, deferred=value)
+        fenced(undo=None, key=None, deferred=value)
 
 
 @scene

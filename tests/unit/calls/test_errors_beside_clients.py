@@ -32,7 +32,7 @@ class Card:
 async def replayed_by(shop, tools, *args):
     """The error that a redelivered step gets from the first tool."""
 
-    @fenced(undo=None)
+    @fenced(undo=None, key=None)
     async def invoice() -> None:
         pass
 
@@ -64,11 +64,11 @@ async def replayed_by(shop, tools, *args):
 async def test_only_a_client_leaves_the_fields(shop, make, keeps_fields, passed):
     given = make()
 
-    @fenced(undo=None, no_effect=DeclinedError, unlogged="held")
+    @fenced(undo=None, key=None, no_effect=DeclinedError, unlogged="held")
     async def charge(held=given) -> None:
         raise DeclinedError("insufficient_funds", f"({SECRET[:9]})")
 
-    @fenced(undo=None, no_effect=DeclinedError, unlogged="client")
+    @fenced(undo=None, key=None, no_effect=DeclinedError, unlogged="client")
     async def pay(client) -> None:
         try:
             await charge(given)
@@ -89,7 +89,7 @@ async def test_only_a_client_leaves_the_fields(shop, make, keeps_fields, passed)
 async def test_the_model_reads_why_an_unknown_sdk_was_refused_although_the_doubt_stays(shop, in_doubt):
     from twilio.base.exceptions import TwilioRestException
 
-    @fenced(undo=None, in_doubt=in_doubt, no_effect=is_refusal)
+    @fenced(undo=None, key=None, in_doubt=in_doubt, no_effect=is_refusal)
     async def text() -> None:
         raise TwilioRestException(404, "/Messages", "no such sender", method="POST")
 
@@ -106,7 +106,7 @@ async def test_a_reason_is_masked_beside_an_argument_that_contains_itself(shop):
     deps = {"token": SecretStr("hunter22")}
     deps["self"] = deps
 
-    @fenced(undo=None)
+    @fenced(undo=None, key=None)
     async def text(context: RunContext) -> None:
         raise ConnectionRefusedError("no way for hunter22")
 

@@ -20,6 +20,7 @@ from epochfence.stories.story import Story
 from epochfence.testing import MemoryCluster, run
 from tests.support.replicas.machines import let_lag
 from tests.support.replicas.snapshots import snapshot_faults
+from tests.support.tool_defaults import fenced_with_defaults
 
 DAY_S = 86_400
 
@@ -68,7 +69,7 @@ class Shop:
                 raise ConnectionError
             self.items = [item for item in self.items if item != undo.args["item"]]
 
-        @fenced(undo=release, **self._options)
+        @fenced_with_defaults(undo=release, **self._options)
         async def book(item: int) -> str:
             self.call_id = this_call().call_id
             self.items.append(item)

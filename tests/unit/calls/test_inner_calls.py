@@ -7,6 +7,7 @@ import pytest
 
 from epochfence.agents import NotDone, fenced
 from tests.support.logs.shop import scene
+from tests.support.tool_defaults import fenced_with_defaults
 
 
 async def propagates(inner):
@@ -34,7 +35,7 @@ async def hides(inner):
 def finishing(body, **options):
     tries = []
 
-    @fenced(undo=lambda undo: None, in_doubt="finish", idempotent=True, **options)
+    @fenced_with_defaults(undo=lambda undo: None, in_doubt="finish", idempotent=True, **options)
     async def order() -> str:
         tries.append(1)
         await body(len(tries))
@@ -88,7 +89,7 @@ async def shipped(shop, *, has_undo, **inner):
     """A call that writes its resource after an inner call on it."""
     add = shop.tool()
 
-    @fenced(undo=(lambda undo: shop.rows.clear()) if has_undo else None, resource=lambda args: "a")
+    @fenced(undo=(lambda undo: shop.rows.clear()) if has_undo else None, key=None, resource=lambda args: "a")
     async def ship() -> None:
         with suppress(NotDone):
             await add("a", **inner)
@@ -141,7 +142,14 @@ async def test_an_escalated_call_without_an_undo_frees_its_resource(shop, case):
     async def find(call):
         return "shipped" if case != "late error" and asyncio.get_running_loop().time() >= 8 else None
 
-    @fenced(undo=None, resource=lambda args: "a", timeout=3, settle=5, lookup=None if case == "inner call" else find)
+    @fenced(
+        undo=None,
+        key=None,
+        resource=lambda args: "a",
+        timeout=3,
+        settle=5,
+        lookup=None if case == "inner call" else find,
+    )
     async def ship() -> str:
         if case == "inner call":
             await add("a")

@@ -6,12 +6,13 @@ from functools import wraps
 
 import pytest
 
-from epochfence.agents import Fence, NotDone, fenced, this_call
+from epochfence.agents import Fence, NotDone, this_call
 from epochfence.calls import PersonNeeded, open_calls
 from epochfence.clients import NotCompensated
 from epochfence.clients.operator import Operator
 from epochfence.testing import MemoryCluster, run
 from tests.support.replicas.on_call import escalate
+from tests.support.tool_defaults import fenced_with_defaults
 
 RESOURCE = {"resource": lambda args: "row"}
 either_lock = pytest.mark.parametrize("options", [{}, RESOURCE], ids=["equal call", "resource"])
@@ -40,7 +41,7 @@ class Hall:
             self.undo_times.append(round(now_s()))
             await self.undos.pop(0)(undo.args["seat"]) if self.undos else self.seats.discard(undo.args["seat"])
 
-        @fenced(undo=release, timeout=10, **options)
+        @fenced_with_defaults(undo=release, timeout=10, **options)
         async def book(seat: int) -> str:
             await self.bookings.pop(0)(seat) if self.bookings else self.seats.add(seat)
             return this_call().call_id
@@ -219,7 +220,7 @@ async def test_the_next_process_runs_the_last_undo_of_a_failed_transaction():
 async def test_an_outer_tool_on_the_resource_waits_for_the_last_undo_of_its_inner_call():
     hall = Hall(settle=20, **RESOURCE)
 
-    @fenced(undo=None, timeout=60, **RESOURCE)
+    @fenced_with_defaults(undo=None, timeout=60, **RESOURCE)
     async def rebook() -> None:
         await fence.undo(await hall.tool(12))
         hall.seats.add(12)

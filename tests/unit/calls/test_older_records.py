@@ -10,6 +10,7 @@ import pytest
 from epochfence.agents import NotDone, fenced, is_error_result, this_call
 from tests.support.logs.refusing_backend import LONG_S, both_modes
 from tests.support.logs.shop import scene
+from tests.support.tool_defaults import fenced_with_defaults
 
 OLDER = {"plan.md": "a year of work"}
 RETURNED = "Error: 409 Client Error: plan.md already exists"
@@ -61,7 +62,7 @@ class Files:
         self.contents[undo.args["path"]] = undo.before
 
     def tool(self, prepare=lambda: None, **options):
-        @fenced(**{"undo": self.delete, "failed": is_error_result, "timeout": 3} | options)
+        @fenced_with_defaults(**{"undo": self.delete, "failed": is_error_result, "timeout": 3} | options)
         async def create(path: str, password: str = ""):
             prepare()
             if path not in self.contents:

@@ -27,7 +27,7 @@ async def test_a_rollback_keeps_the_write_of_an_outer_call_without_an_undo(shop,
     async def inner() -> None:
         row.append("inner")
 
-    @fenced(undo=None, resource=lambda args: "row")
+    @fenced(undo=None, key=None, resource=lambda args: "row")
     async def outer() -> None:
         await inner()
         await asyncio.sleep(3)

@@ -103,7 +103,7 @@ async def test_a_call_that_is_given_up_in_the_queue_never_starts(shop, ends_by):
 @pytest.mark.parametrize("meanwhile", ["nothing", "rollback", "operator"])
 @scene
 async def test_a_retry_is_checked_after_its_wait(shop, status, meanwhile):
-    @fenced(undo=None, in_doubt="finish", idempotent=True, no_effect=is_refusal, timeout=30, settle=0)
+    @fenced(undo=None, key=None, in_doubt="finish", idempotent=True, no_effect=is_refusal, timeout=30, settle=0)
     async def pay(order: str) -> str:
         shop.started.append(order)
         shop.ids.append(this_call().call_id)

@@ -11,7 +11,7 @@ from epochfence.audit.search import find_calls
 from epochfence.clients import Failed, MemoryJournal, Planner, ToolGateway
 from epochfence.errors import UsageError
 from tests.support.logs.http_errors import raise_status
-from tests.support.logs.refusing_backend import BY_KEY, Backend, both_modes, now, play
+from tests.support.logs.refusing_backend import BY_KEY, Backend, both_modes, play
 from tests.support.logs.shop import scene
 
 with_and_without_keys = pytest.mark.parametrize("idempotent", [False, True])
@@ -91,7 +91,7 @@ async def test_a_predicate_that_raises_leaves_the_doubt(shop, caplog):
 @pytest.mark.parametrize("no_effect", ["HTTPError", 422, dict, ValueError(), asyncio.sleep])
 def test_an_unfit_no_effect_is_refused(no_effect):
     with pytest.raises(UsageError, match="no_effect takes"):
-        fenced(undo=None, no_effect=no_effect)
+        fenced(undo=None, key=None, no_effect=no_effect)
 
 
 @with_and_without_keys
@@ -185,7 +185,7 @@ async def test_a_caller_with_other_arguments_begins_no_try(shop):
 async def test_each_try_gets_the_arguments_that_an_earlier_one_has_changed(shop):
     got = []
 
-    @fenced(undo=None, **BY_KEY)
+    @fenced(undo=None, key=None, **BY_KEY)
     async def book(seats: list[int], **more) -> None:
         got.append((seats.pop(), more["meals"].pop()))
         if len(got) < 3:
@@ -204,13 +204,6 @@ async def test_a_call_that_was_resent_after_a_lookup_can_be_found(shop):
     (story,) = find_calls(shop.cluster, "resent").summaries
     assert (story.tool, story.finished_by) == ("book", "another try")
     assert "resent after its lookup found nothing" in story.cause
-
-
-def test_finishing_by_lookup_alone_asks_for_settle(caplog):
-    for options in ({"settle": 10}, {"idempotent": True}, {}):
-        assert not caplog.text
-        fenced(undo=None, in_doubt="finish", lookup=Backend().find, **options)(now)
-    assert "set settle=" in caplog.text
 
 
 @pytest.mark.parametrize("no_effect", [is_refusal, {"reserve": is_refusal}])

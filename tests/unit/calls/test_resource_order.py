@@ -12,7 +12,7 @@ async def order_of_calls(gap, steps):
     """Starts pairs of calls, with `gap` iterations of the event loop between the pairs."""
     done, tasks = [], []
 
-    @fenced(undo=None, resource=lambda args: "account")
+    @fenced(undo=None, key=None, resource=lambda args: "account")
     async def pay(number: int) -> None:
         done.append(number)
 

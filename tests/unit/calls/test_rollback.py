@@ -240,7 +240,7 @@ async def test_a_call_whose_undo_has_waited_for_an_hour_is_still_told_to_the_mod
 async def test_a_fenced_tool_that_rolls_its_conversation_back_is_not_taken_back_itself(shop):
     add = shop.tool()
 
-    @fenced(undo=None)
+    @fenced(undo=None, key=None)
     async def cancel_it_all() -> int:
         return len((await fence.rollback("trip")).undone)
 

@@ -27,7 +27,7 @@ async def test_a_last_undo_does_not_recreate_a_record_that_the_rollback_has_remo
         notes.update({7, "notes/7", title})
         return result
 
-    @fenced(undo=recreate, resource=lambda args: str(args["note"]), settle=8)
+    @fenced(undo=recreate, resource=lambda args: str(args["note"]), settle=8, deferred=True)
     async def delete(note: int | str) -> None:
         notes.remove(note)
 

@@ -17,6 +17,7 @@ from epochfence.clients import Planner
 from tests.support.logs.raw_ledgers import read_raw_entries
 from tests.support.logs.shared_calls import book, by_row, give_up, previewed
 from tests.support.logs.shop import scene
+from tests.support.tool_defaults import fenced_with_defaults
 
 HELD = "another call or transaction has got its answer by its key, and still holds it"
 
@@ -54,7 +55,7 @@ def tool_around(add, *, asks, **options):
     """With `asks`, its first run ends with a question, and the next one continues it."""
     questions = ["may I?"] if asks else []
 
-    @fenced(undo=lambda undo: None, timeout=3, **options)
+    @fenced_with_defaults(undo=lambda undo: None, timeout=3, **options)
     async def around(row: str) -> int:
         booked = await add(row)
         if questions and questions.pop():
@@ -118,7 +119,7 @@ async def with_a_keyed_trip(shop, **options):
     """The tool `trip` has booked rows a and b. Its key is its name."""
     add = shop.tool()
 
-    @fenced(**{"undo": lambda undo: None} | options, timeout=3, key=lambda args: args["name"])
+    @fenced_with_defaults(**{"undo": lambda undo: None} | options, timeout=3, key=lambda args: args["name"])
     async def trip(name: str) -> int:
         return await add("a") + await add("b")
 

@@ -8,6 +8,7 @@ from epochfence.agents import NotDone, fenced, this_call
 from epochfence.agents.history.model_messages import FenceAwayError
 from epochfence.protocol.events import Result
 from tests.support.logs.shop import scene
+from tests.support.tool_defaults import fenced_with_defaults
 
 KINDS = {
     "plain": {},
@@ -32,7 +33,7 @@ class Seats:
             self.undone.append(undo.args["seat"])
             self.taken = [seat for seat in self.taken if seat != undo.args["seat"]]
 
-        @fenced(**{"undo": release, "timeout": 1, "settle": 4} | options)
+        @fenced_with_defaults(**{"undo": release, "timeout": 1, "settle": 4} | options)
         async def book(seat: int, takes_s: float = 0.85, lands_s: float = 0) -> int:
             assert this_call().deadline_s - now_s() > 0.89
             self.started_s.append(now_s())
@@ -139,7 +140,7 @@ async def test_a_start_that_is_just_tolerated_does_not_shorten_the_time_to_land(
 
     options = {"lookup": find, "in_doubt": "finish", "max_timeout": 400} if in_doubt == "finish" else {}
 
-    @fenced(undo=release, timeout=100, settle=4, **options)
+    @fenced_with_defaults(undo=release, timeout=100, settle=4, **options)
     async def book() -> int:
         asyncio.get_running_loop().call_later(103.9, taken.append, 1)
         if crashes == "at the request":
@@ -196,7 +197,7 @@ async def test_a_repeated_request_shares_the_delayed_call(shop, stall_s):
 async def test_the_wait_of_a_nested_call_does_not_count_against_its_parent(shop, partition):
     seats = Seats()
 
-    @fenced(undo=None, timeout=2)
+    @fenced(undo=None, key=None, timeout=2)
     async def trip() -> int:
         stall(shop, [partition], 8)
         return await seats.book(1)

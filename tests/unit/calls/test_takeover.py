@@ -4,8 +4,9 @@ import asyncio
 
 import pytest
 
-from epochfence.agents import NotDone, fenced, this_call
+from epochfence.agents import NotDone, this_call
 from tests.support.logs.shop import scene
+from tests.support.tool_defaults import fenced_with_defaults
 
 
 class KeyInUseError(Exception):
@@ -22,7 +23,9 @@ class Payments:
             self.undos += 1
             self.paid.discard(undo.key)
 
-        @fenced(undo=refund, idempotent=True, key=lambda args: args["order"], no_effect=KeyInUseError, **options)
+        @fenced_with_defaults(
+            undo=refund, idempotent=True, key=lambda args: args["order"], no_effect=KeyInUseError, **options
+        )
         async def pay(order: int) -> str:
             key = this_call().idempotency_key
             self.starts.append(asyncio.get_running_loop().time())

@@ -9,6 +9,7 @@ import pytest
 from epochfence.agents import NotDone, fenced, this_call
 from epochfence.errors import UsageError
 from epochfence.testing import MemoryFence, UndoKeepsFailingError, run, unfenced
+from tests.support.tool_defaults import fenced_with_defaults
 
 FAULTS = {"delay_next": 1, "lose_next_request": 0, "lose_next_answer": 1}
 """Each fault, with the requests that reach the backend."""
@@ -19,8 +20,8 @@ class Seats:
         self.held = {}
         self.requests = 0
         options = {"undo": lambda undo: self.held.pop(undo.uuid, None), "settle": 600, **options}
-        self.book = fenced(**options)(self.book)
-        self.book_plain = fenced(**options)(self.write)
+        self.book = fenced_with_defaults(**options)(self.book)
+        self.book_plain = fenced_with_defaults(**options)(self.write)
 
     def write(self, seat: int) -> str:
         self.requests += 1
@@ -107,7 +108,7 @@ def test_a_fault_that_meets_no_call_fails_the_test():
 def test_unfenced_tools_are_ordinary_functions_in_all_threads():
     seats = Seats(key=lambda args: args["seat"])
 
-    @fenced(undo=None)
+    @fenced(undo=None, key=None)
     def fail():
         seats.book_plain(1)
         this_call().heartbeat()

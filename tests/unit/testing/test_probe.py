@@ -15,6 +15,7 @@ from structlog.testing import capture_logs
 from epochfence.agents import fenced, is_refusal, this_call
 from epochfence.errors import UsageError
 from epochfence.testing import ProbeCheck, probe, probe_blocking, run
+from tests.support.tool_defaults import fenced_with_defaults
 
 QUICK = {"timeout": 0.05, "settle": 0.02}
 PATIENT = {"timeout": 3600, "settle": 3600}
@@ -56,7 +57,7 @@ class Bookings:
 
     def probed(self, times, *, reset=True, **more):
         options = {"undo": self.undo, "lookup": self.lookup, "no_effect": NoSuchSeatError, **dict(self.options)}
-        tool = fenced(**options, **times)(self.book)
+        tool = fenced_with_defaults(**options, **times)(self.book)
         more = {"observe": self.observe, "reset": self.rows.clear if reset else None, "refused": {"seat": -1}, **more}
         return probe_blocking(tool, {"seat": 12}, **more)
 
@@ -366,7 +367,7 @@ def test_a_resource_does_not_excuse_deleting_by_arguments(column, failed):
     def release(undo):
         database.execute(f"DELETE FROM seats WHERE {column} = :{column}", {"call": undo.uuid, **undo.args})
 
-    @fenced(undo=release, resource=lambda args: args["seat"], no_effect=is_refusal, **QUICK)
+    @fenced_with_defaults(undo=release, resource=lambda args: args["seat"], no_effect=is_refusal, **QUICK)
     def book(seat: int, /) -> None:
         database.execute("INSERT INTO seats VALUES (?, ?)", [seat, this_call().uuid])
 
@@ -386,7 +387,7 @@ def test_a_method_that_overwrites_a_value_passes():
     class Orders:
         table = days
 
-        @fenced(
+        @fenced_with_defaults(
             undo=lambda undo: days.update({int(undo.labels["order"]): undo.before}),
             lookup=lambda call: "moved" if days[7] == call.args["day"] else None,
             labels=lambda args: {"order": args["order"]},
@@ -420,7 +421,7 @@ class Receipt:
 def test_an_undo_gets_only_stored_values(find, error):
     charges = {}
 
-    @fenced(undo=lambda undo: charges.pop(find(undo), None), unlogged="card", **QUICK)
+    @fenced_with_defaults(undo=lambda undo: charges.pop(find(undo), None), unlogged="card", **QUICK)
     def charge(items: list[str], card: str) -> Receipt:
         charges[this_call().uuid] = items.pop()
         return Receipt(this_call().uuid)
@@ -433,9 +434,9 @@ def test_an_undo_gets_only_stored_values(find, error):
 @pytest.mark.parametrize(("kind", "is_right"), [(Bookings, True), (Keyed, True), (NeedsItsAnswer, False)])
 def test_inner_calls_are_undone_and_not_repeated(kind, is_right):
     backend = kind()
-    book = fenced(undo=backend.undo, **dict(kind.options))(backend.book)
+    book = fenced_with_defaults(undo=backend.undo, **dict(kind.options))(backend.book)
 
-    @fenced(undo=lambda undo: None, idempotent=True, **QUICK)
+    @fenced_with_defaults(undo=lambda undo: None, idempotent=True, **QUICK)
     def book_pair(seat: int) -> list[int]:
         return [book(seat), book(seat + 1)]
 
@@ -526,7 +527,7 @@ def test_a_function_that_hangs_is_a_finding(part, is_async):
 
 @pytest.mark.parametrize("mistake", [{"tool": print}, {"arguments": [12]}, {"observe": {}}, {"limit": 0}])
 def test_a_wrong_argument_of_the_probe_is_refused(mistake):
-    right = {"tool": fenced(undo=None)(Bookings().book), "arguments": {"seat": 12}, "observe": list}
+    right = {"tool": fenced(undo=None, key=None)(Bookings().book), "arguments": {"seat": 12}, "observe": list}
     with pytest.raises(UsageError):
         probe_blocking(**right | mistake)
 
@@ -546,7 +547,7 @@ def test_a_keyed_tool_must_leave_the_call_with_another_key_alone(mistake):
         is_found = call.args["to"] in tickets.values() if is_by_recipient else call.args["order"] in tickets
         return "sent" if is_found else None
 
-    @fenced(undo=cancel, lookup=find, key=lambda args: args["order"])
+    @fenced(undo=cancel, lookup=find, settle=10, deferred=False, key=lambda args: args["order"])
     def send(order: int, to: str) -> str:
         if order not in tickets:
             tickets[order], senders[order] = to, this_call().uuid

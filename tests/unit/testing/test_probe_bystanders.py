@@ -8,6 +8,7 @@ import pytest
 from epochfence.agents import NotDone, fenced, is_error_result, is_refusal, this_call
 from epochfence.calls import PersonNeeded
 from epochfence.testing import MemoryFence, ProbeCheck, probe_blocking
+from tests.support.tool_defaults import fenced_with_defaults
 
 QUICK = {"timeout": 0.05, "settle": 0.02}
 OLDER = ProbeCheck.UNDO_SPARES_EQUAL_CALL
@@ -62,7 +63,7 @@ class Files:
     def probed(self, undo, other=None, **options):
         if undo == "restore":
             options |= {"resource": by_path, "before": lambda args: self.owners.get(args["path"])}
-        tool = fenced(undo=getattr(self, undo), **QUICK, **options)(self.create)
+        tool = fenced_with_defaults(undo=getattr(self, undo), **QUICK, **options)(self.create)
         return probe_blocking(tool, {"path": "plan.md"}, observe=self.owners.copy, other=other)
 
 
@@ -85,7 +86,7 @@ def test_a_declared_refusal_does_not_excuse_an_undo_by_name():
 
 @pytest.mark.parametrize(("on_conflict", "undo"), [("returns", "delete_own_or_answered"), ("overwrites", "delete_own")])
 def test_an_undo_that_spares_the_older_record_only_after_a_lost_request_fails(on_conflict, undo):
-    report = Files(on_conflict).probed(undo, key="path")
+    report = Files(on_conflict).probed(undo, key="path", failed=None)
     assert report.failed == [OLDER], report
     assert "the undo of call C" in report.findings[0].problem
 
@@ -128,7 +129,7 @@ def probe_notes(condition, columns="id INTEGER PRIMARY KEY, title, call", other=
         def delete(undo):
             database.execute(f"DELETE FROM notes WHERE {condition}", {"id": undo.result, "call": undo.uuid})
 
-        @fenced(undo=delete, no_effect=is_refusal, **QUICK, **options)
+        @fenced_with_defaults(undo=delete, no_effect=is_refusal, **QUICK, **options)
         def add(title: str) -> int:
             values = [title, this_call().uuid]
             return database.execute("INSERT INTO notes (title, call) VALUES (?, ?)", values).lastrowid
@@ -167,7 +168,7 @@ def test_the_resource_of_an_inner_call_protects_a_newer_record_too(other, is_che
         files.create
     )
 
-    @fenced(undo=lambda undo: None, **QUICK)
+    @fenced_with_defaults(undo=lambda undo: None, **QUICK)
     def publish(path: str, text: str) -> str:
         return write(path)
 
@@ -179,7 +180,9 @@ def test_the_resource_of_an_inner_call_protects_a_newer_record_too(other, is_che
 
 def test_an_effect_of_other_that_observe_does_not_show_is_still_undone():
     files = Files("overwrites")
-    tool = fenced(undo=files.restore, resource=by_path, before=lambda args: files.owners.get(args["path"]), **QUICK)
+    tool = fenced_with_defaults(
+        undo=files.restore, resource=by_path, before=lambda args: files.owners.get(args["path"]), **QUICK
+    )
     report = probe_blocking(
         tool(files.create), {"path": "a"}, observe=lambda: files.owners.get("a"), other={"path": "README"}
     )
@@ -191,7 +194,9 @@ def test_an_effect_of_other_that_observe_does_not_show_is_still_undone():
 def test_a_backend_that_takes_a_name_once_between_resets_is_not_checked(on_repeat):
     states = {}
 
-    @fenced(undo=lambda undo: states.update({"A-1": "void"} if states.get("A-1") == undo.uuid else {}), **QUICK)
+    @fenced_with_defaults(
+        undo=lambda undo: states.update({"A-1": "void"} if states.get("A-1") == undo.uuid else {}), **QUICK
+    )
     def bill(number: str) -> None:
         if number in states and on_repeat == "raises":
             raise FileExistsError(number)
@@ -217,7 +222,7 @@ def fence_deletion(rows, recreates_as=None, **options):
     def restore(undo):
         rows[recreates_as or undo.args["path"]] = undo.before
 
-    @fenced(undo=restore, resource=by_path, before=read, **QUICK, **options)
+    @fenced_with_defaults(undo=restore, resource=by_path, before=read, **QUICK, **options)
     def delete(path: str) -> None:
         del rows[path]
 

@@ -56,6 +56,7 @@ def probed(decorator, undo=None, *, has_before=False, **options):
     ("decorator", "undo", "options"),
     [
         (fenced, "delete", {}),
+        (fenced, "cancel", {}),
         (fenced, "delete", {"has_before": True, **TIMES}),
         (fenced_create, "delete", TIMES),
         (fenced_create, "cancel", TIMES),
@@ -70,7 +71,7 @@ def test_a_tool_that_returns_before_its_effect_must_be_deferred(decorator, undo,
 @pytest.mark.parametrize(
     ("decorator", "undo", "options"),
     [
-        (fenced, "delete", TIMES),
+        (fenced, "delete", {"deferred": True, **TIMES}),
         (fenced_create, "cancel", {"deferred": True}),
         (fenced_create, "delete", {"deferred": True, "key": "name"}),
         (fenced_overwrite, "delete", {"deferred": True, "has_before": True}),
@@ -80,12 +81,6 @@ def test_a_deferred_tool_passes(decorator, undo, options):
     report = probed(decorator, undo, **options)
     assert report.ok, report
     assert ("runs the undo again" in str(report.notes)) is (undo == "delete")
-
-
-def test_an_undeclared_tool_whose_undo_cancels_its_job_passes_with_a_note():
-    report = probed(fenced, "cancel")
-    assert report.ok, report
-    assert any("deferred=True" in note for note in report.notes)
 
 
 def test_a_tool_without_an_undo_may_return_before_its_effect():

@@ -56,7 +56,7 @@ def test_a_dropped_call_frees_its_result_at_once() -> None:
 def test_an_undo_that_does_nothing_does_not_pass_for_sparing_other_calls() -> None:
     seats: list[int] = []
 
-    @fenced(undo=lambda undo: None, timeout=0.2, settle=0.05)
+    @fenced(undo=lambda undo: None, timeout=0.2, settle=0.05, deferred=True)
     async def book(seat: int) -> None:
         seats.append(seat)
 

@@ -34,7 +34,7 @@ def test_a_ready_made_tool_is_judged(framework, is_async):
     function = book_async if is_async else book
 
     def probed(undo, day):
-        tool = fenced(undo=undo, name=function.__name__, settle=0)(MAKERS[framework](function))
+        tool = fenced(undo=undo, key=None, name=function.__name__, settle=0)(MAKERS[framework](function))
         return probe_blocking(tool, {"day": day}, observe=lambda: rooms)
 
     report = probed(lambda undo: rooms.pop(undo.uuid, None), "2030-01-01")

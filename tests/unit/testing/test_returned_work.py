@@ -53,12 +53,12 @@ def test_the_probe_awaits_a_tool_and_an_inner_call(function, seats):
 
 def test_an_unfenced_tool_has_its_call(function, seats):
     with unfenced():
-        answer = asyncio.run(fenced(undo=None)(function)(12))
+        answer = asyncio.run(fenced(undo=None, key=None)(function)(12))
     assert seats == {answer: 12}
 
 
 def test_an_answer_is_lost_after_the_work(function, seats):
-    book = fenced(undo=None)(function)
+    book = fenced(undo=None, key=None)(function)
 
     async def main():
         async with MemoryFence.open([book]) as fence:

@@ -71,5 +71,5 @@ def test_observe_may_return_none_for_an_absent_effect():
 @pytest.mark.parametrize(("was", "warns"), [("a, b", True), ("a", False), (["a", "b"], False), (["a, b"], False)])
 def test_former_names_in_one_string_get_a_warning(was, warns):
     with patch("epochfence.agents.decorator.warn_of_argument") as warn:
-        fenced(undo=None, was=was)
+        fenced(undo=None, key=None, was=was)
     assert warn.called is warns

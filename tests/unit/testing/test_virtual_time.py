@@ -107,7 +107,7 @@ async def over_a_socket():
 @pytest.mark.filterwarnings("error:.*has been silent")
 @pytest.mark.parametrize("work", [in_anyio_thread, in_own_pool, in_subprocess, over_a_socket])
 def test_a_healthy_tool_with_real_work_is_in_time_and_the_clock_then_jumps_again(work) -> None:
-    assert run(call_once(fenced(undo=None)(work), then_s=3600)) is None
+    assert run(call_once(fenced(undo=None, key=None)(work), then_s=3600)) is None
 
 
 def test_a_silent_socket_is_skipped_with_a_warning(monkeypatch) -> None:
@@ -122,7 +122,7 @@ def test_a_silent_socket_is_skipped_with_a_warning(monkeypatch) -> None:
 
 
 def test_a_tool_that_blocks_the_loop_beyond_its_timeout_is_reported() -> None:
-    @fenced(undo=None, timeout=0.2)
+    @fenced(undo=None, key=None, timeout=0.2)
     async def block() -> None:
         time.sleep(0.8)
 

@@ -10,8 +10,8 @@
     a lookup      is covered by `failed`, or is an error with a     unknown
                   transient cause, or one that says "not found"
 
-Any other value is taken at its word, with a warning if it looks like an error. A caller may branch on a tool's
-`{"success": False}`, and an undo's second run may well answer "Error: not found".
+Any other value is taken at its word: an undo's second run may well answer "Error: not found". An agent's tool always
+has `failed`. A gateway's or compensator's may lack it, and then gets a warning for a value that looks like an error.
 
 `failed` itself is not applied to an undo's value: `lambda result: result != "booked"` would fail every undo.
 """
@@ -127,23 +127,16 @@ class ResultDeclaration:
             raise build_reported_error(result)
         if self.is_refused(result):
             return
-        advice = "let the lookup return None if it finds nothing, and raise if it fails"
         if error.is_not_found(echoed):
+            advice = "let the lookup return None if it finds nothing, and raise if it fails"
             self._warn_once('this tool\'s lookup returned a "not found" error, so the effect is unknown', advice)
             raise build_reported_error(result)
-        self._warn_once("this tool's lookup returned what looks like an error, which counts as the result", advice)
 
     def check_old_state(self, state: Any) -> None:
         """Check the value of `before`. Real data can look like an error, so refuse it only if `failed` agrees."""
         error = self._read_error(state)
-        if error is None or not error.is_transient():
-            return
-        if self.is_failed(state):
+        if error is not None and error.is_transient() and self.is_failed(state):
             raise build_reported_error(state)
-        self._warn_once(
-            "this tool's before= returned what looks like an error, which its undo would get as the old state",
-            "let before= raise if it cannot read the state",
-        )
 
     def _warn_once(self, message: str, advice: str) -> None:
         if message not in self._warned:

@@ -114,16 +114,12 @@ DELAYED_EFFECT_NOTE = (
     "the effect appears after the response, and an undo in between misses it. The fence runs the undo again after "
     "settle, so keep settle above the longest delay"
 )
-UNDEFERRED_NOTE = (
-    "observe did not show the effect when the tool returned, and the undo runs only once. If the backend answers "
-    "before its effect, as with a 202, add deferred=True"
-)
 RETURNED_REFUSAL_FIX = (
-    "Add refused=lambda result: …, for the results that prove that nothing was written. With @fenced, also add "
-    "failed=is_error_result for the tool's other errors. If its result does not show the refusal, let it raise."
+    "Add refused=lambda result: …, for the results that prove that nothing was written. If its result does not show "
+    "the refusal, let it raise."
 )
 REJECTED_RETRY_FIX = (
-    "Add failed=is_error_result, and a lookup that finds the first answer. If this result is a success, add "
+    "Remove failed=None, and add a lookup that finds the first answer. If this result is a success, write "
     "failed=lambda _: False."
 )
 DECLINED_REQUEST_FIX = (
@@ -157,7 +153,7 @@ SDK_RETRY_FIX = (
     "request with google.auth's AuthorizedSession. If a part is missing, let the tool raise the error that it catches."
 )
 RETURNED_ERROR_FIX = (
-    "Add failed=is_error_result, or extend your own failed=, so that this result leaves the call in doubt. "
+    "Remove failed=None, or extend your own failed=, so that this result leaves the call in doubt. "
     "Do not put it into refused=: the request may have arrived."
 )
 SWALLOWED_ERROR_FIX = (

@@ -237,7 +237,7 @@ async def _check_late_result(session: ProbeSession) -> None:
     await session.undo_again_if_deferred(call, session.start_state)
     if session.observe_lag_s == 0:
         await session.expect_restored(session.start_state, _NOT_RESTORED)
-    elif session.tool.is_deferred:
+    elif session.tool.deferred:
         fix = advice.SHORT_SETTLE_FIX if session.observe_lag_s > session.settle_s else ""
         await session.expect_restored(session.start_state, _NOT_RESTORED, fix)
     else:
@@ -247,15 +247,12 @@ async def _check_late_result(session: ProbeSession) -> None:
 async def _check_lag_without_deferred(session: ProbeSession) -> None:
     """The effect was missing when the tool returned, and the fence would run no second undo.
 
-    An undo that succeeds all the same may only have been slow enough. That is no proof of a fault, so it fails only a
-    tool that declares the opposite of what was observed.
+    An undo that succeeds all the same was only slow enough this time.
     """
     problem = "the tool returns before its effect and is not deferred, so its only undo misses the effect"
     await session.expect_restored(session.start_state, problem, advice.DEFERRED_FIX)
-    if session.tool.deferred is False:
-        problem = "the tool has deferred=False, and observe did not show its effect when it returned"
-        raise CheckFailedError(problem, "no lag", f"a lag of {session.observe_lag_s:.2f} s", advice.DEFERRED_FIX)
-    session.results.add_note(advice.UNDEFERRED_NOTE)
+    problem = "the tool has deferred=False, and observe did not show its effect when it returned"
+    raise CheckFailedError(problem, "no lag", f"a lag of {session.observe_lag_s:.2f} s", advice.DEFERRED_FIX)
 
 
 async def _check_late_request(session: ProbeSession) -> None:

@@ -437,7 +437,7 @@ class ProbeSession:
 
         The fence runs it when the settle time has passed, so it cannot help an effect that lags longer.
         """
-        is_covered = self.tool.is_deferred and 0 < self.observe_lag_s <= self.settle_s
+        is_covered = self.tool.deferred and 0 < self.observe_lag_s <= self.settle_s
         if is_covered and call.has_succeeded and await self.observe() != expected:
             await self.undo(call, with_result=True, when="after settle")
             self.results.add_note(advice.DELAYED_EFFECT_NOTE)

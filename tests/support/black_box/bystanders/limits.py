@@ -14,9 +14,6 @@ class Limit(Enum):
         "An undo deletes by name, its tool has no `before`, the name exists, and the fence does not learn that: "
         'the request, the answer or the process is lost, or the error does not say "already exists".'
     )
-    UNDO_ERROR_WITHOUT_FAILED = (
-        'An undo of a tool without `failed` returns an error that is not transient, or a 5xx that says "not found".'
-    )
     ERROR_AS_OLD_STATE = "`before` returns a record that looks like a transient error, and `failed` covers it."
     STALE_BEFORE = "A call begins while the accepted write of an earlier call on its resource is still queued."
     UNLOCKED_WRITE = (

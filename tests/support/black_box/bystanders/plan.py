@@ -237,8 +237,6 @@ class Plan:
         fates = self._draw_fates(_UNDO_FATES)
         if fates == ["409"] and self._chance.random() < 0.3:
             fates *= 8  # enough for an escalation
-        if tool.undo_returns and not tool.has_failed and self.leaves_out(Limit.UNDO_ERROR_WITHOUT_FAILED):
-            fates = [fate for fate in fates if fate not in ("409", "503 not found")]
         if tool.action == "create_note":
             fates = [fate for fate in fates if fate != "late request"]
             if self.has_faults and not self.leaves_out(Limit.LATE_DELETE_BY_ID):

@@ -64,8 +64,10 @@ def _choose_decorator(tool):
     if tool.has_failed:
         is_doubtful = tool.error_form in ("detail", "False") and hasattr(agents, "is_doubtful_result")
         options["failed"] = agents.is_doubtful_result if is_doubtful else agents.is_error_result
-    if tool.deferred is not None and _HAS_DEFERRED:
-        options["deferred"] = tool.deferred
+    elif hasattr(agents, "is_error_result"):
+        options["failed"] = None
+    if tool.undo and _HAS_DEFERRED:
+        options["deferred"] = tool.is_deferred
     return partial(agents.fenced, **options)
 
 
