@@ -36,6 +36,7 @@ from epochfence.protocol.conventions.reason_codes import parse_event_reason
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.vocabulary import Cause, EventType
+from epochfence.stored.pickles import unpickle_with_defaults
 from epochfence.stories.story import CallSummary
 from epochfence.wire.jsonl import to_json
 from epochfence.wire.routing import partition_for_key
@@ -121,6 +122,7 @@ class Moment:
         }
 
 
+@unpickle_with_defaults()
 @dataclass(frozen=True, slots=True)
 class Timeline:
     """All decisions about a call_id in a range of broker time, in all its incarnations."""

@@ -12,6 +12,7 @@ from epochfence.calls.call_states import OpenedState, has_no_effect
 from epochfence.clients.outcomes import Committed
 from epochfence.protocol.conventions.request_metadata import RequestView
 from epochfence.protocol.events import ToolCall
+from epochfence.stored.pickles import unpickle_with_defaults
 
 
 class LoggedCall(NamedTuple):
@@ -38,6 +39,7 @@ class LoggedCall(NamedTuple):
         return not has_no_effect(self.state) and not has_no_effect(self.undo)
 
 
+@unpickle_with_defaults()
 @dataclass
 class ConversationUpdates:
     """The changes since a bookmark, oldest first, and the new bookmark."""

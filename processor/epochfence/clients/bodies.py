@@ -47,6 +47,8 @@ Body = Any
 class NoBodyError(UsageError, TypeError):
     """A value cannot be serialized. The message contains only its type, so it is safe to log."""
 
+    _is_exception = False  # older pickles lack it
+
     def __init__(self, given: object, why: str = "") -> None:
         self.given = type(given).__name__
         self._is_exception = issubclass(type(given), BaseException)

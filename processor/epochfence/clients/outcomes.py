@@ -14,6 +14,7 @@ may need another undo, during which even a final state is `unsettled`.
 from dataclasses import dataclass, field
 
 from epochfence.clients.token import FenceToken
+from epochfence.stored.pickles import unpickle_with_defaults
 from epochfence.stories.states import State
 from epochfence.wire.call_uuid import HasUuid
 
@@ -45,6 +46,7 @@ class Permit(HasUuid):
         return FenceToken(self.incarnation, self.epoch)
 
 
+@unpickle_with_defaults()
 @dataclass(frozen=True, slots=True)
 class Committed:
     """The tool succeeded, and `payload` is the call's final result."""
@@ -66,6 +68,7 @@ class KeptAnswer(Committed):
     """
 
 
+@unpickle_with_defaults()
 @dataclass(frozen=True, slots=True)
 class Failed:
     """The tool failed without an effect, and the failure is final. `payload` comes from the tool."""
@@ -79,6 +82,7 @@ class Failed:
     """The sequence number of the committing decision in the call's partition."""
 
 
+@unpickle_with_defaults()
 @dataclass(frozen=True, slots=True)
 class Compensated:
     """The call was aborted, and its undo has confirmed that no effect remains."""
@@ -90,6 +94,7 @@ class Compensated:
     reason: str = field(default="unknown", compare=False)
 
 
+@unpickle_with_defaults()
 @dataclass(frozen=True, slots=True)
 class Compensating:
     """The call was aborted, and no result will be accepted. Its undo is requested but has not completed."""
@@ -112,6 +117,7 @@ class Cancelled:
     call_id: str
 
 
+@unpickle_with_defaults()
 @dataclass(frozen=True, slots=True)
 class Escalated:
     """The call has used up its epochs, so an operator must resolve it (`epochfence resolve`).

@@ -6,6 +6,8 @@ from datetime import datetime
 from enum import Enum
 from typing import NamedTuple
 
+from epochfence.stored.pickles import unpickle_with_defaults
+
 _SETTLING_SUFFIX = ", and will be undone once more in case its effect lands late"
 
 
@@ -58,6 +60,7 @@ class NotUndone(NamedTuple):
         return f"{subject} was not undone: {self.reason}"
 
 
+@unpickle_with_defaults()
 @dataclass
 class TakenBack:
     """The result of an undo or a rollback, newest call first. Calls that never had an effect are not listed."""
