@@ -31,7 +31,7 @@ async def nothing(number: int) -> None:
 async def measure(log: str | Settings, calls: int) -> dict[str, float]:
     """The quantiles of so many calls."""
     took = []
-    async with Fence.open([nothing], connection=log) as fence:
+    async with Fence.open([nothing], connection=log, name=None) as fence:
         for number in range(calls + _WARM_UP):
             with fence.step(f"bench {time.time_ns()}", step=number, tool_call_id="call_0"):
                 before = time.perf_counter()

@@ -34,7 +34,7 @@ async def time_call(fence: Fence, tool: Callable[[str], Awaitable[None]]) -> flo
 
 async def measure(bootstrap: str, prefix: str, calls: int) -> dict[str, list[float]]:
     settings = load_settings(bootstrap_servers=bootstrap, topic_prefix=prefix)
-    async with Fence.open([notify, book], connection=settings) as fence:
+    async with Fence.open([notify, book], connection=settings, name=None) as fence:
         waiting = asyncio.create_task(time_call(fence, book))
         first_s = await time_call(fence, notify)
         during = [await time_call(fence, notify) for _ in range(2)]

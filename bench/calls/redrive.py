@@ -81,7 +81,7 @@ async def _until(condition: Callable[[], bool]) -> None:
 async def _record_call() -> ToolCall:
     """The event with which a fence opens a call of the tool."""
     cluster = MemoryCluster(1)
-    async with cluster.connect() as connection, Fence.open([ship], connection=connection) as fence:
+    async with cluster.connect() as connection, Fence.open([ship], connection=connection, name=None) as fence:
         with fence.step(f"order-{_MARKER}", step=1, tool_call_id="a"):
             await ship(_MARKER)
         return await connection.tool_call(0, cluster.records()[0].incarnation)
@@ -127,9 +127,9 @@ def _write_outage(stage: Stage, calls: int) -> None:
 
 
 async def _redrive(stage: Stage, journal: Path, calls: int) -> dict[str, Any]:
-    async with Fence.open([ship], connection=stage.settings, journal=journal) as fence:
+    async with Fence.open([ship], connection=stage.settings, journal=journal, name=None) as fence:
         await _until(lambda: fence.health().escalated_calls == calls)
-    async with Fence.open([ship], connection=stage.settings, journal=journal) as fence:
+    async with Fence.open([ship], connection=stage.settings, journal=journal, name=None) as fence:
         await _until(lambda: fence.health().ready)
         before, agent, resolve = Usage(), Usage(), Usage()
         before.sample(os.getpid())

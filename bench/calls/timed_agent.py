@@ -46,7 +46,7 @@ async def serve(connection: dict[str, Any], journal: str, kind: str) -> None:
         return number
 
     steps: Counter[str] = Counter()
-    async with Fence.open([echo], connection=load_settings(**connection), journal=journal) as fence:
+    async with Fence.open([echo], connection=load_settings(**connection), journal=journal, name=None) as fence:
         while line := await asyncio.to_thread(sys.stdin.readline):
             conversation, calls, is_counting = json.loads(line)
             took_s = []

@@ -122,14 +122,20 @@ async def _searches_of_turn(connection: Connection, chat: LoopChat) -> int:
 async def on_kafka(stage: Stage, has_ids: bool, few: bool) -> Counts:
     """The searches of a new fence for the next turn of an old chat: the most for any way to keep its history."""
     lengths = (2, 4) if few else (10, 40)
-    async with connect(stage.settings) as connection, Fence.open([fenced_book], connection=connection) as fence:
+    async with (
+        connect(stage.settings) as connection,
+        Fence.open([fenced_book], connection=connection, name=None) as fence,
+    ):
         chats = [(length, LoopChat(fence, has_ids, kept)) for length in lengths for kept in get_args(Kept)]
         for number in range(max(lengths)):
             await asyncio.gather(*(chat.turn(1) for length, chat in chats if number < length))
             await _add_other_decisions(connection, _DECISIONS_BETWEEN_TURNS)
         await _add_other_decisions(connection, _DECISIONS_UNTIL_OLD)
     counts: Counts = {}
-    async with connect(stage.settings) as connection, Fence.open([fenced_book], connection=connection) as fence:
+    async with (
+        connect(stage.settings) as connection,
+        Fence.open([fenced_book], connection=connection, name=None) as fence,
+    ):
         for length, chat in chats:
             chat.fence = fence
             searches = await _searches_of_turn(connection, chat)

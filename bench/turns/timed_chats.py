@@ -62,7 +62,7 @@ async def cpu_of_long_chats(fence: Fence, earlier_calls: int) -> dict[str, dict[
 
 
 async def measure(connection: dict[str, Any], chats: int, earlier_calls: int) -> dict[str, Any]:
-    async with Fence.open([fenced_book], connection=load_settings(**connection)) as fence:
+    async with Fence.open([fenced_book], connection=load_settings(**connection), name=None) as fence:
         await time_chats(fence, chats // 10)
         took_s = await time_chats(fence, chats)
         return {"took_s": took_s, "cpu_s": await cpu_of_long_chats(fence, earlier_calls) if earlier_calls else {}}

@@ -63,7 +63,7 @@ def store(conversation: str, messages: list[Any]) -> None:
 
 async def main(conversation: str, request: str) -> None:
     messages = [*load(conversation), {"role": "user", "content": request}]
-    async with AsyncAnthropic() as client, Fence.open([book]) as fence:
+    async with AsyncAnthropic() as client, Fence.open([book], name="shop") as fence:
         loop = ToolLoop(fence, conversation, messages, TOOLS, api="anthropic")
         reply = await run_turn(client, loop, messages)
         store(conversation, messages)

@@ -74,5 +74,5 @@ if __name__ == "__main__":
             respond, additional_inputs=[state], editable=True, concurrency_limit=None, analytics_enabled=False
         )
         interface.chatbot.clear(dict, outputs=state)  # a new conversation: the old one keeps its bookings
-    with Fence.start([book]) as fence:
+    with Fence.start([book], name="shop") as fence:
         page.launch()

@@ -32,7 +32,7 @@ async def book(seat: int) -> str:
 
 async def main() -> None:
     trip = str(uuid4())  # the conversation. In life it is kept, so that a crashed program finds its calls again
-    async with Fence.open([book], journal="agent.sqlite") as fence:
+    async with Fence.open([book], journal="agent.sqlite", name="shop") as fence:
         server = FastMCP("bookings", tools=[book])
         server.add_middleware(FenceMiddleware(fence))
         if sys.argv[1:] == ["serve"]:

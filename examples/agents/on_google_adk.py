@@ -45,7 +45,7 @@ async def main() -> None:
     agent = Agent(
         name="clerk", model=Scripted(model="scripted", says=[*asks, Part(text="You have seat 12.")]), tools=[book]
     )
-    async with Fence.open([book], journal="agent.sqlite") as fence:
+    async with Fence.open([book], journal="agent.sqlite", name="shop") as fence:
         app = App(name="trips", root_agent=agent, plugins=[FencePlugin(fence)])
         runner = Runner(app=app, session_service=InMemorySessionService(), auto_create_session=True)
         said = Content(role="user", parts=[Part(text="Seats 12 and 13, please")])

@@ -44,7 +44,7 @@ def asks_for(seat: int) -> AIMessage:
 async def main() -> None:
     trip = str(uuid4())  # the conversation. In life it is kept, so that a crashed program finds its calls again
     model = Scripted(messages=iter([asks_for(12), asks_for(13), AIMessage("You have seat 12.")]))
-    async with Fence.open([book], journal="agent.sqlite") as fence:
+    async with Fence.open([book], journal="agent.sqlite", name="shop") as fence:
         agent = create_agent(model, [tool(book)], checkpointer=InMemorySaver(), middleware=[FenceMiddleware(fence)])
         said = {"messages": [("user", "Seats 12 and 13, please")]}
         ended = await agent.ainvoke(said, {"configurable": {"thread_id": trip}})

@@ -37,7 +37,7 @@ async def main() -> None:
             [assistant_message("You have seat 12.")],
         ]
     )
-    async with Fence.open([book], journal="agent.sqlite") as fence:
+    async with Fence.open([book], journal="agent.sqlite", name="shop") as fence:
         agent = Agent("clerk", model=model, tools=[fenced_tool(book, fence)])
         here = fenced_run(fence, trip, tracing_disabled=True)
         ended = await Runner.run(agent, "Seats 12 and 13, please", run_config=here)

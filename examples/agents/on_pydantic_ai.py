@@ -36,7 +36,7 @@ def scripted(messages: list[ModelMessage], info: AgentInfo) -> ModelResponse:
 
 async def main() -> None:
     trip = str(uuid4())  # the conversation. In life it is kept, so that a crashed program finds its calls again
-    async with Fence.open([book], journal="agent.sqlite") as fence:
+    async with Fence.open([book], journal="agent.sqlite", name="shop") as fence:
         agent = Agent(FunctionModel(scripted), tools=[book], capabilities=[FenceCapability(fence)])
         ended = await agent.run("Seats 12 and 13, please", conversation_id=trip)
         for message in ended.all_messages():

@@ -34,5 +34,5 @@ def reserve(room: str, guest: str) -> str:
 
 
 if __name__ == "__main__":
-    with Fence.start([reserve]) as fence, fence.step("stay-7", step=1, tool_call_id="reserve"):
+    with Fence.start([reserve], name="shop") as fence, fence.step("stay-7", step=1, tool_call_id="reserve"):
         print(reserve("101", "guest-1"))

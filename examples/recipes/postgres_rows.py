@@ -60,6 +60,6 @@ def transfer(seat: int, guest: str) -> str:
 
 if __name__ == "__main__":
     execute(SCHEMA)
-    with Fence.start([book, transfer]) as fence, fence.step("trip-7", step=1, tool_call_id="book"):
+    with Fence.start([book, transfer], name="shop") as fence, fence.step("trip-7", step=1, tool_call_id="book"):
         print(book(12, "guest-1"))
         print(transfer(12, "guest-2"))

@@ -57,7 +57,7 @@ def charge(customer: str, card: str, cents: int) -> str:
 
 
 if __name__ == "__main__":
-    with Fence.start([charge]) as fence:
+    with Fence.start([charge], name="shop") as fence:
         with fence.step("payment-7", step=1, tool_call_id="charge"):
             print(charge(sys.argv[1], sys.argv[2], cents=1200))
         print(fence.rollback_blocking("payment-7"))

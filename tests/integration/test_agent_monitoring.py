@@ -3,6 +3,7 @@
 from concurrent.futures import ThreadPoolExecutor
 
 import epochfence
+from epochfence.agents import carry
 from tests.support.processes.hung_agent import close_hung_agent, frozen, recover
 from tests.support.waiting import until
 
@@ -17,10 +18,11 @@ def test_a_fence_is_not_ready_while_its_events_get_no_decision(fenced):
     def greet(name: str) -> str:
         return name
 
-    with epochfence.Fence.start([greet], connection=fenced.settings) as fence, ThreadPoolExecutor() as pool:
+    with epochfence.Fence.start([greet], connection=fenced.settings, name=None) as fence, ThreadPoolExecutor() as pool:
         until(lambda: fence.health().ready, "the reading of the log")
         fenced.processor.stop()
-        greeting = pool.submit(greet, "world")
+        with fence.step("chat", step=1, tool_call_id="a"):
+            greeting = pool.submit(carry(greet), "world")
         until(lambda: "Is a processor running?" in str(fence.health().reason), "the outage")
         assert fence.health().running_calls == 1
         fenced.processor.start()

@@ -107,7 +107,7 @@ def test_the_drill(cluster, prefix, server, tmp_path):
 
     async def repeat_every_request(new):
         payments = dict(bank.read("payment"))
-        async with Fence.open([bank.pay], connection=new.settings):
+        async with Fence.open([bank.pay], connection=new.settings, name=None):
             await eventually(lambda: ("doubtful", payments["doubtful"]) in bank.read("refund"), 120)
             orders = sorted(payments.keys() - {"doubtful"})
             answers = await asyncio.gather(*map(bank.pay, orders), return_exceptions=True)

@@ -54,7 +54,7 @@ class Shop:
         return add
 
     async def open(self, *tools, **options):
-        options = {"connection": self.settings, "on_attention": self.told.append} | options
+        options = {"connection": self.settings, "on_attention": self.told.append, "name": None} | options
         return await self.stack.enter_async_context(Fence.open(tools, **options))
 
     async def replica(self, **options):

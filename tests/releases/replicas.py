@@ -69,7 +69,7 @@ def in_transaction(name, tool, item):
     with fence.transaction(name):
         return tool(item)
 
-with Fence.start([book, visa, lost, queued, slow, seal]) as fence:
+with Fence.start([book, visa, lost, queued, slow, seal], name=None) as fence:
     print("ready", flush=True)
     for line in sys.stdin:
         try:

@@ -72,7 +72,7 @@ async def main(name, log, prefix):
             await asyncio.sleep(0.2)  # leaves CPU time for the processes that start
 
     settings = load_settings(**{"log" if log.startswith("file:") else "bootstrap_servers": log}, topic_prefix=prefix)
-    async with Fence.open(TOOLS, connection=settings) as fence:
+    async with Fence.open(TOOLS, connection=settings, name=None) as fence:
         await asyncio.gather(*map(place_orders, TOOLS))
 
 

@@ -8,7 +8,7 @@ from datetime import timedelta
 from numbers import Real
 from typing import cast
 
-from epochfence.clients.misuse import warn_of_argument, warn_of_unit
+from epochfence.clients.misuse import warn_of_unit
 from epochfence.errors import UsageError
 from epochfence.text.time_units import suspect_milliseconds, suspect_seconds
 
@@ -16,7 +16,7 @@ from epochfence.text.time_units import suspect_milliseconds, suspect_seconds
 def to_seconds(option: str, value: object) -> float:
     if isinstance(value, timedelta):
         return value.total_seconds()
-    if not isinstance(value, int | float):
+    if not isinstance(value, int | float) or isinstance(value, bool):
         raise UsageError(
             f"{option} is {value!r:.60}: it must be a number of seconds, or a timedelta, as in {option}=30"
         )
@@ -24,8 +24,8 @@ def to_seconds(option: str, value: object) -> float:
 
 
 def to_milliseconds(option: str, value_ms: int | timedelta) -> int:
-    if not isinstance(cast(object, value_ms), Real | timedelta):
-        warn_of_argument(f"{option} must be a number of milliseconds, or a timedelta. Write {option}=60_000")
+    if not isinstance(cast(object, value_ms), Real | timedelta) or isinstance(value_ms, bool):
+        raise UsageError(f"{option} must be a number of milliseconds, or a timedelta. Write {option}=60_000")
     return value_ms // timedelta(milliseconds=1) if isinstance(value_ms, timedelta) else value_ms
 
 
@@ -33,7 +33,5 @@ def warn_if_wrong_unit(owner: str, **values_by_option: object) -> None:
     """Warn once per owner and option. `owner` is the tool or function that the options were given to."""
     for option, value in values_by_option.items():
         find_problem = suspect_seconds if option.endswith("_ms") else suspect_milliseconds
-        if value is True:
-            warn_of_argument(f"{owner}: {option}=True counts as 1. Write a duration: {option}=timedelta(seconds=30)")
-        elif isinstance(value, int | float) and (problem := find_problem(option, value)):
+        if isinstance(value, int | float) and (problem := find_problem(option, value)):
             warn_of_unit(f"{owner}: {option}", f"{owner}: {problem}. If the value is intended, pass it as a timedelta")

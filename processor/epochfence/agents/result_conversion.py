@@ -17,7 +17,6 @@ from typing import Any, NoReturn
 from epochfence.agents.call_errors import Caller, CallErrors
 from epochfence.agents.call_waiter import CallWaiter
 from epochfence.agents.identity.call_identity import (
-    record_for_repeat_warning,
     warn_if_instance_may_differ,
     warn_key_conflict,
 )
@@ -27,6 +26,7 @@ from epochfence.agents.tool_options import UNSET, FencedTool
 from epochfence.agents.values.answers import (
     AWAITED,
     CONVERTED,
+    LOSSY,
     NEEDS_USER_INPUT,
     NOT_STORED,
     RETURNED_FAILURE,
@@ -35,6 +35,7 @@ from epochfence.agents.values.answers import (
     deserialize_result,
     extract_result_json,
 )
+from epochfence.agents.values.lazy_values import match_iterator_annotation
 from epochfence.agents.values.serialization import ValueChangedError
 from epochfence.calls.request import CallResult
 from epochfence.calls.typed_ledger import parse_json_object
@@ -68,10 +69,10 @@ class ResultConverter:
         self.warn_if_key_conflict()
         payload = parse_json_object(outcome.payload) if isinstance(outcome, Committed | Failed) else {}
         if isinstance(outcome, Committed):
-            record_for_repeat_warning(self._invocation.arguments, self._invocation.scope)
             if _is_duplicate(call_result):
                 warn_if_instance_may_differ(self._invocation.arguments)
-            return self._get_return_value(call_result, payload)
+            value = self._get_return_value(call_result, payload)
+            return value if self._caller is Caller.MODEL else match_iterator_annotation(value, self._codec.annotation)
         if RETURNED_FAILURE in payload:
             return self._get_return_value(call_result, payload)
         if NEEDS_USER_INPUT in payload and not _is_duplicate(call_result):
@@ -110,6 +111,9 @@ class ResultConverter:
         needs_json_form = self._caller is Caller.APPLICATION and not self._codec.is_annotated
         if has_original and not _is_duplicate(call_result) and not needs_json_form:
             return self._invocation.return_value
+        if LOSSY in payload and self._caller is not Caller.MODEL:  # a model reads the JSON in either case
+            reason = "its annotation would rebuild another value. Annotate the tool with the exact type that it returns"
+            self._raise_result_not_stored(call_result, reason)
         return self._deserialize(payload, call_result.outcome.call_id)
 
     def _has_original_value(self, call_result: CallResult) -> bool:

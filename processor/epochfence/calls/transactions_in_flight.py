@@ -7,7 +7,7 @@ commit, although the block has carried on without it, e.g. by booking another ho
 |---|---|---|
 | is *abandoned*: its caller stopped waiting | `wait_for(book(), 1)` expired | rolled back |
 | was reported to its caller as aborted | the tool's own timeout expired | rolled back |
-| is *left running* in a task or thread | `create_task(book())`, never awaited | awaited and kept, with a warning |
+| is *left running* in a task or thread | `create_task(book())`, never awaited | awaited and kept |
 
 The last kind is kept because its task still gets the result, and the application may read it there.
 """
@@ -33,8 +33,6 @@ class NestedCall:
     task: "asyncio.Task[CallResult]"
     roll_back: Callable[[], Coroutine[Any, Any, CallResult | None]]
     is_abandoned: bool = False
-    is_left_running: bool = False
-    """Whether the block has stopped waiting for the task or thread that awaits this call."""
     rollback_task: "asyncio.Task[CallResult | None] | None" = None
 
     @property
@@ -71,8 +69,6 @@ class BlockCalls:
 
         Stop early if either future completes: the transaction then timed out or was aborted, which undoes all calls.
         """
-        for call in self._calls:
-            call.is_left_running |= not call.task.done()
         while not transaction_task.done() and not block_exit.done():
             awaited: list[asyncio.Future[Any]] = [call.task for call in self._calls if not call.is_abandoned]
             pending = [task for task in (*awaited, *self._rollback_tasks) if not task.done()]
@@ -121,23 +117,3 @@ class BlockCalls:
         if did_execute_tool and isinstance(call_result.outcome, Committed):
             message = "a transaction stopped waiting for a call that succeeded and cannot be undone. Its effect stands"
             log.error(message, call_id=call_result.outcome.call_id, transaction=self._transaction_name)
-
-    def warn_of_calls_left_running(self) -> None:
-        """Warn about successful calls whose results the block may not have read."""
-        left_running = {}
-        awaited_ids = set()
-        for call in self._calls:
-            if call.is_abandoned or call.result is None or not isinstance(call.result.outcome, Committed):
-                continue
-            if call.is_left_running:
-                left_running[call.result.outcome.call_id] = call.tool
-            else:
-                awaited_ids.add(call.result.outcome.call_id)
-        descriptions = [f"{tool} ({call_id})" for call_id, tool in left_running.items() if call_id not in awaited_ids]
-        if descriptions:
-            log.warning(
-                "a transaction's block has not waited for some calls, and has not cancelled them. Their effects stand",
-                transaction=self._transaction_name,
-                calls=", ".join(descriptions),
-                what_to_do="undo each unwanted call. In the block, cancel its task, or use the tool's timeout",
-            )

@@ -30,7 +30,7 @@ async def await_fully(result: Any) -> Any:
 
 def reject_lazy_result(function: Callable[..., Any], result: object) -> None:
     """Raise NoBodyError if the function is a generator, or its result contains an unstarted coroutine."""
-    for lazy_value in _find_lazy_values(result, _MAX_DEPTH):
+    for lazy_value in find_lazy_values(result):
         if _is_own_generator(function, lazy_value):
             raise NoBodyError(result, "the tool's body has not run. It must return its answer, not yield it")
         if inspect.iscoroutine(lazy_value) and inspect.getcoroutinestate(lazy_value) == inspect.CORO_CREATED:
@@ -50,12 +50,13 @@ def _is_own_generator(function: Callable[..., Any], result: object) -> bool:
     return inspect.isasyncgen(result) and inspect.isasyncgenfunction(inspect.unwrap(function))
 
 
-def _find_lazy_values(value: Any, depth: int) -> Iterator[object]:
+def find_lazy_values(value: Any, depth: int = _MAX_DEPTH) -> Iterator[object]:
+    """Yield the coroutines and generators in a value, or the value if it is one."""
     if isinstance(value, CoroutineType | GeneratorType | AsyncGeneratorType):
         yield value
     elif depth:
         for item in _get_children(value):
-            yield from _find_lazy_values(item, depth - 1)
+            yield from find_lazy_values(item, depth - 1)
 
 
 def _get_children(value: Any) -> Iterable[object]:

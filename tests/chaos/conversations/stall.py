@@ -101,7 +101,10 @@ class Stall:
     async def run(self, log):
         early = self._orders[: len(self._orders) // 10]
         late = self._orders[len(early) :]
-        async with Fence.open(self._tools.values(), connection=log) as self._fence, asyncio.timeout(_PATIENCE_S):
+        async with (
+            Fence.open(self._tools.values(), connection=log, name=None) as self._fence,
+            asyncio.timeout(_PATIENCE_S),
+        ):
             await asyncio.gather(*(self._call("ship", order) for order in early))
             self._warehouse.stall()
             try:

@@ -39,34 +39,34 @@ def write(name: str) -> None:
     raise TimeoutError
 
 
-def call(name):
-    with suppress(NotDone, FenceAwayError):
+def call(fence, name):
+    with fence.step(name, step=1, tool_call_id="a"), suppress(NotDone, FenceAwayError):
         write(name)
 
 
-def get_stuck():
+def get_stuck(fence):
     for name in ("tool", "undo"):
-        threading.Thread(target=call, args=[name], daemon=MODE in ("atexit", "blocked-loop")).start()
+        threading.Thread(target=call, args=[fence, name], daemon=MODE in ("atexit", "blocked-loop")).start()
         hung.acquire()
     print("hung", flush=True)
     input()
 
 
 async def main():
-    async with Fence.open([write], close_timeout=1):
-        await asyncio.to_thread(get_stuck)
+    async with Fence.open([write], close_timeout=1, name=None) as fence:
+        await asyncio.to_thread(get_stuck, fence)
 
 
 logging.basicConfig(level=logging.INFO)
 if MODE == "async":
     asyncio.run(main())
 elif MODE == "next":
-    with Fence.start([write]):
+    with Fence.start([write], name=None):
         while list(Path().glob("*.effect")):
             time.sleep(0.05)
 else:
-    fence = Fence.start([write], close_timeout=1)
-    get_stuck()
+    fence = Fence.start([write], close_timeout=1, name=None)
+    get_stuck(fence)
     if MODE == "blocked-loop":
         fence._bridge.call_soon(hang)
     if MODE != "atexit":

@@ -56,7 +56,9 @@ async def main(path, bootstrap, prefix):
                 await bank.pay(order)
                 bank.note("answer", order, wall_clock_ms())
 
-    async with Fence.open([bank.pay], connection=load_settings(bootstrap_servers=bootstrap, topic_prefix=prefix)):
+    async with Fence.open(
+        [bank.pay], connection=load_settings(bootstrap_servers=bootstrap, topic_prefix=prefix), name=None
+    ):
         await asyncio.gather(bank.pay("doubtful"), *(serve_a_customer() for _ in range(4)), return_exceptions=True)
 
 

@@ -178,7 +178,9 @@ class Workload:
         self._operator = Operator(connection, "operator", answer_timeout_ms=_HEALTHY_S * 1000)
         alerts = with_all_clear(self._resolve, self._note_all_clear)
         tools = {self._plain, *self._tools.values()}
-        async with Fence.open(tools, connection=connection, journal=journal, on_attention=alerts) as self._fence:
+        async with Fence.open(
+            tools, connection=connection, journal=journal, on_attention=alerts, name=None
+        ) as self._fence:
             yield self._fence
 
     async def run(self, until_order: int, at_once: int) -> None:

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
-from contextlib import suppress
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 
 import dishka
 import httpx
@@ -12,7 +12,7 @@ from litestar.di import Provide
 from litestar.exceptions import HTTPException
 
 from epochfence.agents import Fence, fenced, this_call
-from epochfence.errors import UsageError
+from epochfence.errors import MisplacedError, UsageError
 from epochfence.testing import MemoryCluster
 from tests.support.logs.shop import scene
 
@@ -41,7 +41,7 @@ async def test_dishka(shop, fails, caplog):
     fence, handle = await booking(shop)
 
     async def unit_of_work() -> AsyncIterator[str]:
-        async with fence.transaction("order"):
+        async with fence.transaction("order", covers_reader=True):
             if error := (yield "work"):
                 raise error
 
@@ -57,22 +57,26 @@ async def test_dishka(shop, fails, caplog):
 
 
 @scene
-async def test_a_provider_that_ignores_the_error_is_reported(shop, caplog):
+async def test_a_provider_that_ignores_the_error_does_not_commit(shop):
     """github.com/reagento/dishka/issues/503"""
     fence, handle = await booking(shop)
 
     async def unit_of_work() -> AsyncIterator[str]:
-        async with fence.transaction("order"):
+        async with fence.transaction("order", covers_reader=True):
             yield "work"
 
     provider = dishka.Provider(scope=dishka.Scope.REQUEST)
     provider.provide(unit_of_work)
-    with suppress(RuntimeError):
+
+    async def serve():
         async with dishka.make_async_container(provider)() as request:
             await request.get(str)
             await handle()
             raise RuntimeError
-    assert "commits while an exception" in caplog.text
+
+    with pytest.raises(ExceptionGroup) as failure:
+        await serve()
+    assert (shop.changed, "if error := (yield)" in str(failure.value.exceptions[0])) == ({}, True)
 
 
 def test_dishka_without_an_event_loop():
@@ -83,7 +87,7 @@ def test_dishka_without_an_event_loop():
         seats.add(this_call().idempotency_key)
 
     def unit_of_work() -> Iterator[str]:
-        with fence.transaction("order"):
+        with fence.transaction("order", covers_reader=True):
             raise (yield "work")
 
     provider = dishka.Provider(scope=dishka.Scope.REQUEST)
@@ -105,7 +109,7 @@ async def test_litestar(shop, path, status, changed):
     fence, handle = await booking(shop)
 
     async def unit_of_work() -> AsyncGenerator[str, None]:
-        async with fence.transaction("order"):
+        async with fence.transaction("order", covers_reader=True):
             yield "work"
 
     async def current_user() -> str:
@@ -130,9 +134,9 @@ async def test_litestar(shop, path, status, changed):
 
 
 @pytest.mark.parametrize("in_a_task", [False, True])
-@pytest.mark.parametrize(("covers", "stays", "warns"), [(True, False, False), (False, True, False), (None, True, True)])
+@pytest.mark.parametrize("covers", [True, False])
 @scene
-async def test_an_unknown_injector_needs_a_stated_scope(shop, caplog, in_a_task, covers, stays, warns):
+async def test_any_injector_gets_the_stated_scope(shop, in_a_task, covers):
     fence, handle = await booking(shop)
 
     async def unit_of_work():
@@ -140,26 +144,46 @@ async def test_an_unknown_injector_needs_a_stated_scope(shop, caplog, in_a_task,
             yield
 
     await anext(dependency := unit_of_work())
-    await (asyncio.create_task(handle()) if in_a_task else handle())
-    with pytest.raises(RuntimeError) as failure:
+    with suppress(MisplacedError):  # a task may work for the generator or for its reader
+        await (asyncio.create_task(handle()) if in_a_task else handle())
+    assert bool(shop.changed) == (covers or not in_a_task)
+    with pytest.raises(RuntimeError):
         await dependency.athrow(RuntimeError())
-    assert bool(shop.changed) == stays
-    assert ("generator" in caplog.text, "1 of book" in str(failure.value.__notes__)) == (warns, warns)
+    assert bool(shop.changed) == (not covers and not in_a_task)
 
 
-@pytest.mark.parametrize("covers", [None, True])
 @scene
-async def test_an_injector_that_drops_the_context_is_reported(shop, caplog, covers):
+async def test_a_generator_must_state_whether_it_covers_its_reader(shop):
+    fence, _ = await booking(shop)
+
+    async def unit_of_work():
+        async with fence.transaction("order"):
+            yield
+
+    with pytest.raises(UsageError, match="covers_reader=True"):
+        await anext(unit_of_work())
+
+
+@pytest.mark.parametrize("is_context_manager", [False, True])
+@scene
+async def test_no_call_starts_beside_a_transaction_whose_injector_has_dropped_the_context(shop, is_context_manager):
     fence, handle = await booking(shop)
 
     async def unit_of_work():
-        async with fence.transaction("order", covers_reader=covers):
+        async with fence.transaction("order", covers_reader=True):
             yield
 
-    await asyncio.ensure_future(anext(dependency := unit_of_work()))
+    async with AsyncExitStack() as stack:
+        if is_context_manager:
+            await asyncio.create_task(stack.enter_async_context(asynccontextmanager(unit_of_work)()))
+        else:
+            await asyncio.ensure_future(anext(dependency := unit_of_work()))
+            stack.push_async_callback(anext, dependency, None)
+        with pytest.raises(MisplacedError, match="the task that opened it has ended"):
+            await handle()
+        assert shop.changed == {}
     await handle()
-    await anext(dependency, None)
-    assert "covered no call" in caplog.text
+    assert shop.changed == {"seat": 1}
 
 
 @scene

@@ -264,8 +264,9 @@ def test_abandoned_work_reports_no_end_while_its_thread_runs(hangs):
     async def main():
         cluster = MemoryCluster()
         async with cluster.connect() as connection:
-            async with Fence.open([charge], connection=connection, close_timeout=0.1):
-                calling = asyncio.gather(asyncio.to_thread(charge, 1), return_exceptions=True)
+            async with Fence.open([charge], connection=connection, close_timeout=0.1) as fence:
+                with fence.step("chat", step=1, tool_call_id="a"):
+                    calling = asyncio.gather(asyncio.to_thread(charge, 1), return_exceptions=True)
                 await asyncio.to_thread(has_begun.wait)
                 if hangs == "undo":
                     await calling

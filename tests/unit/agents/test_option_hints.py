@@ -60,7 +60,7 @@ def test_a_failed_callback_is_logged_with_its_line(option, error):
     assert "in fail_once" in collect_advice({option: fail_once, "timeout": 1, "settle": 0}, {}, field="at")
 
 
-@pytest.mark.parametrize(("option", "wrong", "right"), [("settle", True, 1), ("no_effect", lambda: True, is_refusal)])
+@pytest.mark.parametrize(("option", "wrong", "right"), [("no_effect", lambda: True, is_refusal)])
 def test_a_misread_tool_option_is_reported(option, wrong, right):
     assert f"{option}=" in collect_advice({option: wrong, "deferred": False}, {})
     assert not collect_advice({option: right, "deferred": False}, {})
@@ -68,9 +68,10 @@ def test_a_misread_tool_option_is_reported(option, wrong, right):
 
 @pytest.mark.parametrize(
     ("option", "wrong", "right"),
-    [("show_errors", "false", "true"), ("journal", "file:a", "a"), ("wait_timeout_ms", "5s", 5000.0)],
+    [("show_errors", "false", True), ("journal", "file:a", "a"), ("wait_timeout_ms", "5s", 5000.0)],
 )
-def test_a_misread_fence_option_is_reported(option, wrong, right, tmp_path, monkeypatch):
+def test_a_fence_option_that_would_be_misread_is_refused(option, wrong, right, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    assert f"{option}=" in collect_advice({}, {option: wrong})
+    with pytest.raises(UsageError, match=f"{option}="):
+        collect_advice({}, {option: wrong})
     assert not collect_advice({}, {option: right})

@@ -1,7 +1,6 @@
 """A transaction meets Python: cancelled callers, tasks, generators, threads, and ends in another context."""
 
 import asyncio
-import concurrent.futures
 import contextvars
 import threading
 from collections import Counter
@@ -14,10 +13,9 @@ import pytest
 
 from epochfence.agents import Fence, NotDone, carry, fenced, this_call
 from epochfence.agents.adapter import CallIdentity, ModelCall
-from epochfence.errors import UsageError
+from epochfence.errors import MisplacedError, UsageError
 from epochfence.testing import MemoryCluster, MemoryFence
 from tests.support.logs.shop import scene
-from tests.support.waiting import until
 
 
 def booking(shop, **options):
@@ -115,7 +113,7 @@ async def test_a_cancelled_call_of_a_model_is_undone_at_the_end_unless_its_run_w
 
 
 @scene
-async def test_the_end_waits_for_the_tasks_that_the_block_has_not_awaited(shop, caplog):
+async def test_the_end_waits_for_the_tasks_that_the_block_has_not_awaited(shop):
     fence = await shop.open(book := booking(shop))
 
     async def both():
@@ -124,7 +122,6 @@ async def test_the_end_waits_for_the_tasks_that_the_block_has_not_awaited(shop, 
     async with fence.transaction("trip"):
         task = asyncio.create_task(both())
     assert (task.result(), shop.changed) == (["a", "b"], {"a": 1, "b": 1})
-    assert caplog.text.count("has not waited for") == 1
 
 
 async def by_wait(task):
@@ -143,13 +140,12 @@ async def through_gather(task):
 @pytest.mark.parametrize("stop_waiting", [by_wait, by_shield, through_gather])
 @pytest.mark.parametrize("fallback_takes", [0.1, 5], ids=["open at the end", "over before the end"])
 @scene
-async def test_the_commit_names_a_call_that_the_block_has_left_running(shop, caplog, stop_waiting, fallback_takes):
+async def test_a_call_that_the_block_has_left_running_stays_as_without_a_fence(shop, stop_waiting, fallback_takes):
     fence = await shop.open(book := keyed(shop))
     async with fence.transaction("trip"):
         await stop_waiting(asyncio.create_task(book("slow", takes=3)))
         await book("other", takes=fallback_takes)
     assert shop.changed == {"slow": 1, "other": 1}
-    assert (caplog.text.count("book (key/book/slow)"), "key/book/other" in caplog.text) == (1, False)
 
 
 @scene
@@ -252,13 +248,13 @@ async def test_a_failed_transaction_is_over_at_its_end(shop, caplog):
 
 @asynccontextmanager
 async def wrapped(fence):
-    async with fence.transaction("trip", timeout=20):
+    async with fence.transaction("trip", timeout=20, covers_reader=False):
         yield
 
 
 class UnitOfWork:
     def __init__(self, fence):
-        self._block = fence.transaction("trip", timeout=20)
+        self._block = fence.transaction("trip", timeout=20, covers_reader=False)
 
     async def __aenter__(self):
         await self._block.__aenter__()
@@ -268,7 +264,7 @@ class UnitOfWork:
 
 
 def unwrapped(fence):
-    return fence.transaction("trip", timeout=20)
+    return fence.transaction("trip", timeout=20, covers_reader=False)
 
 
 @pytest.mark.parametrize("block", [unwrapped, wrapped, UnitOfWork])
@@ -304,7 +300,7 @@ async def test_a_generator_stays_within_its_transaction_in_each_task_that_resume
     fence = await shop.open(book := keyed(shop))
 
     async def progress():
-        async with fence.transaction("trip"):
+        async with fence.transaction("trip", covers_reader=False):
             yield await book("flight")
             yield await book("hotel")
             raise KeyError
@@ -343,37 +339,41 @@ AWAITS = {
 @pytest.mark.parametrize("is_kept", [False, True])
 @pytest.mark.parametrize("awaits", AWAITS.values(), ids=AWAITS)
 @scene
-async def test_a_task_is_within_a_generator_s_transaction_unless_the_reader_awaits_it(shop, awaits, is_kept):
+async def test_a_task_beside_a_stream_s_transaction_is_on_the_side_that_it_declares(shop, awaits, is_kept):
     fence = await shop.open(book := keyed(shop))
 
     async def progress():
-        async with fence.transaction("trip", timeout=20):
-            yield await awaits(book("flight"))
+        async with fence.transaction("trip", timeout=20, covers_reader=False):
+            yield await awaits(carry(book)("flight"))
 
     stream = progress()
     await anext(stream)
     if not is_kept:
         del stream
-    await awaits(book("concert"))
+    with fence.step("another chat", step=1, tool_call_id="a"):
+        await awaits(book("concert"))
     await asyncio.sleep(60)
     assert shop.changed == {"concert": 1}
     if is_kept:
         await stream.aclose()
 
 
-def test_a_thread_that_the_reader_awaits_is_outside_of_the_generator_s_transaction():
+def test_a_thread_beside_a_stream_s_transaction_must_declare_its_side():
     shop = SimpleNamespace(rows=Counter())
     ship = shipping(shop, key=lambda args: args["parcel"])
 
     async def progress(fence):
-        async with fence.transaction("order"):
-            yield await asyncio.to_thread(ship, "by the generator")
+        async with fence.transaction("order", covers_reader=False):
+            yield await asyncio.to_thread(carry(ship), "by the generator")
 
     async def read():
         async with Fence.open([ship], connection=MemoryCluster().connect()) as fence:
             stream = progress(fence)
             await anext(stream)
-            await asyncio.to_thread(ship, "by the reader")
+            with pytest.raises(MisplacedError, match=r"carry.*fence\.step"):
+                await asyncio.to_thread(ship, "by either")
+            with fence.step("another chat", step=1, tool_call_id="a"):
+                await asyncio.to_thread(ship, "by the reader")
             await stream.aclose()
 
     asyncio.run(read())
@@ -381,18 +381,18 @@ def test_a_thread_that_the_reader_awaits_is_outside_of_the_generator_s_transacti
 
 
 @scene
-async def test_a_task_that_goes_on_while_its_generator_waits_stays_within_and_is_warned_of(shop, caplog):
+async def test_a_task_that_goes_on_while_its_generator_waits_stays_within(shop):
     fence = await shop.open(book := keyed(shop))
 
     async def progress():
-        async with fence.transaction("trip"), asyncio.TaskGroup() as group:
-            group.create_task(later(book("flight")))
+        async with fence.transaction("trip", covers_reader=False), asyncio.TaskGroup() as group:
+            group.create_task(later(carry(book)("flight")))
             yield
 
     stream = progress()
     await anext(stream)
     await asyncio.sleep(5)
-    assert (shop.changed, "a generator waits" in caplog.text) == ({"flight": 1}, True)
+    assert shop.changed == {"flight": 1}
     with suppress(BaseExceptionGroup):
         await stream.aclose()
     assert shop.changed == {}
@@ -414,7 +414,7 @@ async def test_an_abandoned_generator_s_step_takes_no_later_call(shop):
 
 
 @scene
-async def test_a_generator_stays_within_its_step_in_each_task_and_its_reader_is_warned(shop, caplog):
+async def test_a_generator_stays_within_its_step_in_each_task_and_its_reader_joins_it(shop, caplog):
     fence = await shop.open(book := booking(shop))
 
     async def progress():
@@ -431,7 +431,7 @@ async def test_a_generator_stays_within_its_step_in_each_task_and_its_reader_is_
     assert (len(await fence.calls_of("chat")), caplog.text) == (2, "")
     async for _ in progress():
         await book("by the reader", takes=len(shop.changed))
-    assert "a generator waits" in caplog.text
+    assert len(await fence.calls_of("chat")) == 4
 
 
 # ---- threads ---------------------------------------------------------------------------------------------------------
@@ -463,7 +463,7 @@ async def test_a_transaction_is_carried_into_a_pool_and_ends_in_another_thread(s
 
 
 @scene
-async def test_a_keyed_call_that_a_pool_makes_outside_is_warned_of_and_the_note_does_not_cover_it(shop, caplog):
+async def test_a_keyed_call_that_a_pool_makes_outside_is_refused(shop):
     fence = await shop.open(ship := shipping(shop, key=lambda args: args["parcel"]))
 
     async def block():
@@ -471,16 +471,18 @@ async def test_a_keyed_call_that_a_pool_makes_outside_is_warned_of_and_the_note_
             await asyncio.to_thread(in_pool, ship, "a", "b")
             raise KeyError
 
-    with pytest.raises(KeyError) as raised:
+    with pytest.raises(UsageError, match=r"carry\(function\).*fence\.step"):
         await block()
-    assert raised.value.__notes__[0] == "No call of the transaction order had an effect to undo."
-    assert "were not undone: 2 of ship" in raised.value.__notes__[1]
-    assert caplog.text.count("carry(function)") == 1
+    assert shop.changed == {}
 
 
 def in_threads(function, *values):
+    def run(value):
+        with suppress(UsageError):
+            function(value)
+
     for value in values:
-        thread = threading.Thread(target=function, args=[value])
+        thread = threading.Thread(target=run, args=[value])
         thread.start()
         thread.join()
 
@@ -488,7 +490,7 @@ def in_threads(function, *values):
 @pytest.mark.parametrize("in_pool", [in_pool, in_threads])
 @pytest.mark.parametrize("is_carried", [False, True])
 @scene
-async def test_a_tool_is_carried_into_a_pool_or_warned_of(shop, caplog, is_carried, in_pool):
+async def test_a_tool_is_carried_into_a_pool_or_refused(shop, is_carried, in_pool):
     ship = shipping(shop, key=lambda args: args["parcel"])
 
     @fenced(undo=lambda undo: None)
@@ -498,7 +500,7 @@ async def test_a_tool_is_carried_into_a_pool_or_warned_of(shop, caplog, is_carri
 
     await shop.ask(await shop.open(ship, ship_all), ship_all)
     await asyncio.sleep(60)
-    assert (not shop.changed, "carry(function)" not in caplog.text) == (is_carried, is_carried)
+    assert shop.changed == {}
 
 
 @pytest.mark.parametrize("to_thread", [asyncio.to_thread, anyio.to_thread.run_sync])
@@ -533,33 +535,6 @@ def test_a_plain_tool_whose_thread_the_block_stops_waiting_for_is_undone(to_thre
 
     asyncio.run(trip())
     assert rooms == {"other"}
-
-
-@pytest.mark.parametrize("by", ["result", "wait"])
-def test_the_commit_names_a_call_whose_thread_the_block_has_left_running(caplog, by):
-    has_started, may_land = threading.Event(), threading.Event()
-
-    @fenced(undo=print, key=lambda args: args["hotel"])
-    def book(hotel: str) -> None:
-        if hotel == "slow":
-            has_started.set()
-            may_land.wait(60)
-
-    def book_when_awaited(futures):
-        until(lambda: futures and (futures[0]._waiters or futures[0]._condition._waiters), "the block's wait")
-        book("slow")
-
-    with Fence.start([book], connection=MemoryCluster().connect()) as fence, ThreadPoolExecutor() as pool:
-        with fence.transaction("trip"):
-            futures = []
-            futures.append(pool.submit(carry(book_when_awaited), futures))
-            while not has_started.is_set():
-                with suppress(TimeoutError):
-                    futures[0].result(0.2) if by == "result" else concurrent.futures.wait(futures, 0.2)
-            book("other")
-            may_land.set()
-            until(futures[0].done, "the end of the slow call")
-        assert (caplog.text.count("book (key/book/slow)"), "key/book/other" in caplog.text) == (1, False)
 
 
 def test_outside_of_any_place_there_is_nothing_to_carry():

@@ -156,7 +156,7 @@ def test_input_that_has_no_effect_is_explained():
 
     async def main():
         tool = fenced(undo=lambda undo: None, timeout=1, max_attempts=3)(slow)
-        async with Fence.open([tool], connection=MemoryCluster().connect(), on_attention=lambda: None) as fence:
+        async with Fence.open([tool], connection=MemoryCluster().connect()) as fence:
             with fence.step("a", step=1, tool_call_id="b"), pytest.raises(NotDone, match="timeout=1 ") as raised:
                 await tool()
             assert "timeout=" not in str(raised.value)
@@ -166,7 +166,7 @@ def test_input_that_has_no_effect_is_explained():
     warn_of_argument.cache_clear()
     with capture_logs() as logs:
         run(main())
-    for fix in ("add max_timeout=", "not a tool_call_id", "not a bookmark", "never retried", "of one argument"):
+    for fix in ("add max_timeout=", "not a tool_call_id", "not a bookmark", "never retried"):
         assert fix in str(logs)
 
 

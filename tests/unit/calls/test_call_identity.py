@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from pydantic import BaseModel, ConfigDict, Field, SecretStr, field_validator
 
-from epochfence.agents import NotDone, RepeatedCallWarning, fenced, this_call
+from epochfence.agents import NotDone, fenced, this_call
 from epochfence.agents.identity.key_text import format_key
 from epochfence.clients import Planner
 from epochfence.clients.operator import Operator
@@ -34,9 +34,9 @@ async def test_two_tries_of_a_step_at_once_pay_each_person_once(shop):
 
 
 @scene
-async def test_an_equal_call_in_a_step_is_a_repetition_with_a_warning_unless_each_is_new(shop):
+async def test_an_equal_call_in_a_step_is_a_repetition_or_a_new_call_as_declared(shop):
     fence, add = await shop.replica()
-    with step(fence), pytest.warns(RepeatedCallWarning):
+    with step(fence, repeats="same"):
         assert [await add("a"), await add("b"), await add("a")] == [1, 1, 1]
     for _ in range(2):
         with step(fence, 2, repeats="new"):

@@ -299,6 +299,7 @@ def test_a_rollback_beyond_the_memory_says_from_when_it_is_complete():
     report, items, resumed_ms = resumed_after(32)
     assert items == [1]
     assert report.complete_since.timestamp() == pytest.approx(resumed_ms / 1000, abs=1)
+    assert [left.call_id for left in report.not_undone] == ["conversation trip"]
     assert "the log has forgotten them" in str(report)
 
 

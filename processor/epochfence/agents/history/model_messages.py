@@ -41,10 +41,6 @@ class FenceAwayError(ClusterError):
     """
 
 
-class RepeatedCallWarning(UserWarning):
-    """A step made the same call twice. The second call got the first one's result and did not run."""
-
-
 class KeyConflictWarning(UserWarning):
     """A call reused an earlier call's key with different arguments. It got that call's outcome and did not run."""
 

@@ -7,7 +7,7 @@ from functools import wraps
 from typing import Any, TypeVar, cast
 
 from epochfence.agents.history.model_messages import FenceAwayError
-from epochfence.agents.scope.call_sites import ModelCall, enter_scope, get_current_scope
+from epochfence.agents.scope.call_sites import ModelCall, enter_scope, get_certain_scope, get_current_scope
 from epochfence.agents.tool_options import FenceInterface
 from epochfence.calls.call_states import parse_call_kind
 from epochfence.calls.exclusive_runs import SupersededError
@@ -84,7 +84,7 @@ def raise_fatal_errors_as(away: type[FenceAwayError], superseded: type[Supersede
 def carry(function: Function) -> Function:
     """Bind a function to the current step, transaction or fenced tool, so that another thread can run it there.
 
-    A thread does not inherit the context of the code that starts it. Without this, its calls escape that scope.
+    A thread does not inherit the context of the code that starts it. Without this, its calls are refused.
     For a generator, carry the function that iterates over it.
 
     Example:
@@ -107,7 +107,7 @@ def carry(function: Function) -> Function:
             f"the argument of carry must be a function, not {type(function).__name__}. Pass it without calling it: "
             "pool.submit(carry(book), 12)"
         )
-    current_scope = get_current_scope()
+    current_scope = get_certain_scope()
     if current_scope is None:
         raise UsageError(
             "carry() was called outside of any step, transaction or fenced tool, and has nothing to carry. Call it "

@@ -1,17 +1,18 @@
 """Add a tool call to its enclosing transaction, and tell the transaction if the caller stops waiting for it.
 
 A `with fence.transaction(…)` block may catch the timeout of a booking and go on. That booking must not commit with the
-block's other calls, since nobody got its result. The caller can leave in three ways:
+block's other calls, since nobody got its result. The caller can leave in two ways:
 
     wait_for(book(), 1)               the wait is cancelled                  the call is rolled back
     wait_for(to_thread(book), 1)      the thread is not told, so we poll     the call is rolled back
-    asyncio.wait([task], timeout=1)   the task still gets the result         the transaction only warns
+
+`asyncio.wait([task], timeout=1)` cancels nothing. The task still gets the result, so the call stays in the transaction.
 """
 
 from collections.abc import Callable
 from functools import partial
 
-from epochfence.agents.scope.awaiters import WaiterTracker, get_running_future, get_thread_future, is_waiter_cancelled
+from epochfence.agents.scope.pool_threads import find_thread_future, is_waiter_cancelled
 from epochfence.calls.request import CallResult
 from epochfence.calls.runtime import CallRuntime, Started
 from epochfence.calls.transactions import NestedCall, Transaction
@@ -26,7 +27,6 @@ class TransactionMember:
 
     - `has_other_callers`: whether a duplicate request still awaits this call, which prevents the rollback.
     - `should_defer_rollback`: roll back only when the block ends, because the model may request the call again.
-    - `should_track_caller`: detect the `asyncio.wait` case. False if an agent framework receives the result.
     """
 
     def __init__(
@@ -35,14 +35,12 @@ class TransactionMember:
         has_other_callers: Callable[[], bool],
         *,
         should_defer_rollback: bool,
-        should_track_caller: bool,
     ) -> None:
         self.transaction = transaction
         self._has_other_callers = has_other_callers
         self._should_defer_rollback = should_defer_rollback
         self._call: NestedCall | None = None  # set by `add_to_transaction`, and cleared when the caller leaves
-        self._thread_future = get_thread_future()  # None unless the caller is in a thread pool
-        self.tracker = _create_tracker(transaction) if should_track_caller else None
+        self._thread_future = find_thread_future()  # None unless the caller is in a thread pool
 
     def add_to_transaction(self, tool_name: str, runtime: CallRuntime, call_handle: Started) -> None:
         self._call = NestedCall(tool_name, call_handle.task, partial(_roll_back, runtime, call_handle))
@@ -54,8 +52,6 @@ class TransactionMember:
     def on_wait_ended(self, *, was_interrupted: bool) -> None:
         if was_interrupted:
             self._request_rollback()
-        if self._call is not None and self.tracker is not None and self.tracker.has_lost_waiter():
-            self._call.is_left_running = True  # the `asyncio.wait` case
         self.transaction.checks_of_callers.discard(self._poll_calling_thread)
         self._poll_calling_thread()
 
@@ -73,16 +69,6 @@ class TransactionMember:
         self._call = None
         if call is not None and not self._has_other_callers():
             self.transaction.abandon(call, may_be_repeated=self._should_defer_rollback)
-
-
-def _create_tracker(transaction: Transaction) -> WaiterTracker | None:
-    """Track whether a transaction block is still waiting for a call that it made in another task or thread."""
-    caller_future = get_running_future()
-    if caller_future is None or caller_future is transaction.future_of_block:
-        return None
-    tracker = WaiterTracker(caller_future, transaction.future_of_block)
-    tracker.snapshot()  # counts the waiters now, so that `has_lost_waiter` can see one leave
-    return tracker
 
 
 async def _roll_back(runtime: CallRuntime, call_handle: Started) -> CallResult | None:

@@ -116,6 +116,11 @@ def _choose_text_policy(error: BaseException) -> TextPolicy:
     return "words" if get_top_package(type(error)) == "builtins" else "all"
 
 
+def is_written_by_author(error: BaseException) -> bool:
+    """Whether the application has defined the error's class, or has raised it itself without a backend's response."""
+    return is_user_class(type(error)) or (is_raised_by_user(error) and not _is_backend_error(error))
+
+
 def format_error_for_model(error: BaseException) -> str:
     """Return the tool author's own message, or the reason extracted from a library's exception."""
     message = safe_str(error)[:_MAX_MESSAGE_LENGTH]

@@ -6,7 +6,8 @@ A successful call is never undone just because its result cannot be serialized:
 |---|---|
 | serializable as JSON | `returned`, plus the type metadata `shape` and `kind` if needed to restore it |
 | has a method such as `to_dict` | `returned` holds that method's output, and `converted` is set |
-| neither, or too large | `not_stored` gives the reason |
+| JSON from which the annotation would rebuild another value | the same as for JSON, and `lossy` is set |
+| has no JSON form, or is too large | `not_stored` gives the reason |
 
 `awaited` is set if a sync function returned an awaitable, and the payload holds the awaited value.
 """
@@ -28,6 +29,7 @@ NEEDS_USER_INPUT = "asks"  # the tool has stopped before it had any effect
 RETURNED_FAILURE = "refused"  # the tool has reported a failure through its return value
 AWAITED = "awaited"
 CONVERTED = "converted"
+LOSSY = "lossy"
 NOT_STORED = "not_stored"
 TOO_LARGE_PAYLOAD = as_bytes({NOT_STORED: "it is larger than max_body_bytes"})
 
@@ -44,8 +46,17 @@ def serialize_result(codec: ValueCodec, returned: Any) -> tuple[dict[str, Any], 
     would_be_consumed = codec.is_annotated and isinstance(returned, Iterator)
     if not would_be_consumed:
         with suppress(Exception):  # the user's serializers run here
-            return _serialize(codec, returned, (*_RECORD_METHODS, *_RESPONSE_METHODS))
+            payload, encoded = _serialize(codec, returned, (*_RECORD_METHODS, *_RESPONSE_METHODS))
+            return _with_bytes(payload | {LOSSY: True}) if _is_lossy(codec, returned, payload) else (payload, encoded)
     return _with_bytes({NOT_STORED: f"this {type(returned).__name__} has no JSON form"})
+
+
+def _is_lossy(codec: ValueCodec, returned: Any, payload: dict[str, Any]) -> bool:
+    """Omitted secrets do not count, because their placeholders raise when they are used."""
+    shape = payload.get("shape")
+    if not codec.is_annotated or CONVERTED in payload or has_omitted_fields(shape):
+        return False
+    return not codec.is_lossless(returned, payload[RETURN_VALUE], shape)
 
 
 def deserialize_result(

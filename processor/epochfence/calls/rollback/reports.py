@@ -25,6 +25,8 @@ class NotUndoneReason(Enum):
     TOOL_NOT_REGISTERED = "this fence does not have its tool"
     NO_PROCESS_HAS_TOOL = "this fence does not have its tool, and no other has begun the undo. It needs a person"
     EXPIRED = "the log has forgotten the call, or never knew it"
+    HISTORY_GAP = "if it had calls before {}, the log has forgotten them"
+    """The subject is a conversation. The detail is the time from which the report is complete."""
     UNDO_ID_IN_USE = "the log still has the undo of an expired call with the same id"
     REFUSED = "{}"
     """The undo ran and reported that it cannot succeed. The detail is its message."""
@@ -79,12 +81,17 @@ class TakenBack:
         elif one is not None:
             self.undone.append(one)
 
+    def add_gap(self, conversation: str, complete_since: datetime | None) -> None:
+        """Record that the log may have forgotten calls before this time. They have no ids, so they share one entry."""
+        self.complete_since = complete_since
+        if complete_since is not None:
+            reason = NotUndoneReason.HISTORY_GAP.value.format(_format_time(complete_since))
+            self.not_undone.append(NotUndone(f"conversation {conversation}", "", reason))
+
     def __str__(self) -> str:
         settling = set(self.settling)
         undone = (f"{one}{_SETTLING_SUFFIX if one in settling else ''}" for one in self.undone)
         lines = [*map(str, self.not_undone), *undone] or ["No call had an effect to undo."]
-        if self.complete_since is not None:
-            lines.append(format_complete_since(self.complete_since))
         return "\n".join(lines)
 
 
@@ -92,8 +99,12 @@ RollbackReport = TakenBack
 """The same class as `TakenBack`. Both names are public, and new code uses this one."""
 
 
+def _format_time(time: datetime) -> str:
+    return f"{time:%Y-%m-%d %H:%M:%S} UTC"
+
+
 def format_complete_since(complete_since: datetime) -> str:
-    since = f"{complete_since:%Y-%m-%d %H:%M:%S} UTC"
+    since = _format_time(complete_since)
     return f"This is complete from {since} on. If the conversation had earlier calls, the log has forgotten them."
 
 

@@ -194,6 +194,9 @@ class LogConnection(LogReader, ABC):
     """The setting of that name."""
     log_options = ""
     """The CLI options that select this log, for commands suggested to the user."""
+    is_kafka = False
+    is_default_log = False
+    """Whether this is the file in the user's data directory, chosen because nothing names a log."""
     _topic_metadata: TopicLayout
     _recent: RecentRecords
     _max_body_bytes: int
