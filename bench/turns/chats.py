@@ -56,7 +56,6 @@ class LoopChat:
     """A hand-written loop. Without a fence, it is the unfenced program."""
 
     fence: Fence | None
-    has_ids: bool = False
     kept: Kept = "full"
     conversation: str = field(default_factory=new_id)
     turns: list[list[dict[str, Any]]] = field(default_factory=list)
@@ -68,8 +67,7 @@ class LoopChat:
         messages.append({"role": "user", "content": f"request {turn}"})
         if self.fence is None:
             return None, messages
-        ids: dict[str, Any] = {"turn": turn, "after": self.after} if self.has_ids else {}
-        return ToolLoop(self.fence, self.conversation, messages, [fenced_book], **ids), messages
+        return ToolLoop(self.fence, self.conversation, messages, [fenced_book], turn=turn, after=self.after), messages
 
     async def turn(self, calls: int) -> None:
         """A turn in which the model asks for so many calls in one reply."""

@@ -19,7 +19,7 @@ from bench.harness.processes import running
 from bench.harness.report import Cell, table
 from bench.harness.stage import Stage, broker, new_stage
 from bench.turns.chats import Kept, LoopChat, answer_call, fenced_book, new_id, reply_with_calls
-from bench.turns.latency import WITH_IDS, WITHOUT_IDS
+from bench.turns.latency import WITH_IDS
 from epochfence import __version__
 from epochfence.agents import Fence
 from epochfence.clients import Connection, connect
@@ -91,16 +91,16 @@ async def _work_of_later_call(chat: LoopChat, earlier_turns: int) -> int:
     return function_calls
 
 
-async def on_file(path: Path, has_ids: bool, few: bool) -> Counts:
+async def on_file(path: Path, few: bool) -> Counts:
     counts = {}
     async with Fence.open([fenced_book], connection=f"file:{path}") as fence:
-        counts["round trips, no call"] = await round_trips(LoopChat(fence, has_ids), 0)
-        counts["round trips, one call"] = await round_trips(LoopChat(fence, has_ids), 1)
+        counts["round trips, no call"] = await round_trips(LoopChat(fence), 0)
+        counts["round trips, one call"] = await round_trips(LoopChat(fence), 1)
         for calls in (20, 40 if few else 1_000):
-            work = await _work_of_turn(LoopChat(fence, has_ids, "window"), calls)
+            work = await _work_of_turn(LoopChat(fence, "window"), calls)
             counts[f"function calls, windowed turn after {calls:,} calls"] = work
         for turns in (2, 4 if few else 200):
-            work = await _work_of_later_call(LoopChat(fence, has_ids), turns)
+            work = await _work_of_later_call(LoopChat(fence), turns)
             counts[f"function calls, a reply's later call after {turns} turns"] = work
     return counts
 
@@ -119,14 +119,14 @@ async def _searches_of_turn(connection: Connection, chat: LoopChat) -> int:
     return sum(spy.call_count for spy in spies)
 
 
-async def on_kafka(stage: Stage, has_ids: bool, few: bool) -> Counts:
+async def on_kafka(stage: Stage, few: bool) -> Counts:
     """The searches of a new fence for the next turn of an old chat: the most for any way to keep its history."""
     lengths = (2, 4) if few else (10, 40)
     async with (
         connect(stage.settings) as connection,
         Fence.open([fenced_book], connection=connection, name=None) as fence,
     ):
-        chats = [(length, LoopChat(fence, has_ids, kept)) for length in lengths for kept in get_args(Kept)]
+        chats = [(length, LoopChat(fence, kept)) for length in lengths for kept in get_args(Kept)]
         for number in range(max(lengths)):
             await asyncio.gather(*(chat.turn(1) for length, chat in chats if number < length))
             await _add_other_decisions(connection, _DECISIONS_BETWEEN_TURNS)
@@ -139,21 +139,19 @@ async def on_kafka(stage: Stage, has_ids: bool, few: bool) -> Counts:
         for length, chat in chats:
             chat.fence = fence
             searches = await _searches_of_turn(connection, chat)
-            print(f"{searches} searches after {length} calls, history: {chat.kept}, ids: {has_ids}", flush=True)
+            print(f"{searches} searches after {length} calls, history: {chat.kept}", flush=True)
             name = f"searches, resuming after {length} calls"
             counts[name] = max(searches, counts.get(name, 0))
     return counts
 
 
 def measure(bootstrap: str, directory: Path, few: bool) -> dict[str, Counts]:
-    """The counts without turn ids, and with them."""
+    """The counts, under the name that earlier results have for a chat with turn ids."""
     stage = new_stage("counts", bootstrap, partitions=1)
-    counts = {}
     with running("processor", ours(1).command(stage, directory), directory):
-        for variant, has_ids in ((WITHOUT_IDS, False), (WITH_IDS, True)):
-            counts[variant] = asyncio.run(on_file(directory / new_id(), has_ids, few))
-            counts[variant] |= asyncio.run(on_kafka(stage, has_ids, few))
-    return counts
+        counts = asyncio.run(on_file(directory / new_id(), few))
+        counts |= asyncio.run(on_kafka(stage, few))
+    return {WITH_IDS: counts}
 
 
 def section(rounds: int, few: bool) -> str:

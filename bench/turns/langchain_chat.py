@@ -37,11 +37,10 @@ class BookingModel(BaseChatModel):
 class LangChainChat:
     """The application keeps the full history, until `add_checkpointer` is called."""
 
-    def __init__(self, fence: Fence | None, has_ids: bool = False) -> None:
+    def __init__(self, fence: Fence | None) -> None:
         middleware = [] if fence is None else [FenceMiddleware(fence)]
         booking = tool(book if fence is None else fenced_book)
         self._agent: Any = create_agent(BookingModel(), [booking], middleware=middleware)
-        self._has_ids = has_ids
         self._conversation = new_id()
         self._messages: list[BaseMessage] = []
         self._after: str | None = None
@@ -57,8 +56,7 @@ class LangChainChat:
         turn = new_id()
         seats = [new_id() for _ in range(calls)]
         messages = [*self._messages, HumanMessage(" ".join([turn, *seats]))]
-        ids = {"turn": turn, "after": self._after} if self._has_ids else {}
-        config = {"configurable": {"thread_id": self._conversation, **ids}}
+        config = {"configurable": {"thread_id": self._conversation, "turn": turn, "after": self._after}}
         sent = messages if self._agent.checkpointer is None else messages[-1:]
         self._messages = (await self._agent.ainvoke({"messages": sent}, config))["messages"]
         self._after = turn

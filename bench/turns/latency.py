@@ -15,7 +15,6 @@ from bench.harness.stage import new_stage
 from bench.processor.latency import WARM_BROKER
 
 UNFENCED = "unfenced"
-WITHOUT_IDS = "without ids"
 WITH_IDS = "with ids"
 CALL = "a fenced call alone"
 CHAT_TURNS = 10
@@ -33,10 +32,9 @@ def _p50_and_p99(took_s: list[float]) -> list[Cell]:
 
 
 def _long_chats(measured: dict[str, dict[str, float]], earlier_calls: int) -> str:
-    head = [f"LangChain after {earlier_calls} calls", "agent's CPU unfenced, ms", "fenced on a file, ratio", WITH_IDS]
+    head = [f"LangChain after {earlier_calls} calls", "agent's CPU unfenced, ms", "fenced on a file, ratio"]
     rows: list[list[Cell]] = [
-        [name, 1000 * cpu_s[UNFENCED], cpu_s[WITHOUT_IDS] / cpu_s[UNFENCED], cpu_s[WITH_IDS] / cpu_s[UNFENCED]]
-        for name, cpu_s in measured.items()
+        [name, 1000 * cpu_s[UNFENCED], cpu_s[WITH_IDS] / cpu_s[UNFENCED]] for name, cpu_s in measured.items()
     ]
     return table(head, rows)
 

@@ -10,7 +10,7 @@ from typing import Any
 
 from bench.turns.chats import LoopChat, fenced_book, new_id
 from bench.turns.langchain_chat import LangChainChat
-from bench.turns.latency import CALL, CHAT_TURNS, UNFENCED, WITH_IDS, WITHOUT_IDS
+from bench.turns.latency import CALL, CHAT_TURNS, UNFENCED, WITH_IDS
 from epochfence.agents import Fence
 from epochfence.settings import load_settings
 
@@ -19,7 +19,7 @@ _LONG_CHAT_SAMPLES = 11
 
 
 def _variants(program: Any, fence: Fence) -> dict[str, Any]:
-    return {UNFENCED: program(None), WITHOUT_IDS: program(fence), WITH_IDS: program(fence, has_ids=True)}
+    return {UNFENCED: program(None), WITH_IDS: program(fence)}
 
 
 async def time_chats(fence: Fence, chats: int) -> dict[str, list[list[float]]]:

@@ -1,6 +1,6 @@
 """A hand-written tool loop on Anthropic's SDK. It needs ANTHROPIC_API_KEY.
 
-Run it: python examples/agents/anthropic_loop.py trip-7 "Seat 12, please"
+Run it: python examples/agents/anthropic_loop.py trip-7 m1 "Seat 12, please"
 """
 
 import asyncio
@@ -52,23 +52,17 @@ async def run_turn(client: AsyncAnthropic, loop: ToolLoop, messages: list[Any]) 
         messages.append({"role": "user", "content": results})
 
 
-def load(conversation: str) -> list[Any]:
+async def main(conversation: str, turn: str, request: str) -> None:
+    """`turn` is the id of the user's message. After a crash, send it again with the same id."""
     stored = Path(f"{conversation}.json")
-    return json.loads(stored.read_text()) if stored.exists() else []
-
-
-def store(conversation: str, messages: list[Any]) -> None:
-    Path(f"{conversation}.json").write_text(json.dumps(messages))
-
-
-async def main(conversation: str, request: str) -> None:
-    messages = [*load(conversation), {"role": "user", "content": request}]
+    after, messages = json.loads(stored.read_text()) if stored.exists() else (None, [])
+    messages.append({"role": "user", "content": request})
     async with AsyncAnthropic() as client, Fence.open([book], name="shop") as fence:
-        loop = ToolLoop(fence, conversation, messages, TOOLS, api="anthropic")
+        loop = ToolLoop(fence, conversation, messages, TOOLS, api="anthropic", turn=turn, after=after)
         reply = await run_turn(client, loop, messages)
-        store(conversation, messages)
+        stored.write_text(json.dumps([turn, messages]))
         await loop.end_turn()
-        print(reply)  # last, or a crash would make the next equal request look like a retry
+        print(reply)
 
 
 if __name__ == "__main__":

@@ -5,6 +5,7 @@ from typing import Any
 from uuid import uuid4
 
 from google.adk import Agent, Runner
+from google.adk.agents import RunConfig
 from google.adk.apps import App
 from google.adk.models import BaseLlm, LlmResponse
 from google.adk.sessions import InMemorySessionService
@@ -49,7 +50,8 @@ async def main() -> None:
         app = App(name="trips", root_agent=agent, plugins=[FencePlugin(fence)])
         runner = Runner(app=app, session_service=InMemorySessionService(), auto_create_session=True)
         said = Content(role="user", parts=[Part(text="Seats 12 and 13, please")])
-        async for event in runner.run_async(user_id="ada", session_id=trip, new_message=said):
+        config = RunConfig(custom_metadata={"turn": "m1", "after": None})
+        async for event in runner.run_async(user_id="ada", session_id=trip, new_message=said, run_config=config):
             for answer in event.get_function_responses():
                 print("tool:", answer.response)
     print("held:", *SEATS.values())

@@ -47,7 +47,7 @@ async def main() -> None:
     async with Fence.open([book], journal="agent.sqlite", name="shop") as fence:
         agent = create_agent(model, [tool(book)], checkpointer=InMemorySaver(), middleware=[FenceMiddleware(fence)])
         said = {"messages": [("user", "Seats 12 and 13, please")]}
-        ended = await agent.ainvoke(said, {"configurable": {"thread_id": trip}})
+        ended = await agent.ainvoke(said, {"configurable": {"thread_id": trip, "turn": "m1", "after": None}})
         for message in ended["messages"]:
             print(f"{message.type}: {message.content}")
     print("held:", *SEATS.values())

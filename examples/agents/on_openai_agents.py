@@ -39,7 +39,7 @@ async def main() -> None:
     )
     async with Fence.open([book], journal="agent.sqlite", name="shop") as fence:
         agent = Agent("clerk", model=model, tools=[fenced_tool(book, fence)])
-        here = fenced_run(fence, trip, tracing_disabled=True)
+        here = fenced_run(fence, trip, turn="m1", after=None, tracing_disabled=True)
         ended = await Runner.run(agent, "Seats 12 and 13, please", run_config=here)
         for item in ended.new_items:
             print(f"{item.type}: {getattr(item, 'output', '')}")

@@ -38,7 +38,7 @@ async def main() -> None:
     trip = str(uuid4())  # the conversation. In life it is kept, so that a crashed program finds its calls again
     async with Fence.open([book], journal="agent.sqlite", name="shop") as fence:
         agent = Agent(FunctionModel(scripted), tools=[book], capabilities=[FenceCapability(fence)])
-        ended = await agent.run("Seats 12 and 13, please", conversation_id=trip)
+        ended = await agent.run("Seats 12 and 13, please", conversation_id=trip, metadata={"turn": "m1", "after": None})
         for message in ended.all_messages():
             for part in message.parts:
                 print(f"{part.part_kind}: {part.args if isinstance(part, ToolCallPart) else part.content}")

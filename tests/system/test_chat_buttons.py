@@ -8,8 +8,7 @@ from tests.support.frameworks.neutral_chats import IN_THIS_ENVIRONMENT
 
 @pytest.mark.rotating(each="framework")
 @pytest.mark.parametrize("seed", range(12))
-@pytest.mark.parametrize("has_ids", [True, False], ids=["ids", "texts"])
 @pytest.mark.parametrize("framework", IN_THIS_ENVIRONMENT)
-def test_the_effects_are_those_that_the_user_has_kept(framework, has_ids, seed):
+def test_the_effects_are_those_that_the_user_has_kept(framework, seed):
     require(framework)
-    chat_buttons.play(IN_THIS_ENVIRONMENT[framework], seed, has_ids=has_ids)
+    chat_buttons.play(IN_THIS_ENVIRONMENT[framework], seed)

@@ -37,13 +37,13 @@ NEW = """
     assert refund(7, item="shipping") == "old"
     assert fence.missed_blocking("chat").text == ""
     messages = [{"role": "user", "content": "hello"}]
-    loop = ToolLoop(fence, "chat", messages, [book])
+    loop = ToolLoop(fence, "chat", messages, [book], turn="m1", after=None)
     loop.restore_blocking()
     assert [message["content"] for message in messages if message["role"] == "tool"] == ["seat 2"]
     assert messages[-1]["role"] == "user"
     loop.end_turn_blocking()
     texts = [{"role": role, "content": "hello"} for role in ("user", "assistant", "user")]
-    ToolLoop(fence, "chat", texts, [book]).restore_blocking()
+    ToolLoop(fence, "chat", texts, [book], turn="m2", after="m1").restore_blocking()
     assert len(texts) == 3
 """
 

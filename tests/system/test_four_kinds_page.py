@@ -139,7 +139,9 @@ def test_the_agent_runs(page, server, tmp_path):
     from tests.support.frameworks.on_langchain import Follows
 
     try:
-        asyncio.run(page["serve"](Follows(script=build_script()), [("chat-7", "Please")]))
+        asyncio.run(
+            page["serve"](Follows(script=build_script()), [("chat-7", {"turn": "m1", "after": None}, "Please")])
+        )
     finally:
         end_processors(tmp_path / "agent.epochfence")
     assert count_changes(server) == len(CALLS)
@@ -150,7 +152,7 @@ def read_row(module, fence, **names):
     require(module)
     (row,) = [line for line in PAGE.splitlines() if f"| `{module}` |" in line]
     line, *run_options = re.findall(r"`([^`]*[(=][^`]*)`", row)
-    names |= vars(import_module(f"epochfence.agents.{module}")) | {"fence": fence}
+    names |= vars(import_module(f"epochfence.agents.{module}")) | {"fence": fence, "ids": {"turn": "m1", "after": None}}
     return eval(line, names), eval(f"dict({', '.join(run_options)})", names)
 
 

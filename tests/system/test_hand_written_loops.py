@@ -47,7 +47,9 @@ def test_a_program_that_is_killed_after_its_booking_books_once(client, tmp_path)
         variables |= {f"{client.upper()}_BASE_URL": provider.url(client), f"{client.upper()}_API_KEY": "none"}
         try:
             for _ in range(2):
-                program = subprocess.Popen([sys.executable, "chat.py", "trip", "Seat 12"], cwd=tmp_path, env=variables)
+                program = subprocess.Popen(
+                    [sys.executable, "chat.py", "trip", "m1", "Seat 12"], cwd=tmp_path, env=variables
+                )
                 codes.append(program.wait(120))
         finally:
             program.kill()

@@ -13,7 +13,7 @@ import pytest
 from epochfence.agents import fenced
 from epochfence.testing.adapter_scenes import SCENES, Ask, Script, play
 from tests.support.frameworks import require
-from tests.support.frameworks.conversation import Seats, books, in_a_fence
+from tests.support.frameworks.conversation import Seats, books, in_a_fence, new_turn
 from tests.support.providers import rules
 from tests.support.providers.clients import CLIENTS, through
 from tests.support.providers.conversations import SEEDS, Replies, talk_at_random
@@ -86,7 +86,7 @@ def test_pydantic_ai_answers_an_interrupted_call_in_place(accident, kept, client
         async def _(fence):
             agent = agent_with(fence, tools, Script([Ask("look", {}, ""), books(1, wait=4)]))
             with capture_run_messages() as history, pytest.raises(TimeoutError):
-                await asyncio.wait_for(agent.run("please"), 2)
+                await asyncio.wait_for(agent.run("please", conversation_id="trip-7", metadata=new_turn()), 2)
             if accident != "cancel":
                 history = history[:2]
             if accident == "repaired":

@@ -1,4 +1,4 @@
-"""Names the adapter that a program lacks, and checks the arguments that an adapter would misread in silence."""
+"""Names the adapter that a program lacks, and refuses the arguments that an adapter would misread in silence."""
 
 import inspect
 import sys
@@ -7,7 +7,7 @@ from types import CoroutineType, FunctionType, MethodType, NoneType
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from epochfence.clients.misuse import accepts_arguments, is_mock, warn_of_argument
+from epochfence.clients.misuse import accepts_arguments, is_mock
 from epochfence.errors import UsageError
 
 _TOOL_NODE_USAGE = "ToolNode(tools, wrap_tool_call=guard.wrap_tool_call, awrap_tool_call=guard.awrap_tool_call)"
@@ -15,7 +15,7 @@ _ADAPTER_BY_MODULE = {
     "langgraph": "middleware=[FenceMiddleware(fence)] from epochfence.agents.langchain; in a StateGraph, pass both "
     f"its wrap_tool_call and its awrap_tool_call to ToolNode, as in {_TOOL_NODE_USAGE}",
     "pydantic_ai": "capabilities=[FenceCapability(fence)] from epochfence.agents.pydantic_ai",
-    "agents.run": "run_config=fenced_run(fence, CONVERSATION) from epochfence.agents.openai_agents",
+    "agents.run": "run_config=fenced_run(fence, CONVERSATION, turn=MESSAGE_ID) from epochfence.agents.openai_agents",
     "google.adk": "plugins=[FencePlugin(fence)] from epochfence.agents.google_adk",
     "epochfence.agents.loop": "loop.call(name, arguments, …) of a ToolLoop from epochfence.agents.loop, "
     "in place of the direct call",
@@ -88,28 +88,28 @@ _INPUTS = {
 }
 
 
-def warn_of_wrong_inputs(receiver: str, **values: object) -> None:
-    """Warn of arguments that would be misread, or would fail only within a tool call."""
+def reject_wrong_inputs(receiver: str, **values: object) -> None:
+    """Raise UsageError for arguments that would be misread, or would fail only within a tool call."""
     for name, value in values.items():
         if not is_mock(value) and _INPUTS[name].is_wrong(value):
-            warn_of_argument(f"{receiver} got {_describe_type(value)} as its {name}: pass {_INPUTS[name].expected}")
+            raise UsageError(f"{receiver} got {_describe_type(value)} as its {name}: pass {_INPUTS[name].expected}")
 
 
-def warn_if_wrong_messages(messages: Iterable[object], api: str) -> None:
-    """Warn of items that a ToolLoop would silently ignore."""
+def reject_wrong_messages(messages: Iterable[object], api: str) -> None:
+    """Raise UsageError for items that a ToolLoop would silently ignore."""
     for message in messages:
         if isinstance(message, FunctionType | MethodType):
-            warn_of_argument("ToolLoop got tools as its messages: write ToolLoop(fence, conversation, messages, tools)")
-        elif isinstance(message, str):
-            warn_of_argument('ToolLoop got a str as a message: write {"role": "user", "content": TEXT}')
-        elif isinstance(message, list):
-            warn_of_argument("ToolLoop got a list as a message: add several with messages.extend(…), not append")
-        elif isinstance(message, dict):
+            raise UsageError("ToolLoop got tools as its messages: write ToolLoop(fence, conversation, messages, tools)")
+        if isinstance(message, str):
+            raise UsageError('ToolLoop got a str as a message: write {"role": "user", "content": TEXT}')
+        if isinstance(message, list):
+            raise UsageError("ToolLoop got a list as a message: add several with messages.extend(…), not append")
+        if isinstance(message, dict):
             content = message.get("content", message.get("output"))
             if isinstance(content, CoroutineType):
-                warn_of_argument("a message contains a coroutine: write `await loop.call(…)`, or loop.call_blocking(…)")
+                raise UsageError("a message contains a coroutine: write `await loop.call(…)`, or loop.call_blocking(…)")
             if (actual := _detect_result_api(message)) not in (None, api):
-                warn_of_argument(f'ToolLoop has api="{api}", but a tool result has another format: pass api="{actual}"')
+                raise UsageError(f'ToolLoop has api="{api}", but a tool result has another format: pass api="{actual}"')
 
 
 def _detect_result_api(message: dict[str, object]) -> str | None:
@@ -122,12 +122,12 @@ def _detect_result_api(message: dict[str, object]) -> str | None:
     return "anthropic" if has_result else None
 
 
-def warn_if_not_functions(tools: object) -> None:
+def require_functions(tools: object) -> None:
     if not isinstance(tools, dict):
         return
     for name, tool in tools.items():
         if tool is not None and not callable(tool):
-            warn_of_argument(
+            raise UsageError(
                 f"ToolLoop got a {type(tool).__name__} as the tool {name!r:.60}: "
                 'pass the functions themselves, as {"book": book}'
             )

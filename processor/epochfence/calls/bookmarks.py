@@ -7,27 +7,24 @@ string with their message history, and `conversation_updates.py` resumes reading
 import re
 import zlib
 from dataclasses import dataclass, field
-from typing import NamedTuple, Self
+from typing import Self
 
 from epochfence.clients.ledgers import LedgerHead
+from epochfence.errors import UsageError
+from epochfence.protocol.conventions import ledgers
 
 _POSITIONS_PATTERN = re.compile("[0-9]{1,18}(/p?[0-9]{1,18})*")
-_LEDGER_ID_PATTERN = re.compile("([0-9a-f]{8})-([0-9]{1,18})/")
+_LEDGER_ID_PATTERN = re.compile("([0-9a-f]{8})-")
 
 
-class LedgerId(NamedTuple):
-    """The part of a bookmark that names its ledger. See `_format_ledger_id`."""
-
-    checksum: int
-    incarnation: int
-
-    @classmethod
-    def parse(cls, bookmark: str) -> Self | None:
-        match = _LEDGER_ID_PATTERN.match(str(bookmark))
-        return None if match is None else cls(int(match[1], 16), int(match[2]))
-
-    def has_name(self, name: str) -> bool:
-        return zlib.crc32(name.encode()) == self.checksum
+def require_own_bookmark(bookmark: str, conversation: str) -> None:
+    """Raise UsageError for another conversation's bookmark, which a rollback would read as "before all calls"."""
+    match = _LEDGER_ID_PATTERN.match(str(bookmark))
+    if match is not None and match[1] != _format_checksum(ledgers.conversation(conversation).name):
+        raise UsageError(
+            f"the bookmark belongs to another conversation than {conversation!r:.300}. Nothing was undone. Pass a "
+            "bookmark of this conversation. To undo all of its calls, as in a fork of a chat, leave bookmark= out"
+        )
 
 
 @dataclass
@@ -66,4 +63,8 @@ def _format_ledger_id(head: LedgerHead) -> str:
     The checksum detects a history copied to another conversation. The incarnation detects a ledger that expired and
     restarted its count.
     """
-    return f"{zlib.crc32(head.name.encode()):08x}-{head.incarnation}"
+    return f"{_format_checksum(head.name)}-{head.incarnation}"
+
+
+def _format_checksum(ledger_name: str) -> str:
+    return f"{zlib.crc32(ledger_name.encode()):08x}"

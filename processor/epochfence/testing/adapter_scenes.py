@@ -86,6 +86,7 @@ class Driver(ABC):
     async def turn(self, fence: Fence, tools: Mapping[str, Any], script: Script) -> None:
         """Send a user message and run the agent until the model replies with text.
 
+        Give each message a new `turn` id, and name the history's last turn as `after`.
         `tools` maps the names that the model uses to functions.
         """
 
@@ -106,7 +107,7 @@ class Driver(ABC):
         raise NotImplementedError
 
     async def rewind(self, fence: Fence, saved: Any) -> None:
-        """Resume from a saved history and roll back the calls made since."""
+        """Resume from a saved history, and pass its last turn to `fence.rollback` as `after_turn`."""
         raise NotImplementedError
 
 

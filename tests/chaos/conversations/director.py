@@ -55,9 +55,9 @@ class Plan:
     kill_every: int = 60
     """A replica is killed each time that so many more turns have begun."""
     edit_share: float = 0
-    """The share of the conversations with turn ids whose user edits the second message."""
+    """The share of the conversations whose user edits the second message."""
     overlap_share: float = 0
-    """The share of the conversations with turn ids whose runs are exclusive, and whose first message is sent twice."""
+    """The share of the conversations whose first message is sent twice. Every other one has exclusive runs."""
     late_start_share: float = 0
     """The share of the runs that the log delays so long that they may miss their start, and need another run."""
 
@@ -151,7 +151,7 @@ class Director:
 
     async def _converse(self, number: int) -> Transcript:
         transcript, chance = (
-            Transcript(f"c{number}", has_ids=number % 2 == 1),
+            Transcript(f"c{number}"),
             random.Random(f"{self._plan.seed} {number}"),
         )
         framework, items = self._plan.frameworks[number % len(self._plan.frameworks)], count(1)
@@ -165,9 +165,9 @@ class Director:
             return tool, f"box {item}" if tool == "add_bundle" else row, item
 
         overlaps = random.Random(f"{self._plan.seed} overlap {number}").random() < self._plan.overlap_share
-        transcript.is_exclusive = transcript.has_ids and overlaps
-        await self._turn(framework, transcript, [wish(), wish()], chance, is_sent_twice=transcript.is_exclusive)
-        if transcript.has_ids and random.Random(f"{self._plan.seed} edit {number}").random() < self._plan.edit_share:
+        transcript.is_exclusive = overlaps and number % 2 == 1
+        await self._turn(framework, transcript, [wish(), wish()], chance, is_sent_twice=overlaps)
+        if random.Random(f"{self._plan.seed} edit {number}").random() < self._plan.edit_share:
             await self._send_and_discard(framework, transcript, [wish(), wish()])
             await self._turn(framework, transcript, [wish()], chance)
         is_rolled_back = chance.random() < 0.2
@@ -205,7 +205,7 @@ class Director:
         if self._result.counts["turns"] % self._plan.kill_every == 0:
             self._kill_is_due.set()
         transcript.turns += 1
-        ids = {"turn": transcript.turns, "after": transcript.stored_turn} if transcript.has_ids else {}
+        ids = {"turn": transcript.turns, "after": transcript.stored_turn}
         if transcript.is_exclusive and self._plan.without != "exclusive run":
             ids["exclusive"] = True
         order = {"do": "turn", "framework": framework, "conversation": transcript.name, "ids": ids}
@@ -232,17 +232,18 @@ class Director:
             self._result.counts["interrupted turns"] += 1
             if chance.random() < 0.15:  # the dead replica's requests may still be on their way
                 if is_sent_twice:
-                    # This submit may have died before it superseded the first, and a plain rollback stops no run.
+                    # This submit may have died before it superseded the first, and the judge cannot date its calls.
                     await self._rivals[transcript.name]
                 await self._roll_back(transcript)
         raise AssertionError(f"{transcript.name} never ends: {self._result.errors[-1:]}")
 
     async def _start_rival(self, order: dict) -> None:
         """The first of two submits. Returns when its model is asked. Its run goes on, and its reply is dropped."""
+        ids = order["ids"] | {"turn": "rival"} if self._plan.without == "exclusive run" else order["ids"]
 
         async def run() -> None:
             with suppress(ConnectionError):
-                is_superseded = await self._order(**order | {"do": "rival_turn"})
+                is_superseded = await self._order(**order | {"do": "rival_turn", "ids": ids})
                 self._result.counts["superseded runs"] += is_superseded
 
         asked = self._asked[order["conversation"]] = asyncio.get_running_loop().create_future()

@@ -31,7 +31,6 @@ class Transcript:
     mails: list[str] = field(default_factory=list)
     """The items that the user has asked to mail since the last rollback."""
     turns: int = 0
-    has_ids: bool = False
     is_exclusive: bool = False
     stored_turn: int | None = None
     discarded: list[str] = field(default_factory=list)

@@ -15,6 +15,7 @@ import threading
 import time
 from collections import Counter
 from pathlib import Path
+from uuid import uuid4
 
 from epochfence.agents import Fence, fenced
 from epochfence.agents.loop import ToolLoop
@@ -81,7 +82,7 @@ class Stall:
 
     async def _call(self, kind, order):
         name = f"{kind}_async" if order % 3 == 0 else kind
-        loop = ToolLoop(self._fence, f"{kind} {order}", [{"role": "user", "content": kind}], self._tools)
+        loop = ToolLoop(self._fence, f"{kind} {order}", [{"role": "user", "content": kind}], self._tools, turn=uuid4())
         text = await loop.call(name, {"order": order}, response_id="r", tool_call_id="a")
         self._believed[kind][order] += text == "done"
         self.told[name, next(word for word in ("overloaded", "not done", "done", text) if word in text)] += 1

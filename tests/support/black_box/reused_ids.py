@@ -190,7 +190,9 @@ class ReusedIds:
 async def _call(fence, paint, request, hides_text):
     arguments = {"order": request.order, "text": {"value": request.text} if hides_text else request.text}
     if request.is_by_model:
-        loop = ToolLoop(fence, request.conversation, [{"role": "user", "content": "Paint it"}], [paint])
+        loop = ToolLoop(
+            fence, request.conversation, [{"role": "user", "content": "Paint it"}], [paint], restore="nothing"
+        )
         return await loop.call("paint", arguments, response_id="r", tool_call_id="a")
     with fence.step(request.conversation, step=1, tool_call_id="a"):
         return await paint(request.order, HiddenText(value=request.text) if hides_text else request.text)

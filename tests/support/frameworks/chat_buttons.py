@@ -1,7 +1,6 @@
 """Seeded chats with Stop, Edit, Regenerate, resends and kills. The judge reads the backend and the model's requests.
 
-With ids, the effects are those that the user has kept, and the fence adds nothing to a healthy turn. Without ids, no
-rewind removes a kept effect.
+The effects are those that the user has kept, and the fence adds nothing to a healthy turn.
 """
 
 import asyncio
@@ -12,7 +11,6 @@ from dataclasses import dataclass, field
 from itertools import count
 
 from epochfence.agents import fenced, this_call
-from epochfence.errors import UsageError
 from tests.support.frameworks.neutral_chats import OpenAIAgents, Said
 from tests.support.logs.shop import scene
 
@@ -34,10 +32,10 @@ class UserTurn:
 
 
 class Application:
-    def __init__(self, shop, chat, seed, *, has_ids):
-        self.shop, self.chat, self.has_ids = shop, chat, has_ids
+    def __init__(self, shop, chat, seed):
+        self.shop, self.chat = shop, chat
         self.chance = chance = random.Random(seed)
-        self.history_kind = HISTORIES[seed % (4 if has_ids else 3)]
+        self.history_kind = HISTORIES[seed % len(HISTORIES)]
         self.rewrites = chance.random() < 0.5
         self.sends_photos = chance.random() < 0.5
         self.numbers = count(100)
@@ -79,7 +77,7 @@ class Application:
         if self.sends_photos:
             request = Said("user", "This one.", f"https://example.com/{number}.png")
         else:
-            request = Said("user", "Yes." if self.has_ids else f"Request {number}.")
+            request = Said("user", "Yes.")
         return UserTurn(number, request, self.chance.choice([0, 1, 1, 2]))
 
     async def send(self, turn, fate):
@@ -94,10 +92,9 @@ class Application:
         def model(request):
             if turn.response:
                 turn.response += [said for said in request if said[::2] == ("answer", turn.response[-1].extra)]
-            if self.has_ids:
-                answers = [said.text[:11] for said in request if said.role == "answer"]
-                assert all(answers.count(reference) == 1 for reference in owed), (owed, request)
-                assert not is_healthy or request == sent + turn.response, request
+            answers = [said.text[:11] for said in request if said.role == "answer"]
+            assert all(answers.count(reference) == 1 for reference in owed), (owed, request)
+            assert not is_healthy or request == sent + turn.response, request
             at = max(at for at, said in enumerate(request) if said.role == "user")
             if sum(said.text.startswith("booking") for said in request[at:]) < turn.wanted:
                 turn.response.append(Said("call", json.dumps({"seat": 1}), f"c{next(self.numbers)}"))
@@ -107,7 +104,7 @@ class Application:
                 turn.response.append(Said("assistant", "Done."))
             return turn.response[-1]
 
-        ids = {"turn": turn.id, "after": self.newest_id()} if self.has_ids else {}
+        ids = {"turn": turn.id, "after": self.newest_id()}
         keeps = self.history_kind == "provider"
         run = asyncio.create_task(self.chat.turn(self.fence, self.book, model, sent, ids, keeps))
         run.add_done_callback(lambda _: self.in_tool.set())
@@ -136,43 +133,31 @@ class Application:
             turn.response += [Said("answer", "Stopped.", last.extra), Said("assistant", "Stopped.")]
             del turn.response[len(turn.response) - self.chance.choice([0, 1]) :]
         else:
-            assert not self.has_ids or len(self.references(turn)) == turn.wanted
+            assert len(self.references(turn)) == turn.wanted
             self.unknown.clear()
         turn.unknown = set(self.unknown)
         self.turns.append(turn)
 
     async def go_back(self):
-        """Edit or Regenerate. Returns the turn to send, or None if the rewind is refused."""
+        """Edit or Regenerate. Returns the turn to send."""
         cut = max(len(self.turns) - self.chance.choice([1, 1, 2]), 0)
         again = self.chance.choice([self.turns[cut], self.new_turn()])
         del self.turns[cut:]
-        before = self.references()
         kept = self.references(*self.turns) if self.turns else set()
         self.unknown = set(self.turns[-1].unknown) if self.turns else set()
-        if self.has_ids:
-            await self.fence.rollback(self.chat.conversation, after_turn=self.newest_id())
-            assert self.references() == kept
-            return again
-        history = self.history()
-        try:
-            await self.chat.rewind(self.fence, history and [*history, again.request])
-        except UsageError:
-            assert self.references() == before
-            return None
-        assert self.references() >= kept
+        await self.fence.rollback(self.chat.conversation, after_turn=self.newest_id())
+        assert self.references() == kept
         return again
 
 
-def play(chat, seed, *, has_ids):
+def play(chat, seed):
     @scene
     async def talk(shop):
-        app = Application(shop, chat, seed, has_ids=has_ids)
+        app = Application(shop, chat, seed)
         await app.start()
         for _ in range(2):
             for _ in range(app.chance.randint(1, 3)):
                 await app.talk(app.new_turn())
-            if (turn := await app.go_back()) is None:
-                return
-            await app.talk(turn)
+            await app.talk(await app.go_back())
 
     talk()

@@ -5,6 +5,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any, ClassVar, Literal
+from uuid import uuid4
 
 from epochfence.agents import Fence, Undo, this_call
 from epochfence.testing import MemoryCluster, run
@@ -61,6 +62,16 @@ def books(seat: int, tool: str = "book", **more: Any) -> Ask:
     return Ask(tool, {"seat": seat, **more}, f"call_{seat}")
 
 
+def new_turn() -> dict[str, Any]:
+    """The ids of a new user message, in an application that does not say which turns it has stored."""
+    return {"turn": uuid4().hex}
+
+
+def on_thread(thread_id: str = "trip-7", **ids: Any) -> Any:
+    """LangChain's config for a run. By default it has a new turn."""
+    return {"configurable": {"thread_id": thread_id, **new_turn(), **ids}}
+
+
 def in_a_fence(*tools: Any) -> Callable[[Callable[[Fence], Awaitable[None]]], None]:
     """A decorator that runs its scene at once, in virtual time and with a fence around the tools."""
 
@@ -85,6 +96,28 @@ class StreamingDriver(Driver):
         self.streams = False
         self.trims_each_turn = False
         self.streamed: list[str] = []
+        self.ids_of_turn: dict[str, Any] = {"turn": None}
+        self._last_turn_by_saved: list[tuple[Any, str | None]] = []
+
+    def begin_turn(self) -> dict[str, Any]:
+        """Return the ids of a new user message, which follows the history's last."""
+        self.ids_of_turn = {**new_turn(), "after": self.ids_of_turn["turn"]}
+        return self.ids_of_turn
+
+    def remember(self, saved: Any) -> Any:
+        """Note the last turn of a saved history, as an application stores it with the messages."""
+        self._last_turn_by_saved.append((saved, self.ids_of_turn["turn"]))
+        return saved
+
+    def go_back_to(self, saved: Any) -> None:
+        """A history that a test has edited ends in the present turn."""
+        for known, last_turn in self._last_turn_by_saved:
+            if known is saved:
+                self.ids_of_turn = {"turn": last_turn}
+
+    async def rewind(self, fence: Fence, saved: Any) -> None:
+        await self.load(saved)
+        await fence.rollback(self.conversation, after_turn=self.ids_of_turn["turn"])
 
 
 class Conversation(ABC):
@@ -114,6 +147,13 @@ class Conversation(ABC):
         if folder is not None and not self.resumes_runs:
             self.options["key"] = lambda arguments: f"{name} {arguments['seat']}"
         self.book = self.tool()
+        self.turn_count = 0
+
+    @property
+    def ids(self) -> dict[str, Any]:
+        """The ids of the newest turn. Another process resumes the first."""
+        number = max(self.turn_count, 1)
+        return {"turn": number, "after": number - 1 or None}
 
     @abstractmethod
     def tool(self) -> Any:

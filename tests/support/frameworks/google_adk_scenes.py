@@ -12,7 +12,7 @@ from typing import Any
 import httpx
 import pytest
 from google.adk import Agent
-from google.adk.agents import ParallelAgent
+from google.adk.agents import ParallelAgent, RunConfig
 from google.adk.apps import App
 from google.adk.plugins.context_filter_plugin import ContextFilterPlugin
 from google.adk.runners import InMemoryRunner
@@ -31,8 +31,8 @@ from epochfence.agents.take_back import take_back_tool
 from epochfence.errors import UsageError
 from epochfence.testing import probe_blocking
 from epochfence.testing.adapter_scenes import SCENES, Ask, Script, play
-from tests.support.frameworks import chat_buttons, neutral_chats, on_langchain, overlapping_runs, rewinds, slow_agents
-from tests.support.frameworks.conversation import Seats, books, in_a_fence
+from tests.support.frameworks import chat_buttons, neutral_chats, on_langchain, overlapping_runs, slow_agents
+from tests.support.frameworks.conversation import Seats, books, in_a_fence, new_turn
 from tests.support.frameworks.interrupted_chats import FIRST_TURNS, check_each_booking_is_read_once
 from tests.support.frameworks.on_google_adk import Drives, DrivesTwoAgents, Follows, agent_with
 from tests.support.frameworks.ready_made_page import Page
@@ -122,12 +122,6 @@ def test_agents_that_run_side_by_side_do_not_get_the_calls_of_each_other() -> No
         clerks = [agent_with({"book": book}, script, f"clerk_{seat}") for seat, script in scripts.items()]
         await Drives("trip-7").run(fence, ParallelAgent(name="all", sub_agents=clerks))
         assert [script.times_read("is yours") for script in scripts.values()] == [1, 1, 1]
-
-
-@pytest.mark.rotating
-@pytest.mark.parametrize("seed", range(12))
-def test_a_rewind_leaves_the_kept_effects_or_refuses(seed: int) -> None:
-    rewinds.play(rewinds.GoogleADK(), seed)
 
 
 def test_a_rewind_after_a_cancelled_run_takes_back_the_call_that_is_still_in_flight() -> None:
@@ -242,7 +236,8 @@ def test_a_note_leaves_the_request_in_the_turn_that_a_plugin_keeps(order: int) -
     async def _(fence: Fence) -> None:
         plugins = [ContextFilterPlugin(num_invocations_to_keep=1), FencePlugin(fence)][::order]
         agent = agent_with({"book": book, "take_back": take_back_tool(fence)}, script)
-        await InMemoryRunner(app=App(name="trips", root_agent=agent, plugins=plugins)).run_debug("please", quiet=True)
+        runner = InMemoryRunner(app=App(name="trips", root_agent=agent, plugins=plugins))
+        await runner.run_debug("please", run_config=RunConfig(custom_metadata=new_turn()), quiet=True)
         assert (script.texts, script.times_read("taken back")) == (["please"], 1)
 
 
@@ -356,7 +351,13 @@ def test_the_example_of_the_page_for_adk(tmp_path) -> None:
     async def scene() -> None:
         server = StdioConnectionParams(server_params=StdioServerParameters(**page.mail_server), timeout=120)
         toolset = McpToolset(connection_params=server)
-        names = {"Agent": Agent, "App": App, "InMemoryRunner": InMemoryRunner, "FencePlugin": FencePlugin}
+        names = {
+            "Agent": Agent,
+            "App": App,
+            "InMemoryRunner": InMemoryRunner,
+            "FencePlugin": FencePlugin,
+            "RunConfig": RunConfig,
+        }
         try:
             await page.run("Google ADK", toolset=toolset, model=Follows(script=page.script), **names)
         finally:
@@ -412,21 +413,8 @@ def test_the_callback_gets_an_error_for_a_call_that_is_given_up() -> None:
 
 @pytest.mark.rotating
 @pytest.mark.parametrize("seed", range(12))
-@pytest.mark.parametrize("has_ids", [True, False])
-def test_the_effects_are_those_that_the_user_has_kept(has_ids: bool, seed: int) -> None:
-    chat_buttons.play(neutral_chats.GoogleADK(), seed, has_ids=has_ids)
-
-
-def test_an_invocation_id_names_a_turn() -> None:
-    seats, driver = Seats(), Drives("trip-7")
-    book = seats.booking()
-
-    @in_a_fence(book)
-    async def _(fence: Fence) -> None:
-        runs = [await driver.run(fence, agent_with({"book": book}, Script(books(seat)))) for seat in (1, 2)]
-        await fence.rollback(driver.conversation, after_turn=runs[0][-1].invocation_id)
-
-    assert seats.taken == [1]
+def test_the_effects_are_those_that_the_user_has_kept(seed: int) -> None:
+    chat_buttons.play(neutral_chats.GoogleADK(), seed)
 
 
 @pytest.mark.parametrize("case", overlapping_runs.CASES)

@@ -1,10 +1,9 @@
 """Runs one turn in each integration, on a history in a neutral form that has none of the fence's metadata.
 
-`model(request)` gets and returns `Said`. `ids` has `turn` and `after`, or is empty.
+`model(request)` gets and returns `Said`. `ids` has `turn` and `after`.
 """
 
 import json
-from types import SimpleNamespace
 from typing import NamedTuple
 from uuid import uuid4
 
@@ -60,9 +59,6 @@ class Loop:
             text = await loop.call("book", reply.text, response_id=uuid4().hex, tool_call_id=reply.extra)
             items.append(_item(Said("answer", text, reply.extra)))
 
-    async def rewind(self, fence, history):
-        await ToolLoop(fence, "chat", list(map(_item, history)), [], api="responses").rewind()
-
 
 class OpenAIAgents(Loop):
     async def turn(self, fence, book, model, history, ids, provider_keeps=False, **options):
@@ -84,11 +80,6 @@ class OpenAIAgents(Loop):
         config = sdk.fenced_run(fence, "chat", **ids, **options)
         previous = "resp_0" if provider_keeps else None
         await sdk.Runner.run(agent, list(map(_item, history)), run_config=config, previous_response_id=previous)
-
-    async def rewind(self, fence, history):
-        from epochfence.agents.openai_agents import rollback_to
-
-        await rollback_to(fence, "chat", list(map(_item, history)))
 
 
 class LangChain:
@@ -124,13 +115,6 @@ class LangChain:
         agent = sdk.create_agent(Model(script=sdk.Script()), [sdk.tool(book)], middleware=middleware)
         messages = list(map(self.message, history))
         await agent.ainvoke({"messages": messages}, {"configurable": {"thread_id": "chat", **ids}})
-        return messages[-1].id
-
-    async def rewind(self, fence, history):
-        from epochfence.agents.langchain import rollback_to
-
-        values = {"messages": list(map(self.message, history))}
-        await rollback_to(fence, SimpleNamespace(values=values, config={"configurable": {"thread_id": "chat"}}))
 
 
 class PydanticAI:
@@ -165,15 +149,7 @@ class PydanticAI:
 
         agent = sdk.Agent(sdk.FunctionModel(say), tools=[book], capabilities=[sdk.FenceCapability(fence, **options)])
         *earlier, request = map(self.message, history)
-        result = await agent.run(
-            request.parts[0].content, message_history=earlier, conversation_id="chat", metadata=ids
-        )
-        return result.run_id
-
-    async def rewind(self, fence, history):
-        from epochfence.agents.pydantic_ai import rollback_to
-
-        await rollback_to(fence, list(map(self.message, history)), conversation_id="chat")
+        await agent.run(request.parts[0].content, message_history=earlier, conversation_id="chat", metadata=ids)
 
 
 class GoogleADK:
@@ -217,12 +193,8 @@ class GoogleADK:
         app = sdk.App(name="trips", root_agent=agent, plugins=[sdk.FencePlugin(fence, **options)])
         runner = sdk.Runner(app=app, session_service=driver.sessions)
         run = runner.run_async(**driver.ids, new_message=request.content, run_config=sdk.RunConfig(custom_metadata=ids))
-        return [event async for event in run][-1].invocation_id
-
-    async def rewind(self, fence, history):
-        from tests.support.frameworks import rewinds
-
-        await rewinds.GoogleADK().rewind(fence, list(map(self.event, history)))
+        async for _ in run:
+            pass
 
 
 IN_THIS_ENVIRONMENT = {

@@ -14,7 +14,7 @@ from google.adk.tools import AgentTool, BaseTool, FunctionTool
 from google.genai.types import Content, FunctionCall, Part
 
 from epochfence.agents import Fence
-from epochfence.agents.google_adk import FencePlugin, rewind
+from epochfence.agents.google_adk import FencePlugin
 from epochfence.agents.history.restored_ids import is_restored_id
 from epochfence.testing.adapter_scenes import Ask, Script
 from tests.support.frameworks.conversation import StreamingDriver
@@ -62,7 +62,9 @@ class Drives(StreamingDriver):
         app = App(name="trips", root_agent=agent, plugins=[FencePlugin(fence)])
         self.runner = Runner(app=app, session_service=self.sessions, auto_create_session=True)
         said = Content(role="user", parts=parts or [Part(text=self.says)])
-        config = RunConfig(streaming_mode=StreamingMode.SSE if self.streams else StreamingMode.NONE)
+        is_resumed = any(part.function_response for part in parts)
+        mode = StreamingMode.SSE if self.streams else StreamingMode.NONE
+        config = RunConfig(custom_metadata=self.ids_of_turn if is_resumed else self.begin_turn(), streaming_mode=mode)
         events = [event async for event in self.runner.run_async(**self.ids, new_message=said, run_config=config)]
         self.streamed += [part.text or "" for event in events if event.content for part in event.content.parts]
         return events
@@ -77,9 +79,10 @@ class Drives(StreamingDriver):
         return await self.sessions.get_session(app_name="trips", **self.ids)
 
     async def save(self) -> Any:
-        return list((await self.session()).events)
+        return self.remember(list((await self.session()).events))
 
     async def load(self, saved: Any) -> None:
+        self.go_back_to(saved)
         await self.sessions.delete_session(app_name="trips", **self.ids)
         session = await self.sessions.create_session(app_name="trips", **self.ids)
         for event in saved:
@@ -96,7 +99,9 @@ class Drives(StreamingDriver):
 
     async def rewind(self, fence: Fence, saved: Any) -> None:
         first_later = (await self.save())[len(saved)]
-        await rewind(fence, self.runner, **self.ids, before_invocation_id=first_later.invocation_id)
+        self.go_back_to(saved)
+        await fence.rollback(self.conversation, after_turn=self.ids_of_turn["turn"])
+        await self.runner.rewind_async(**self.ids, rewind_before_invocation_id=first_later.invocation_id)
 
 
 class DrivesTwoAgents(Drives):

@@ -17,7 +17,7 @@ from langgraph.prebuilt import ToolNode, tools_condition
 from langgraph.types import Command, interrupt
 
 from epochfence.agents import Fence, fenced
-from epochfence.agents.langchain import FenceMiddleware, rollback_to
+from epochfence.agents.langchain import FenceMiddleware
 from epochfence.testing.adapter_scenes import Ask, Script
 from tests.support.frameworks.conversation import Conversation, Reply, Retries, StreamingDriver
 from tests.support.frameworks.ready_made_page import block_after
@@ -67,6 +67,7 @@ class OnLangChain(Conversation):
         return book
 
     async def turn(self, fence: Fence, *replies: Reply, retries: Retries | None = None) -> list[str]:
+        self.turn_count += 1
         async with self._kept():
             return await self._run(fence, {"messages": [HumanMessage("a seat, please")]}, replies, retries)
 
@@ -103,7 +104,7 @@ class OnLangChain(Conversation):
         return create_agent(model, [tool(self.book)], checkpointer=self.saver, middleware=middleware)
 
     def _config(self) -> Any:
-        return {"configurable": {"thread_id": self.name}}
+        return {"configurable": {"thread_id": self.name, **self.ids}}
 
 
 class Follows(BaseChatModel):
@@ -148,7 +149,8 @@ class Drives(StreamingDriver):
 
     async def turn(self, fence: Fence, tools: Mapping[str, Any], script: Script) -> None:
         self.agent = self.agent_for(fence, tools, script)
-        config, self.next = self.next, self.thread
+        config = {"configurable": self.next["configurable"] | self.begin_turn()}
+        self.next = self.thread
         if not self.streams:
             await self.agent.ainvoke({"messages": [self.says]}, config)
             return
@@ -164,18 +166,15 @@ class Drives(StreamingDriver):
         return helper
 
     async def save(self) -> Any:
-        return await self.agent.aget_state(self.next)
+        return self.remember(await self.agent.aget_state(self.next))
 
     async def load(self, saved: Any) -> None:
+        self.go_back_to(saved)
         self.next = saved.config
 
     async def trim(self) -> None:
         gone = [RemoveMessage(id=message.id) for message in (await self.save()).values["messages"][1:]]
         await self.agent.aupdate_state(self.thread, {"messages": gone})
-
-    async def rewind(self, fence: Fence, saved: Any) -> None:
-        await rollback_to(fence, saved)
-        await self.load(saved)
 
 
 class DrivesOwnGraph(Drives):

@@ -18,10 +18,10 @@ PROGRAMS = {
 _APIS = {"anthropic": "anthropic", "openai responses": "responses"}
 
 
-async def run_turn(fence, conversation, messages, tools, script, loop_class=ToolLoop):
+async def run_turn(fence, conversation, messages, tools, script, loop_class=ToolLoop, **ids):
     """Run the published `run_turn` with other tools."""
     name, client = real_model(script, tools)
-    loop = loop_class(fence, conversation, messages, tools, api=_APIS.get(name, "chat.completions"))
+    loop = loop_class(fence, conversation, messages, tools, api=_APIS.get(name, "chat.completions"), **ids)
     if name == "openai responses":
         reply = await _on_responses(client, loop, messages, [{"type": "function", "name": tool} for tool in tools])
     else:
@@ -55,7 +55,7 @@ class Drives(StreamingDriver):
     async def turn(self, fence, tools, script):
         self.api = _APIS.get(real_model(script, tools)[0], "chat.completions")
         self.messages.append({"role": "user", "content": self.says})
-        await run_turn(fence, self.conversation, self.messages, tools, script)
+        await run_turn(fence, self.conversation, self.messages, tools, script, **self.begin_turn())
 
     def sub_agent(self, fence, tools, script):
         async def helper(request: str) -> str:
@@ -64,14 +64,11 @@ class Drives(StreamingDriver):
         return helper
 
     async def save(self):
-        return copy.deepcopy(self.messages)
+        return self.remember(copy.deepcopy(self.messages))
 
     async def load(self, saved):
+        self.go_back_to(saved)
         self.messages = copy.deepcopy(saved)
 
     async def trim(self):
         self.messages = [{"role": "user", "content": self.says}, {"role": "assistant", "content": "done"}]
-
-    async def rewind(self, fence, saved):
-        await ToolLoop(fence, self.conversation, saved, [], api=self.api).rewind()
-        await self.load(saved)

@@ -19,7 +19,7 @@ from agents.testing.model import assistant_message, function_call
 from pydantic import BaseModel
 
 from epochfence.agents import Fence, fenced
-from epochfence.agents.openai_agents import fenced_run, fenced_tool, rollback_to
+from epochfence.agents.openai_agents import fenced_run, fenced_tool
 from epochfence.testing.adapter_scenes import Ask, Script
 from tests.support.frameworks.conversation import Conversation, Reply, Retries, StreamingDriver
 from tests.support.providers.clients import real_model
@@ -61,6 +61,7 @@ class OnOpenAIAgents(Conversation):
         return book
 
     async def turn(self, fence: Fence, *replies: Reply, retries: Retries | None = None) -> list[str]:
+        self.turn_count += 1
         return await self._run(fence, self._agent(fence, replies), "a seat, please")
 
     async def resume(self, fence: Fence, *replies: Reply) -> list[str]:
@@ -72,7 +73,7 @@ class OnOpenAIAgents(Conversation):
 
     async def _run(self, fence: Fence, agent: Agent[Any], said: Any) -> list[str]:
         ended = await Runner.run(
-            agent, said, session=self.session, run_config=fenced_run(fence, self.name, session=self.session)
+            agent, said, session=self.session, run_config=fenced_run(fence, self.name, session=self.session, **self.ids)
         )
         self.waits = ended.to_state().to_json() if ended.interruptions else {}
         return [str(item.output) for item in ended.new_items if item.type == "tool_call_output_item"]
@@ -122,7 +123,9 @@ class Drives(StreamingDriver):
         self.settings = SessionSettings()
 
     async def turn(self, fence: Fence, tools: Mapping[str, Any], script: Script) -> None:
-        config = fenced_run(fence, self.conversation, session=self.session, session_settings=self.settings)
+        config = fenced_run(
+            fence, self.conversation, session=self.session, session_settings=self.settings, **self.begin_turn()
+        )
         await self.run(self.agent_for(fence, tools, script), self.says, session=self.session, run_config=config)
 
     def agent_for(self, fence: Fence, tools: Mapping[str, Any], script: Script) -> Agent[Any]:
@@ -143,19 +146,16 @@ class Drives(StreamingDriver):
         return agent_with(fence, tools, script, "helper").as_tool("helper", "Another agent.", parameters=Request)
 
     async def save(self) -> Any:
-        return await self.session.get_items()
+        return self.remember(await self.session.get_items())
 
     async def load(self, saved: Any) -> None:
+        self.go_back_to(saved)
         await self.session.clear_session()
         await self.session.add_items(saved)
 
     async def trim(self) -> None:
         self.settings = SessionSettings(limit=1)
         self.trims_each_turn = True
-
-    async def rewind(self, fence: Fence, saved: Any) -> None:
-        await rollback_to(fence, self.conversation, saved)
-        await self.load(saved)
 
 
 class DrivesWithoutSession(Drives):
@@ -167,14 +167,15 @@ class DrivesWithoutSession(Drives):
 
     async def turn(self, fence: Fence, tools: Mapping[str, Any], script: Script) -> None:
         self.items = [*self.items, {"role": "user", "content": self.says}]
-        config = fenced_run(fence, self.conversation)
+        config = fenced_run(fence, self.conversation, **self.begin_turn())
         ended = await self.run(self.agent_for(fence, tools, script), self.items, run_config=config)
         self.items = json.loads(json.dumps(ended.to_input_list()))
 
     async def save(self) -> Any:
-        return self.items
+        return self.remember(list(self.items))
 
     async def load(self, saved: Any) -> None:
+        self.go_back_to(saved)
         self.items = saved
 
     async def trim(self) -> None:

@@ -25,7 +25,7 @@ from pydantic_ai.messages import (
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 
 from epochfence.agents import Fence, fenced
-from epochfence.agents.pydantic_ai import FenceCapability, rollback_to
+from epochfence.agents.pydantic_ai import FenceCapability
 from epochfence.testing.adapter_scenes import Ask, Script
 from tests.support.frameworks.conversation import Conversation, Reply, Retries, StreamingDriver
 from tests.support.providers.clients import real_model
@@ -101,6 +101,7 @@ class OnPydanticAI(Conversation):
         return book
 
     async def turn(self, fence: Fence, *replies: Reply, retries: Retries | None = None) -> list[str]:
+        self.turn_count += 1
         return await self._run(fence, replies, retries, "a seat, please", None)
 
     async def resume(self, fence: Fence, *replies: Reply) -> list[str]:
@@ -120,7 +121,9 @@ class OnPydanticAI(Conversation):
         history = None if self.kept is None else ModelMessagesTypeAdapter.validate_json(self.kept)
         if said is None and history and self.asked:
             results = DeferredToolResults(approvals=dict.fromkeys(self.asked, True))
-        ended = await agent.run(said, message_history=history, deferred_tool_results=results, conversation_id=self.name)
+        ended = await agent.run(
+            said, message_history=history, deferred_tool_results=results, conversation_id=self.name, metadata=self.ids
+        )
         self.asked = [call.tool_call_id for call in getattr(ended.output, "approvals", [])]
         self.keep(ended.all_messages())
         new = ended.new_messages()
@@ -167,7 +170,11 @@ class Drives(StreamingDriver):
         with capture_run_messages() as messages:
             try:
                 ended = await agent.run(
-                    self.says, message_history=history, conversation_id=self.conversation, **options
+                    self.says,
+                    message_history=history,
+                    conversation_id=self.conversation,
+                    metadata=self.begin_turn(),
+                    **options,
                 )
             except (ModelHTTPError, asyncio.CancelledError):
                 self.kept = ModelMessagesTypeAdapter.dump_json(messages)
@@ -187,14 +194,11 @@ class Drives(StreamingDriver):
         return helper
 
     async def save(self) -> Any:
-        return self.kept
+        return self.remember(bytes(bytearray(self.kept)))  # a copy
 
     async def load(self, saved: Any) -> None:
+        self.go_back_to(saved)
         self.kept = saved
 
     async def trim(self) -> None:
         self.kept = ModelMessagesTypeAdapter.dump_json(ModelMessagesTypeAdapter.validate_json(self.kept)[-1:])
-
-    async def rewind(self, fence: Fence, saved: Any) -> None:
-        await rollback_to(fence, ModelMessagesTypeAdapter.validate_json(saved))
-        await self.load(saved)

@@ -7,6 +7,7 @@ import pytest
 
 from epochfence.agents import SupersededError
 from epochfence.agents.take_back import take_back_tool
+from epochfence.errors import UsageError
 from epochfence.testing.adapter_scenes import Ask
 from tests.support.frameworks.conversation import Seats, books
 from tests.support.frameworks.slow_agents import Loop, Model
@@ -17,6 +18,10 @@ HELP = Ask("helper", {"request": "A seat"}, "call_help")
 
 def exclusive(turn="m1", after=None):
     return {"turn": turn, "after": after, "exclusive": True}
+
+
+def plain(turn="m1", after=None):
+    return {"turn": turn, "after": after}
 
 
 class Chat:
@@ -35,13 +40,13 @@ class Chat:
 
     async def start(self, model, ids=None, tools=None, **options):
         """Returns the run's task after one second."""
-        run = self.integration.run(self.fence, tools or [self.book], model, ids or exclusive(), **options)
+        run = self.integration.run(self.fence, tools or [self.book], model, ids or plain(), **options)
         task = asyncio.create_task(run)
         await asyncio.sleep(1)
         return task
 
     async def send(self, model, ids=None, **options):
-        await self.integration.run(self.other, [self.book], model, ids or exclusive(), **options)
+        await self.integration.run(self.other, [self.book], model, ids or plain(), **options)
 
     async def roll_back(self, after_turn=None):
         return await self.other.rollback(self.integration.conversation, after_turn=after_turn)
@@ -63,7 +68,7 @@ async def resend(chat, *, old_s, new_s=0, tool_s=0, seats=(1,), **options):
     assert "superseded" not in old.requests[-1]
 
     later = Model()
-    await chat.send(later, exclusive("m2", "m1"), **options)
+    await chat.send(later, plain("m2", "m1"), **options)
     assert "book" not in later.requests[-1]
 
 
@@ -77,7 +82,7 @@ async def resend_twice_on_one_replica(chat):
 
 async def write_again(chat, *, after):
     """A second message, or a second tab, while the first message's tool runs."""
-    run = await chat.start(Model(books(1, wait=2)))
+    run = await chat.start(Model(books(1, wait=2)), exclusive())
     await chat.send(Model(books(1)), exclusive("m2", after))
     await expect_superseded(run)
     assert chat.seats.starts == chat.seats.taken == [1]
@@ -85,17 +90,17 @@ async def write_again(chat, *, after):
 
 async def edit(chat, *, old_s, tool_s=0):
     await chat.send(Model(books(1)))
-    run = await chat.start(Model(books(2, wait=tool_s), thinks_s=old_s), exclusive("m2", "m1"))
+    run = await chat.start(Model(books(2, wait=tool_s), thinks_s=old_s), plain("m2", "m1"))
     await chat.roll_back("m1")
     await expect_superseded(run)
-    await chat.send(Model(books(3)), exclusive("m3", "m1"))
+    await chat.send(Model(books(3)), plain("m3", "m1"))
     assert chat.seats.taken == [1, 3]
 
 
 async def take_back_after_an_edit(chat, *, is_edited):
     await chat.send(Model(books(1)))
     model = Model(Ask("take_back", {"number": 1}, "call_back"), thinks_s=2)
-    run = await chat.start(model, exclusive("m2", "m1"), [take_back_tool(chat.fence)])
+    run = await chat.start(model, plain("m2", "m1"), [take_back_tool(chat.fence)])
     if is_edited:
         await chat.roll_back("m1")
     await (expect_superseded(run) if is_edited else run)
@@ -123,6 +128,85 @@ async def overlap_with_a_plain_run(chat, *, is_older_exclusive):
     await chat.send(Model(books(2)), exclusive("m2") | {"exclusive": not is_older_exclusive})
     await run
     assert chat.seats.taken == [1, 2]
+
+
+async def overlap_in_two_turns(chat):
+    run = await chat.start(Model(books(1), thinks_s=2))
+    await chat.send(Model(books(2)), plain("m2"))
+    await run
+    assert chat.seats.taken == [1, 2]
+
+
+async def resend_with_other_options(chat, *, old, new):
+    run = await chat.start(Model(books(1), thinks_s=2), old)
+    await chat.send(Model(books(1)), new)
+    await expect_superseded(run)
+    assert chat.seats.starts == [1]
+
+
+async def roll_back_everything(chat, **options):
+    """The user deletes the chat while the model thinks about its first call."""
+    run = await chat.start(Model(books(1), thinks_s=2), **options)
+    await chat.other.rollback(chat.integration.conversation)
+    await expect_superseded(run)
+    assert not chat.seats.starts
+
+
+async def roll_back_in_a_tool(chat, *, ids, **options):
+    async def helper(request: str) -> str:
+        """Start over."""
+        await chat.fence.rollback(chat.integration.conversation, **options)
+        return await chat.book(2)
+
+    await chat.send(Model(books(1)))
+    model = Model(HELP)
+    model.ignores_bookings = True
+    await (await chat.start(model, ids, [helper]))
+    assert (chat.seats.taken, len(model.requests)) == ([2], 2)
+
+
+async def approve_a_removed_turn(chat):
+    decide = await chat.integration.ask_for_approval(chat.fence, chat.book, Model(books(1)), plain())
+    await chat.roll_back()
+    await chat.send(Model(books(2)), plain("m2"))
+    await expect_superseded(decide(True))
+    assert chat.seats.starts == [2]
+
+
+async def resend_during_an_approved_call(chat):
+    decide = await chat.integration.ask_for_approval(chat.fence, chat.book, Model(books(1, wait=2)), plain())
+    run = asyncio.create_task(decide(True))
+    await asyncio.sleep(1)
+    await chat.send(Model(books(1)))
+    await expect_superseded(run)
+    assert chat.seats.starts == chat.seats.taken == [1]
+
+
+async def approve_again_after_the_next_turn(chat):
+    """A front end sends an old approval again: github.com/microsoft/agent-framework/issues/6851"""
+    decide = await chat.integration.ask_for_approval(chat.fence, chat.book, Model(books(1)), plain())
+    next_turn = await decide(True)
+    await next_turn(plain("m2", "m1"))
+    await decide(True)
+    assert chat.seats.starts == chat.seats.taken == [1]
+
+
+async def refuse_a_run_without_a_turn(chat, **options):
+    model = Model(books(1))
+    with pytest.raises(UsageError, match=r"needs `turn`.*Write .*MESSAGE_ID"):
+        await chat.integration.run(chat.fence, [chat.book], model, {}, **options)
+    assert not model.requests
+    await chat.integration.run(chat.fence, [chat.book], model, {}, restore="nothing", **options)
+    assert chat.seats.starts == [1]
+
+
+async def refuse_an_approval_without_a_turn(chat):
+    ids = plain()
+    decide = await chat.integration.ask_for_approval(chat.fence, chat.book, Model(books(1)), ids)
+    ids.clear()
+    with pytest.raises(UsageError, match="needs `turn`"):
+        await decide(True)
+    assert not chat.seats.starts
 
 
 async def count_requests_to_the_log(chat):
@@ -154,7 +238,7 @@ async def decide_on_an_approval(chat, *decisions, ids, tool_s=0):
         await asyncio.sleep(1)
     await asyncio.gather(*runs, return_exceptions=True)
     next_turn = await runs[-1]
-    await next_turn(ids and ids | {"turn": "m2", "after": "m1"})
+    await next_turn(ids | {"turn": "m2", "after": "m1"})
     booked = int(any(decisions))
     assert chat.seats.starts == chat.seats.taken == [1] * booked
     assert {request.count("is yours") for request in model.requests[1:]} == {booked}, model.requests
@@ -165,6 +249,7 @@ def _decide(*decisions, **options):
 
 
 CASES = {
+    # github.com/OpenHands/OpenHands/issues/9595
     "resend while the model thinks": partial(resend, old_s=2),
     "resend while both models think": partial(resend, old_s=2, new_s=2),
     "resend while the tool runs": partial(resend, old_s=0, tool_s=2),
@@ -186,13 +271,26 @@ CASES = {
     "a sub-agent supersedes nothing": use_a_sub_agent,
     "a plain run supersedes nothing": partial(overlap_with_a_plain_run, is_older_exclusive=True),
     "a plain run is not superseded": partial(overlap_with_a_plain_run, is_older_exclusive=False),
+    "different turns overlap": overlap_in_two_turns,
+    "an exclusive resend of a plain run": partial(resend_with_other_options, old=plain(), new=exclusive()),
+    "a plain resend of an exclusive run": partial(resend_with_other_options, old=exclusive(), new=plain()),
+    "resend without after": partial(resend_with_other_options, old={"turn": "m1"}, new={"turn": "m1"}),
+    "a rollback of everything": roll_back_everything,
+    "a rollback of a stream": partial(roll_back_everything, streams=True),
+    "a tool rolls back everything": partial(roll_back_in_a_tool, ids=plain("m2", "m1")),
+    "a tool rolls back all turns": partial(roll_back_in_a_tool, ids=exclusive("m2", "m1"), after_turn=None),
+    "approve a removed turn": approve_a_removed_turn,
+    "resend during an approved call": resend_during_an_approved_call,
+    "approve again after the next turn": approve_again_after_the_next_turn,
+    "a run without a turn": refuse_a_run_without_a_turn,
+    "a stream without a turn": partial(refuse_a_run_without_a_turn, streams=True),
+    "an approval without a turn": refuse_an_approval_without_a_turn,
     "no extra round trip": count_requests_to_the_log,
     "retry of an unsent first message": retry_an_unsent_first_message,
-    "deny": _decide(False, ids=exclusive()),
-    "approve twice": _decide(True, True, ids=exclusive(), tool_s=2),
-    "late deny": _decide(True, False, ids={"turn": "m1", "after": None}),
-    "late deny without ids": _decide(True, False, ids={}),
-    "late deny while the tool runs": _decide(True, False, ids=exclusive(), tool_s=2),
+    "deny": _decide(False, ids=plain()),
+    "approve twice": _decide(True, True, ids=plain(), tool_s=2),
+    "late deny": _decide(True, False, ids=plain()),
+    "late deny while the tool runs": _decide(True, False, ids=plain(), tool_s=2),
 }
 
 

@@ -19,12 +19,13 @@ class Model:
         self._asks = list(asks)
         self._thinks_s = thinks_s
         self.requests = []
+        self.ignores_bookings = False
 
     async def reply(self, texts):
         self.requests.append(" ".join(map(str, texts)))
         await asyncio.sleep(self._thinks_s)
         asks, self._asks = self._asks, []
-        return [] if "is yours" in self.requests[-1] else asks
+        return [] if "is yours" in self.requests[-1] and not self.ignores_bookings else asks
 
 
 class Loop:

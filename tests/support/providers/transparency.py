@@ -66,7 +66,7 @@ HISTORIES = {
 
 
 class _Unfenced:
-    def __init__(self, fence, conversation, messages, tools, api=None):
+    def __init__(self, fence, conversation, messages, tools, **options):
         self.tools = tools
 
     async def call(self, name, arguments, **ids):
@@ -84,30 +84,30 @@ class _Chat:
 
 
 class _Loop(_Chat):
-    async def turn(self, fence, order, script, history, request):
+    async def turn(self, fence, order, script, history, request, ids):
         from tests.support.frameworks.on_loop import ToolLoop, run_turn
 
         messages = [*history, self.text("user", request)]
-        await run_turn(fence, "chat", messages, {"order": order}, script, ToolLoop if fence else _Unfenced)
+        await run_turn(fence, "chat", messages, {"order": order}, script, ToolLoop if fence else _Unfenced, **ids)
         return messages
 
 
 class _LangChain(_Chat):
-    async def turn(self, fence, order, script, history, request):
+    async def turn(self, fence, order, script, history, request, ids):
         from tests.support.frameworks.on_langchain import agent_with
 
         agent = agent_with(fence, {"order": order}, script, **({} if fence else {"middleware": []}))
-        state = await agent.ainvoke({"messages": [*history, request]}, {"configurable": {"thread_id": "chat"}})
+        state = await agent.ainvoke({"messages": [*history, request]}, {"configurable": {"thread_id": "chat", **ids}})
         return state["messages"]
 
 
 class _OpenAIAgents(_Chat):
-    async def turn(self, fence, order, script, history, request):
+    async def turn(self, fence, order, script, history, request, ids):
         from tests.support.frameworks.on_openai_agents import Agent, Runner, fenced_run, function_tool
 
         agent = Agent("waiter", model=real_model(script, ["order"]), tools=[function_tool(order)])
         items = [*history, self.text("user", request)]
-        return (await Runner.run(agent, items, run_config=fence and fenced_run(fence, "chat"))).to_input_list()
+        return (await Runner.run(agent, items, run_config=fence and fenced_run(fence, "chat", **ids))).to_input_list()
 
 
 class _PydanticAI:
@@ -116,11 +116,11 @@ class _PydanticAI:
 
         return ModelRequest.user_text_prompt(text) if role == "user" else ModelResponse([TextPart(text)])
 
-    async def turn(self, fence, order, script, history, request):
+    async def turn(self, fence, order, script, history, request, ids):
         from tests.support.frameworks.on_pydantic_ai import agent_with
 
         agent = agent_with(fence, {"order": order}, script, **({} if fence else {"capabilities": []}))
-        return (await agent.run(request, message_history=history, conversation_id="chat")).all_messages()
+        return (await agent.run(request, message_history=history, conversation_id="chat", metadata=ids)).all_messages()
 
 
 class _GoogleADK:
@@ -130,7 +130,7 @@ class _GoogleADK:
         content = Content(role="user" if role == "user" else "model", parts=[Part(text=text)])
         return Event(author="user" if role == "user" else "clerk", content=content)
 
-    async def turn(self, fence, order, script, history, request):
+    async def turn(self, fence, order, script, history, request, ids):
         from tests.support.frameworks import on_google_adk as adk
 
         driver = adk.Drives("chat")
@@ -138,7 +138,9 @@ class _GoogleADK:
         plugins = [adk.FencePlugin(fence)] if fence else []
         app = adk.App(name="trips", root_agent=adk.agent_with({"order": order}, script), plugins=plugins)
         runner = adk.Runner(app=app, session_service=driver.sessions)
-        async for _ in runner.run_async(**driver.ids, new_message=self.text("user", request).content):
+        async for _ in runner.run_async(
+            **driver.ids, new_message=self.text("user", request).content, run_config=adk.RunConfig(custom_metadata=ids)
+        ):
             pass
         return await driver.save()
 
@@ -153,6 +155,10 @@ CHATS = {
 
 
 # ---- conversations --------------------------------------------------------------------------------------------------
+
+
+def _name_turn(number):
+    return {"turn": number, "after": number - 1 if number else None}
 
 
 async def _orders(chat, provider, history_of, requests, seed, *, is_fenced, failing=()):
@@ -177,7 +183,7 @@ async def _orders(chat, provider, history_of, requests, seed, *, is_fenced, fail
             for waiter.fails_at_the_end in [True] * (turn in failing) + [False]:
                 history = history_of(chat, stored, requests[:turn])
                 try:
-                    stored = await chat.turn(chance.choice(fences), order, waiter, history, request)
+                    stored = await chat.turn(chance.choice(fences), order, waiter, history, request, _name_turn(turn))
                 except Exception:
                     if not waiter.fails_at_the_end:
                         raise
@@ -220,7 +226,7 @@ def retry_of_unstored_turns(framework, provider, history):
         for turn, request in enumerate(["Bring nothing.", "Bring cake.", "Bring tea.", "Bring tea.", "Bring tea."]):
             for _ in range(2 if turn in (1, 3) else 1):
                 async with Fence.open([order], connection=cluster.connect()) as fence:
-                    full = await chat.turn(fence, order, waiter, deepcopy(stored), request)
+                    full = await chat.turn(fence, order, waiter, deepcopy(stored), request, _name_turn(turn))
             if history == "full":
                 stored = full
                 continue

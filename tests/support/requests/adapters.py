@@ -10,7 +10,7 @@ from itertools import count
 async def on_loop(fence, tool, arguments, chat, reply):
     from epochfence.agents.loop import ToolLoop
 
-    loop = ToolLoop(fence, chat, [{"role": "user", "content": "Please"}], {"pay": tool})
+    loop = ToolLoop(fence, chat, [{"role": "user", "content": "Please"}], {"pay": tool}, restore="nothing")
     return await loop.call("pay", json.dumps(arguments), response_id=reply, tool_call_id=reply)
 
 
@@ -38,7 +38,9 @@ async def on_langchain(fence, tool, arguments, chat, reply):
 
     from epochfence.agents.langchain import FenceMiddleware
 
-    node = ToolNode([tools.tool("pay")(tool)], awrap_tool_call=FenceMiddleware(fence).awrap_tool_call)
+    node = ToolNode(
+        [tools.tool("pay")(tool)], awrap_tool_call=FenceMiddleware(fence, restore="nothing").awrap_tool_call
+    )
     graph = StateGraph(MessagesState).add_node("tools", node).add_edge(START, "tools").compile()
     message = AIMessage("", id=reply, tool_calls=[{"name": "pay", "args": arguments, "id": reply}])
     state = await graph.ainvoke({"messages": ["Please", message]}, {"configurable": {"thread_id": chat}})

@@ -1,4 +1,4 @@
-"""An input that an adapter would misread gets a warning, and no correct one does."""
+"""An input that an adapter would misread is refused, and no correct one is."""
 
 import pytest
 from structlog.testing import capture_logs
@@ -36,7 +36,7 @@ def load(adapter):
 
 
 def loop(fence, **options):
-    return ToolLoop(fence, "trip", [], [book], **options)
+    return ToolLoop(fence, "trip", [], [book], turn="m1", **options)
 
 
 def call(fence, **options):
@@ -66,10 +66,14 @@ def mcp_request(fence, key):
         (mcp_request, "key", [None, "7"], [7], 'send "7"'),
     ],
 )
-def test_only_a_wrong_input_is_warned_of(fence, receiver, name, correct, wrong, example):
+def test_only_a_wrong_input_is_refused_or_warned_of(fence, receiver, name, correct, wrong, example):
     def collect_advice(value):
         with capture_logs() as logs:
-            receiver(**{"fence": fence, name: value})
+            try:
+                receiver(**{"fence": fence, name: value})
+            except UsageError as error:
+                return str(error)
+        assert receiver is mcp_request or not logs
         return "".join(entry.get("what_to_do", "") for entry in logs)
 
     for value in correct:

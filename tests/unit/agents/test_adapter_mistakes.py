@@ -1,12 +1,12 @@
 """Mistakes with the adapters, ToolLoop and the test helpers get the fix."""
 
+import re
+
 import pytest
-from structlog.testing import capture_logs
 
 from epochfence.agents import fenced
 from epochfence.agents.adapter_hints import suggest_adapter
 from epochfence.agents.loop import ToolLoop
-from epochfence.clients.misuse import warn_of_argument
 from epochfence.errors import UsageError
 from epochfence.testing import MemoryFence
 
@@ -17,7 +17,6 @@ def book(seat: int) -> None: ...
 
 @pytest.fixture
 def fence():
-    warn_of_argument.cache_clear()
     with MemoryFence.start([book]) as fence:
         yield fence
 
@@ -34,12 +33,10 @@ def fence():
         ([], [book], {"render": lambda answer: ""}, "name, answer"),
     ],
 )
-def test_a_loop_warns_of_wrong_arguments(fence, messages, tools, options, fix):
-    with capture_logs() as logs:
-        ToolLoop(fence, "trip", [{"role": "tool"}], [book], render=lambda *args: "")
-        assert not logs
+def test_a_loop_refuses_wrong_arguments(fence, messages, tools, options, fix):
+    ToolLoop(fence, "trip", [{"role": "tool"}], [book], render=lambda *args: "")
+    with pytest.raises(UsageError, match=re.escape(fix)):
         ToolLoop(fence, "trip", messages, tools, **options)
-    assert fix in logs[0]["what_to_do"]
 
 
 def test_several_key_names_in_one_string_get_the_tuple():

@@ -14,17 +14,21 @@ from pydantic_ai.models.test import TestModel
 
 from epochfence.agents import Fence, fenced
 from epochfence.agents.langchain import FenceMiddleware
-from epochfence.agents.openai_agents import fenced_tool
+from epochfence.agents.openai_agents import fenced_run, fenced_tool
 from epochfence.agents.pydantic_ai import FenceCapability
+from epochfence.errors import UsageError
 from epochfence.testing import MemoryCluster, run
 from tests.support.frameworks import on_langchain, on_openai_agents
+from tests.support.frameworks.conversation import new_turn, on_thread
 
 PICTURE = BinaryImage(b"\x89PNG\xff", media_type="image/png")
 
 
 async def on_pydantic_ai(book: Callable[..., Any], fence: Fence | None, options: dict[str, Any]) -> Any:
     capabilities = [] if fence is None else [FenceCapability(fence)]
-    ended = await Agent(TestModel(), tools=[book], capabilities=capabilities).run("a seat, please")
+    ended = await Agent(TestModel(), tools=[book], capabilities=capabilities).run(
+        "a seat, please", conversation_id="trip-7", metadata=new_turn()
+    )
     parts = [part for message in ended.all_messages()[2:-1] for part in message.parts]
     return [(part.part_kind, part.content, getattr(part, "metadata", None)) for part in parts]
 
@@ -36,7 +40,7 @@ async def on_lang_chain(
     middleware = [] if fence is None else [FenceMiddleware(fence)]
     saver = InMemorySaver() if thread_id else None
     agent = create_agent(model, [tool(**options)(book)], checkpointer=saver, middleware=middleware)
-    ended = await agent.ainvoke({"messages": ["a seat, please"]}, {"configurable": {"thread_id": thread_id}})
+    ended = await agent.ainvoke({"messages": ["a seat, please"]}, on_thread(thread_id))
     told = ended["messages"][2]
     return told.content, told.artifact, told.status, told.name
 
@@ -46,7 +50,8 @@ async def on_openai(
 ) -> Any:
     made = function_tool(book) if fence is None else fenced_tool(book, fence)
     agent = OpenAIAgent("clerk", model=on_openai_agents.scripted([[("call_0", {})], "done"]), tools=[made])
-    ended = await Runner.run(agent, "a seat, please", run_config=RunConfig(group_id=group_id))
+    config = fenced_run(fence, group_id, **new_turn()) if fence and group_id else RunConfig()
+    ended = await Runner.run(agent, "a seat, please", run_config=config)
     return [item.raw_item for item in ended.new_items if item.type == "tool_call_output_item"]
 
 
@@ -79,8 +84,8 @@ def test_a_model_is_told_what_it_would_be_told_without_the_fence(
     run(scene())
 
 
-@pytest.mark.parametrize(("framework", "what_to_do"), [(on_lang_chain, "thread_id"), (on_openai, "group_id")])
-def test_a_tool_is_refused_where_nothing_says_which_conversation_this_is_unless_it_has_a_key(
+@pytest.mark.parametrize(("framework", "what_to_do"), [(on_lang_chain, "thread_id"), (on_openai, "fenced_run")])
+def test_a_tool_is_refused_where_nothing_says_which_conversation_this_is(
     framework: Callable[..., Any], what_to_do: str
 ) -> None:
     starts = []
@@ -94,12 +99,9 @@ def test_a_tool_is_refused_where_nothing_says_which_conversation_this_is_unless_
         for key in (None, lambda arguments: "order 1"):
             behind = fenced(undo=None, key=key)(book)
             async with Fence.open([behind], connection=MemoryCluster().connect()) as fence:
-                if key is None:
-                    with pytest.raises(Exception, match=what_to_do):
-                        await framework(behind, fence, {}, None)
-                    assert starts == []
-                else:
-                    assert "seat 12" in str(await framework(behind, fence, {}, None))
+                with pytest.raises(UsageError, match=what_to_do):
+                    await framework(behind, fence, {}, None)
+        assert starts == []
 
     run(scene())
 
@@ -118,7 +120,9 @@ def test_a_run_that_asks_for_something_else_is_another_call_although_the_model_r
             for seat in (12, 13, 12):
                 model = on_openai_agents.scripted([[("call_0", {"seat": seat})], "done"])
                 agent = OpenAIAgent("clerk", model=model, tools=[fenced_tool(book, fence)])
-                await Runner.run(agent, "a seat, please", run_config=RunConfig(group_id="trip-7"))
+                await Runner.run(
+                    agent, "a seat, please", run_config=fenced_run(fence, "trip-7", turn="m1", restore="nothing")
+                )
         assert starts == [12, 13]
 
     run(scene())

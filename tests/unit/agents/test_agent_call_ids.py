@@ -25,10 +25,11 @@ from epochfence.agents import Fence, fenced, this_call
 from epochfence.agents.fastmcp import FenceMiddleware as FastMCPMiddleware
 from epochfence.agents.langchain import FenceMiddleware
 from epochfence.agents.mcp import FencedTools
-from epochfence.agents.openai_agents import fenced_tool
+from epochfence.agents.openai_agents import fenced_run, fenced_tool
 from epochfence.agents.pydantic_ai import FenceCapability
 from epochfence.testing import MemoryCluster, run
 from tests.support.frameworks import on_langchain
+from tests.support.frameworks.conversation import new_turn, on_thread
 
 SEAT = {"seat": 12}
 META = {"dev.epochfence/idempotency-key": "trip-7/3/call_0"}
@@ -39,7 +40,7 @@ async def on_lang_chain(fence: Fence, function: Any, name: str) -> None:
     model = on_langchain.ScriptedModel(messages=iter([asks, AIMessage("done")]))
     tools = [tool(name)(function)]
     agent: Any = create_agent(model, tools, checkpointer=InMemorySaver(), middleware=[FenceMiddleware(fence)])
-    await agent.ainvoke({"messages": ["a seat"]}, {"configurable": {"thread_id": "trip-7"}})
+    await agent.ainvoke({"messages": ["a seat"]}, on_thread())
 
 
 async def on_pydantic_ai(fence: Fence, function: Any, name: str) -> None:
@@ -52,13 +53,13 @@ async def on_pydantic_ai(fence: Fence, function: Any, name: str) -> None:
 
     tools = [pydantic_ai.Tool(function, name=name)]
     agent = pydantic_ai.Agent(FunctionModel(say), tools=tools, capabilities=[FenceCapability(fence)])
-    await agent.run("a seat", conversation_id="trip-7")
+    await agent.run("a seat", conversation_id="trip-7", metadata=new_turn())
 
 
 async def on_openai_agents(fence: Fence, function: Any, name: str) -> None:
     model = ScriptedModel([[function_call(name, SEAT, call_id="call_0")], [assistant_message("done")]])
     agent = agents.Agent("clerk", model=model, tools=[fenced_tool(function, fence)])
-    await agents.Runner.run(agent, "a seat", run_config=agents.RunConfig(group_id="trip-7", tracing_disabled=True))
+    await agents.Runner.run(agent, "a seat", run_config=fenced_run(fence, "trip-7", turn="m1", tracing_disabled=True))
 
 
 async def on_mcp(fence: Fence, function: Any, name: str) -> None:

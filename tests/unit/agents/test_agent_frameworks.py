@@ -11,10 +11,11 @@ import pytest
 
 from epochfence.agents import Fence, fenced
 from epochfence.agents.decorator import find_fenced_tool
+from epochfence.agents.openai_agents import fenced_run
 from epochfence.clients import MemoryJournal
 from epochfence.testing import MemoryCluster, run
 from tests.support.frameworks import FRAMEWORKS, conversation_on
-from tests.support.frameworks.conversation import Retries, Seats
+from tests.support.frameworks.conversation import Retries, Seats, on_thread
 from tests.support.waiting import eventually
 
 
@@ -185,9 +186,7 @@ def test_one_tool_call_id_for_two_tools_of_a_message() -> None:
             agent: Any = create_agent(
                 model, [tool(north), tool(south)], checkpointer=InMemorySaver(), middleware=[FenceMiddleware(fence)]
             )
-            state = await agent.ainvoke(
-                {"messages": [HumanMessage("look around")]}, {"configurable": {"thread_id": "trip-7"}}
-            )
+            state = await agent.ainvoke({"messages": [HumanMessage("look around")]}, on_thread())
         told = [message.content for message in state["messages"] if isinstance(message, ToolMessage)]
         assert told == ["north", "south"]
 
@@ -196,7 +195,7 @@ def test_one_tool_call_id_for_two_tools_of_a_message() -> None:
 
 def test_equal_calls_of_two_parallel_sub_agents() -> None:
     from agents import Agent as OpenAIAgent
-    from agents import RunConfig, Runner
+    from agents import Runner
     from agents.testing import ScriptedModel
     from agents.testing.model import assistant_message, function_call
 
@@ -225,7 +224,7 @@ def test_equal_calls_of_two_parallel_sub_agents() -> None:
                 calls = [function_call(name, {"input": "a seat"}, call_id=name) for name in ("north", "south")]
                 model = ScriptedModel([calls, [assistant_message("done")]])
                 agent = OpenAIAgent("chief", model=model, tools=[*clerks])
-                await Runner.run(agent, "two seats", run_config=RunConfig(group_id="trip-7"))
+                await Runner.run(agent, "two seats", run_config=fenced_run(fence, "trip-7", turn="m1"))
                 assert (len(seats.starts), len(seats.held)) == (2, 2)
 
     run(scene())

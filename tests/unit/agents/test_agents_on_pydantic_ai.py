@@ -21,8 +21,9 @@ from pydantic_ai.ui.vercel_ai import VercelAIAdapter
 
 from epochfence.agents import Fence, fenced
 from epochfence.agents.pydantic_ai import FenceCapability
+from epochfence.errors import UsageError
 from epochfence.testing.adapter_scenes import Script
-from tests.support.frameworks.conversation import Seats, books, in_a_fence
+from tests.support.frameworks.conversation import Seats, books, in_a_fence, new_turn
 from tests.support.frameworks.on_pydantic_ai import agent_with, follows
 
 
@@ -51,7 +52,12 @@ def test_an_approval_that_a_browser_sends_twice_has_one_effect_and_the_next_appr
         agent = Agent(follows(script), tools=tools, output_type=[str, DeferredToolRequests], capabilities=capabilities)
         for asked in ([1], [1], [1, 1], [1, 1]):
             request = VercelAIAdapter.build_run_input(approval("a seat", *asked))
-            events = [event.type async for event in VercelAIAdapter(agent, request, sdk_version=6).run_stream()]
+            events = [
+                event.type
+                async for event in VercelAIAdapter(agent, request, sdk_version=6).run_stream(
+                    metadata={"turn": len(asked)}
+                )
+            ]
             assert "error" not in events
             assert (seats.taken, script.times_read("is yours")) == (asked, len(asked))
 
@@ -73,7 +79,7 @@ def test_a_tool_with_a_context_runs_under_the_name_that_a_toolset_gives_it(name:
         toolsets = [toolset.prefixed("air"), toolset.renamed({"reserve": "book"})]
         agent = Agent(follows(script), deps_type=str, toolsets=toolsets, capabilities=[FenceCapability(fence)])
         for _ in range(2):  # the second run has lost the history
-            await agent.run("please", deps="Ada", conversation_id="trip-7")
+            await agent.run("please", deps="Ada", conversation_id="trip-7", metadata=new_turn())
             assert script.answers[-1] == "seat 1 is yours, Ada"
         await fence.rollback("trip-7")
         assert [undo.args for undo in seats.undone] == [{"seat": 1}]
@@ -84,10 +90,12 @@ def test_a_streamed_run_restores_a_lost_call_and_shows_no_late_success() -> None
 
     @in_a_fence(book)
     async def _(fence: Fence) -> None:
-        await agent_with(fence, {"book": book}, Script(books(1))).run("please", conversation_id="trip-7")
+        await agent_with(fence, {"book": book}, Script(books(1))).run(
+            "please", conversation_id="trip-7", metadata=new_turn()
+        )
         script = Script(books(2, wait=8))
         agent = agent_with(fence, {"book": book}, script, instructions="Be brief.")
-        async with agent.run_stream_events("please", conversation_id="trip-7") as stream:
+        async with agent.run_stream_events("please", conversation_id="trip-7", metadata=new_turn()) as stream:
             events = [event async for event in stream]
         assert script.answers[0] == "seat 1 is yours"
         assert "seat 2 is yours" not in str(events)
@@ -101,8 +109,8 @@ def test_a_call_that_the_framework_has_closed_as_interrupted_is_restored() -> No
     async def _(fence: Fence) -> None:
         agent = agent_with(fence, {"book": book}, script)
         with capture_run_messages() as messages, pytest.raises(TimeoutError):
-            await asyncio.wait_for(agent.run("please"), 2)
-        await agent.run("are you there?", message_history=messages)
+            await asyncio.wait_for(agent.run("please", conversation_id="trip-7", metadata=new_turn()), 2)
+        await agent.run("are you there?", message_history=messages, metadata=new_turn())
         assert script.answers[-1] == "seat 1 is yours"
 
 
@@ -116,10 +124,10 @@ def test_a_history_processor_that_trims_causes_no_restoring() -> None:
     async def _(fence: Fence) -> None:
         capabilities = [ProcessHistory(newest), FenceCapability(fence)]
         agent = agent_with(fence, {"book": book}, script, capabilities=capabilities)
-        ended = await agent.run("please")
+        ended = await agent.run("please", conversation_id="trip-7", metadata=new_turn())
         assert script.answers == ["seat 2 is yours"]
         for _ in range(2):
-            ended = await agent.run("please", message_history=ended.all_messages())
+            ended = await agent.run("please", message_history=ended.all_messages(), metadata=new_turn())
             assert script.answers == []
 
 
@@ -134,7 +142,7 @@ def test_a_restored_answer_has_its_picture() -> None:
     @in_a_fence(book)
     async def _(fence: Fence) -> None:
         agent = agent_with(fence, {"book": book}, Script(books(1)))
-        runs = [await agent.run("please", conversation_id="trip-7") for _ in range(2)]
+        runs = [await agent.run("please", conversation_id="trip-7", metadata=new_turn()) for _ in range(2)]
         first, restored = ([part.content for part in ended.all_messages()[2].parts] for ended in runs)
         assert first == [{"seat": 1}, ["look", picture]]
         assert restored == [[{"seat": 1}, "look", picture]], "all of it is in the role of the tool"
@@ -152,7 +160,9 @@ def test_sub_agents_that_one_tool_runs_do_not_get_the_calls_of_each_other() -> N
             await first
             await asyncio.gather(*others)
 
-        await agent_with(fence, {"three": three}, Script(books(1, "three"))).run("please")
+        await agent_with(fence, {"three": three}, Script(books(1, "three"))).run(
+            "please", conversation_id="trip-7", metadata=new_turn()
+        )
         assert (seats.taken, [len(script.answers) for script in scripts]) == ([1, 1, 1], [1, 1, 1])
 
 
@@ -161,14 +171,16 @@ def test_a_call_that_stays_open_for_long_is_restored_at_its_end_and_no_other_cal
 
     @in_a_fence(book)
     async def _(fence: Fence) -> None:
-        lost = agent_with(fence, {"book": book}, Script(books(1, wait=600))).run("please", conversation_id="trip-7")
+        lost = agent_with(fence, {"book": book}, Script(books(1, wait=600))).run(
+            "please", conversation_id="trip-7", metadata=new_turn()
+        )
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(lost, 2)
         script = Script(books(2), books(3))
         agent = agent_with(fence, {"book": book}, script)
-        ended = await agent.run("please", conversation_id="trip-7")
+        ended = await agent.run("please", conversation_id="trip-7", metadata=new_turn())
         await asyncio.sleep(600)
-        await agent.run("please", message_history=ended.all_messages())
+        await agent.run("please", message_history=ended.all_messages(), metadata=new_turn())
         assert script.answers == [f"seat {seat} is yours" for seat in (2, 3, 1)]
 
 
@@ -179,9 +191,30 @@ def test_a_foreign_bookmark_hides_no_lost_call(bookmark: Any) -> None:
     @in_a_fence(book)
     async def _(fence: Fence) -> None:
         for name in ("trip-7", "trip-8"):
-            ended = await agent_with(fence, {"book": book}, Script(books(1))).run("please", conversation_id=name)
+            ended = await agent_with(fence, {"book": book}, Script(books(1))).run(
+                "please", conversation_id=name, metadata=new_turn()
+            )
         script, copied = Script(), ended.all_messages()[-1]
         if bookmark != "of another conversation":
             copied.metadata = {"epochfence_bookmark": bookmark}
-        await agent_with(fence, {}, script).run("please", message_history=[copied], conversation_id="trip-7")
+        await agent_with(fence, {}, script).run(
+            "please", message_history=[copied], conversation_id="trip-7", metadata=new_turn()
+        )
         assert script.times_read("book(seat=1, wait=0) was done") == 1
+
+
+@pytest.mark.parametrize("conversation_id", [None, "new"])
+@pytest.mark.parametrize("is_given_to_run", [False, True])
+def test_a_generated_conversation_id_is_refused(conversation_id: Any, is_given_to_run: bool) -> None:
+    seats = Seats()
+    book = seats.booking()
+
+    @in_a_fence(book)
+    async def _(fence: Fence) -> None:
+        capabilities = [FenceCapability(fence)]
+        agent = Agent(follows(Script(books(1))), tools=[book], capabilities=[] if is_given_to_run else capabilities)
+        options = {"capabilities": capabilities} if is_given_to_run else {}
+        with pytest.raises(UsageError, match="conversation_id=CONVERSATION"):
+            await agent.run("please", conversation_id=conversation_id, metadata=new_turn(), **options)
+
+    assert not seats.starts

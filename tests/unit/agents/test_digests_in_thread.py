@@ -43,7 +43,7 @@ def test_the_event_loop_computes_no_digest_and_calls_still_differ_by_their_secre
                 with fence.step("order", step=1, tool_call_id="a"):
                     await charge("4242")
                     await charge("5555")
-            loop = ToolLoop(fence, "chat", [{"role": "user", "content": "pay"}], [charge])
+            loop = ToolLoop(fence, "chat", [{"role": "user", "content": "pay"}], [charge], turn="m1")
             await loop.restore()
             await loop.call("charge", '{"card": "6011"}', response_id="r", tool_call_id="a")
 

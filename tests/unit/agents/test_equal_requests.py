@@ -147,7 +147,7 @@ async def test_a_validator_does_not_change_the_history(shop):
     fence = await shop.open(pay := Till().tool(Stamped))
     sent = {"table": 7, "order": {"item": "tea"}}
     for _ in range(2):
-        loop = ToolLoop(fence, "a", [{"role": "user", "content": "Please"}], [pay])
+        loop = ToolLoop(fence, "a", [{"role": "user", "content": "Please"}], [pay], turn="m1")
         assert await loop.call("pay", sent, response_id="1", tool_call_id="1") == "payment 1"
     assert sent["order"] == {"item": "tea"}
 
@@ -226,7 +226,7 @@ async def test_equal_json_for_two_bindings_of_one_function_is_no_retry(shop):
     till = Till(ConnectionError())
     fence = await shop.open(pay := till.tool(in_doubt="finish"))
     tools = {user: partial(pay, user=user) for user in ("alice", "bob")}
-    loop = ToolLoop(fence, "a", [{"role": "user", "content": "Please"}], tools)
+    loop = ToolLoop(fence, "a", [{"role": "user", "content": "Please"}], tools, turn="m1")
 
     answers = [
         await loop.call(name, TEA, response_id=reply, tool_call_id=reply)

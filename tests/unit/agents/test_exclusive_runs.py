@@ -5,7 +5,6 @@ import copy
 from contextlib import closing
 
 import pytest
-from structlog.testing import capture_logs
 
 from epochfence.agents import Fence, SupersededError, fenced
 from epochfence.agents.history import turns
@@ -169,18 +168,17 @@ async def test_the_branches_of_one_runnable_are_one_run(shop, is_resent, branch)
 
 
 @scene
-async def test_other_agents_and_other_rollbacks_supersede_nothing(shop):
+async def test_other_agents_and_refused_rollbacks_supersede_nothing(shop):
     chat = await Chat.open(shop)
     await chat.send(Model(books(1)))
     run = await chat.start(Model(books(2), thinks_s=30), exclusive("m2", "m1"))
-    await chat.other.rollback("chat")
     with pytest.raises(UsageError):
         await chat.roll_back("unknown")
     chat.other = await shop.open(chat.book, name="titles")
     await chat.roll_back()
     await chat.send(Model())
     await run
-    assert chat.seats.taken == [2]
+    assert chat.seats.taken == [1, 2]
 
 
 @scene
@@ -195,22 +193,6 @@ async def test_a_second_equal_rollback_supersedes_a_run_that_began_during_the_fi
     run = await chat.start(Model(books(2), thinks_s=30), exclusive("m2"))
     await asyncio.gather(first, chat.roll_back(), expect_superseded(run))
     assert chat.seats.starts == [1]
-
-
-@scene
-async def test_a_loop_may_rewind_before_it_begins(shop):
-    chat = await Chat.open(shop)
-    run = await chat.start(Model(books(1), thinks_s=2))
-    loop = ToolLoop(chat.other, "chat", [], [chat.book], **exclusive("m2"))
-    await loop.rewind()
-    await expect_superseded(run)
-    await loop.call("book", {"seat": 2}, response_id="r", tool_call_id="c")
-    assert chat.seats.starts == [2]
-
-    kept = [{"role": "user", "content": "Please"}, {"role": "assistant", "content": "Done"}]
-    with pytest.raises(UsageError):
-        await ToolLoop(chat.other, "chat", kept, [], turn="m3", exclusive=True).rewind()
-    assert chat.seats.taken == [2]
 
 
 @scene
@@ -240,10 +222,8 @@ async def test_the_blocking_forms_raise_too(shop):
 async def test_a_wrong_option_is_not_ignored_in_silence(shop, options):
     with pytest.raises(UsageError, match="exclusive"):
         ToolLoop(await shop.open(), "chat", [], [], **options)
-    turns._warn_unused_exclusive.cache_clear()
-    with capture_logs() as lines:
-        assert not turns.is_exclusive(options)
-    assert len(lines) == 1
+    with pytest.raises(UsageError, match="exclusive"):
+        turns.create_run_from_options(options)
 
 
 @scene
@@ -317,5 +297,5 @@ async def test_a_handoff_does_not_vouch_for_the_older_answers_that_it_carries(sh
         """Hand over."""
         return Command(update={"messages": [older, ToolMessage("handed over", tool_call_id=HELP.tool_call_id)]})
 
-    await LangChain().run(await shop.open(), [helper], Model(HELP), {})
+    await LangChain().run(await shop.open(), [helper], Model(HELP), exclusive())
     assert older.response_metadata == {}

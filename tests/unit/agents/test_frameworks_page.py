@@ -9,7 +9,7 @@ import pytest
 from epochfence.agents import fenced
 from epochfence.testing.adapter_scenes import SCENES, Script, play
 from tests.support.frameworks import require
-from tests.support.frameworks.conversation import Seats, books
+from tests.support.frameworks.conversation import Seats, books, new_turn, on_thread
 from tests.support.frameworks.ready_made_page import run_block
 from tests.support.logs.shop import scene
 
@@ -76,7 +76,7 @@ async def test_openai_agents_takes_the_decorators_in_either_order_and_keeps_its_
     tool = fence_it(function_tool(book)) if fence_is_outermost else function_tool(fence_it(book))
     fence = await shop.open(tool)
     agent = Agent("clerk", model=follows(Script(books(1, wait=0), books(2, wait=8))), tools=[tool], hooks=Hooks())
-    await Runner.run(agent, "please", run_config=fenced_run(fence, "trip"))
+    await Runner.run(agent, "please", run_config=fenced_run(fence, "trip", **new_turn()))
     await asyncio.sleep(60)
     assert (seen, seats.taken) == (["seat 1 is yours", "book was not done", "done"], [1])
 
@@ -102,7 +102,9 @@ async def test_the_hooks_of_pydantic_ai_for_a_call_that_is_given_up(shop):
 
     fence = await shop.open(book := Seats().booking())
     script = Script(books(1), books(2, wait=8))
-    await agent_with(fence, {"book": book}, script, capabilities=[Hooks(), FenceCapability(fence)]).run("please")
+    await agent_with(fence, {"book": book}, script, capabilities=[Hooks(), FenceCapability(fence)]).run(
+        "please", conversation_id="trip-7", metadata=new_turn()
+    )
     await asyncio.sleep(60)
     assert seen == ["seat 1 is yours", "ToolFailed"]
 
@@ -123,5 +125,5 @@ async def test_the_hook_of_langchain_for_a_call_that_is_given_up(shop):
 
     fence = await shop.open(book := Seats().booking())
     agent = agent_with(fence, {"book": book}, Script(books(2, wait=8)), middleware=[hook, FenceMiddleware(fence)])
-    await agent.ainvoke({"messages": ["please"]}, THREAD)
+    await agent.ainvoke({"messages": ["please"]}, on_thread("trip"))
     assert [message.status for message in seen] == ["error"]

@@ -45,7 +45,7 @@ class Mail:
 
 
 async def model_calls(fence, send, conversation, **arguments):
-    loop = ToolLoop(fence, conversation, [{"role": "user", "content": "Send it"}], [send])
+    loop = ToolLoop(fence, conversation, [{"role": "user", "content": "Send it"}], [send], turn="m1")
     return await loop.call("send", arguments, response_id="r", tool_call_id="a")
 
 

@@ -7,8 +7,8 @@ from functools import partial
 import pytest
 
 from epochfence.agents import Fence, fenced
-from epochfence.agents.adapter import CallIdentity, ModelCall
-from epochfence.agents.restoring import History, restored, rollback_to
+from epochfence.agents.adapter import CallIdentity, ModelCall, turn_of
+from epochfence.agents.restoring import History, restored
 from epochfence.clients.operator import Operator
 from tests.support.logs.shop import scene
 
@@ -27,8 +27,12 @@ async def bundle(fence, add, rows, wait=0.0, timeout=10):
         await asyncio.sleep(wait)
 
 
+def trip(*args, **options):
+    return History("trip", *args, turn=turn_of([], turn="m1", after=None), **options)
+
+
 async def told(fence):
-    return (await restored(fence, History("trip"))).as_note().note
+    return (await restored(fence, trip())).as_note().note
 
 
 @pytest.mark.parametrize("depth", [1, 2])
@@ -69,9 +73,9 @@ async def test_a_call_of_an_open_transaction_is_told_when_that_has_ended_well(sh
     fence, add = await shop.replica()
     lost = asyncio.create_task(asked(fence, "1", partial(bundle, fence, add, "a", wait, timeout=300)))
     await asyncio.sleep(1)
-    first = await restored(fence, History("trip"))
+    first = await restored(fence, trip())
     await lost
-    second = await restored(fence, History("trip", first.bookmark))
+    second = await restored(fence, trip(first.bookmark))
     assert [DONE in one.note for one in (first, second)] == [wait == 5, wait == 200]
 
 
@@ -86,7 +90,7 @@ async def test_an_agent_that_runs_within_a_transaction_does_not_wait_for_it(shop
 
 @pytest.mark.parametrize("later", ["transaction", "tool", "program"])
 @scene
-async def test_a_rewind_takes_back_all_later_calls_whatever_is_around_them(shop, later):
+async def test_a_rollback_takes_back_all_later_calls_whatever_is_around_them(shop, later):
     add = shop.tool()
 
     @fenced(undo=lambda undo: None)
@@ -101,11 +105,10 @@ async def test_a_rewind_takes_back_all_later_calls_whatever_is_around_them(shop,
         await shop.ask(fence, kit, "yz")
     else:
         await asked(fence, "4", partial(kit, "yz") if later == "tool" else partial(bundle, fence, add, "yz"))
-    report = await rollback_to(fence, History("trip", answered=[("1", "book"), ("2", "book")]))
+    last_call_ids = {call.tool_call_id: call.call_id for call in await fence.calls_of("trip")}
+    report = await fence.rollback("trip", after=last_call_ids["2"])
     assert (shop.changed, report.not_undone) == (dict.fromkeys("abcd", 1), [])
-    await rollback_to(fence, History("trip", answered=[("1", "book")]))
-    assert shop.changed == dict.fromkeys("ab", 1)
-    await rollback_to(fence, History("trip"))
+    await fence.rollback("trip")
     assert shop.changed == {}
 
 
@@ -116,21 +119,21 @@ async def test_a_history_without_a_bookmark_is_told_that_a_restored_call_was_tak
     said = [await told(fence)]
     await asked(fence, "2", partial(add, "b"))
     await fence.rollback("trip")
-    said.append((await restored(fence, History("trip", said=said))).note)
+    said.append((await restored(fence, trip(said=said))).note)
     assert re.findall(r"add\(.*taken back.*(\(call .*)", said[-1]) == re.findall(r"\(call .*", said[0]) != []
-    assert not (await restored(fence, History("trip", said=said))).note
+    assert not (await restored(fence, trip(said=said))).note
 
 
 @scene
 async def test_a_note_about_one_call_does_not_stand_for_an_equal_call(shop):
     fence, add = await shop.replica()
     await asked(fence, "lost", partial(add, "a"))
-    bookmark = (await restored(fence, History("trip"))).bookmark
+    bookmark = (await restored(fence, trip())).bookmark
     await fence.rollback("trip")
-    said = [(await restored(fence, History("trip", bookmark))).note]
+    said = [(await restored(fence, trip(bookmark))).note]
     await asked(fence, "known", partial(add, "a"))
     await fence.rollback("trip")
-    assert "taken back" in (await restored(fence, History("trip", answered=[("known", "book")], said=said))).note
+    assert "taken back" in (await restored(fence, trip(answered=[("known", "book")], said=said))).note
 
 
 async def refused_undo(shop, fence, add):
@@ -173,7 +176,7 @@ async def test_a_model_that_has_read_of_a_refused_undo_is_told_once_when_a_perso
             async with shop.cluster.connect() as connection:
                 [_ async for _ in Operator(connection, "ada").compensate_again(f"undo/{shop.ids[0]}")]
             await asyncio.sleep(60)
-        found = await restored(fence, History("trip", found and found.bookmark, [] if found else [("1", "book")]))
+        found = await restored(fence, trip(found and found.bookmark, [] if found else [("1", "book")]))
         notes.append(re.findall("could not be taken back|has been undone", found.note))
     assert (notes, shop.changed) == ([["could not be taken back"], [], ["has been undone"], []], {})
 

@@ -44,7 +44,7 @@ async def test_the_end_of_a_keyed_call_is_told_despite_a_cancelled_repeat(shop, 
 
     async def ask(name):
         if caller == "model":
-            return await ToolLoop(fence, "trip", [], [book]).call(
+            return await ToolLoop(fence, "trip", [], [book], turn="m1").call(
                 "book", {"seat": 1}, response_id=name, tool_call_id=name
             )
         with fence.step("trip", step=name, tool_call_id=name):

@@ -3,7 +3,6 @@
 import asyncio
 import json
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import Any
 
 import agents
 import fastmcp
@@ -27,11 +26,10 @@ from epochfence.errors import UsageError
 from epochfence.testing import MemoryCluster, run
 from epochfence.testing.adapter_scenes import Ask, Script
 from tests.support.frameworks import on_langchain, on_openai_agents, on_pydantic_ai
-from tests.support.frameworks.conversation import in_a_fence
+from tests.support.frameworks.conversation import in_a_fence, new_turn, on_thread
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*beta")
 
-THREAD: Any = {"configurable": {"thread_id": "trip-7"}}
 BROKEN = 92
 """The first answer for this seat is lost."""
 SOLD_OUT = 93
@@ -120,7 +118,7 @@ async def in_langchain(kind, shop):
     assert (type(made), made.args, made.description) == (type(original), original.args, original.description)
 
     async def turn(fence, script):
-        await agent_of_langchain(fence, made, script).ainvoke({"messages": ["please"]}, THREAD)
+        await agent_of_langchain(fence, made, script).ainvoke({"messages": ["please"]}, on_thread())
 
     return made, turn
 
@@ -138,7 +136,7 @@ async def in_pydantic_ai(kind, shop):
 
     async def turn(fence, script):
         agent = pydantic_ai.Agent(on_pydantic_ai.follows(script), capabilities=[FenceCapability(fence)], **given)
-        await agent.run("please", conversation_id="trip-7")
+        await agent.run("please", conversation_id="trip-7", metadata=new_turn())
 
     return made, turn
 
@@ -168,7 +166,7 @@ async def in_openai_agents(kind, shop, **options):
 
     async def turn(fence, script):
         agent = agents.Agent("clerk", model=on_openai_agents.follows(script), tools=[made])
-        await agents.Runner.run(agent, "please", run_config=fenced_run(fence, "trip-7"))
+        await agents.Runner.run(agent, "please", run_config=fenced_run(fence, "trip-7", **new_turn()))
 
     return made, turn
 
@@ -309,7 +307,7 @@ def test_a_tool_of_langchain_without_an_event_loop(kind):
     original = asyncio.run(tool_of_langchain(kind, shop))
     made = shop.fenced(original)
     with Fence.start([made], connection=MemoryCluster().connect()) as fence:
-        agent_of_langchain(fence, made, script).invoke({"messages": ["please"]}, THREAD)
+        agent_of_langchain(fence, made, script).invoke({"messages": ["please"]}, on_thread())
     assert (shop.starts, script.times_read("seat 1 is yours")) == ([1], 2)
     assert "yours" in original.invoke({"seat": 2, "card": ""}), "the original needs no fence"
 
@@ -321,7 +319,7 @@ def test_the_retries_of_langchain_do_not_start_a_tool_without_a_key_again():
     async def scene():
         async with Fence.open([made], connection=MemoryCluster().connect()) as fence:
             agent = agent_of_langchain(fence, made, script, ToolRetryMiddleware(initial_delay=0))
-            await agent.ainvoke({"messages": ["please"]}, THREAD)
+            await agent.ainvoke({"messages": ["please"]}, on_thread())
 
     run(scene())
     assert (shop.starts, script.times_read("book was not done")) == ([BROKEN], 1)
@@ -370,7 +368,7 @@ def test_a_toolset_needs_the_name_of_one_of_its_tools():
         shop.fenced(toolset)
     agent = pydantic_ai.Agent("test", toolsets=[shop.fenced(toolset, name="bock")])
     with pytest.raises(UsageError, match=r"names no tool of its toolset.*book"):
-        asyncio.run(agent.run("please"))
+        asyncio.run(agent.run("please", conversation_id="trip-7", metadata=new_turn()))
 
 
 # ---- OpenAI Agents --------------------------------------------------------------------------------------------------

@@ -29,10 +29,9 @@ from epochfence.agents.pydantic_ai import FenceCapability
 from epochfence.testing import MemoryCluster, run
 from epochfence.testing.adapter_scenes import Ask, Script
 from tests.support.frameworks import on_langchain, on_openai_agents, on_pydantic_ai
-from tests.support.frameworks.conversation import Seats, books, in_a_fence
+from tests.support.frameworks.conversation import Seats, books, in_a_fence, new_turn, on_thread
 
 PLEASE: Any = {"messages": ["please"]}
-THREAD: Any = {"configurable": {"thread_id": "trip-7"}}
 HIDDEN = ["seat 1 is [hidden]"]
 
 
@@ -81,10 +80,10 @@ def test_langchain_runs_its_middleware_on_a_restored_answer(loss, hook, order):
     async def _(fence):
         agent = clerk(fence, book, script, hook, order=order)
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(agent.ainvoke(PLEASE, THREAD), 2)
+            await asyncio.wait_for(agent.ainvoke(PLEASE, on_thread()), 2)
         if loss == "the history":
             agent = clerk(fence, book, script, hook, order=order)
-        ended = await agent.ainvoke(PLEASE, THREAD)
+        ended = await agent.ainvoke(PLEASE, on_thread())
         assert (script.answers, seats.starts) == (HIDDEN, [1])
         if loss == "the answer":
             assert [message.text for message in ended["messages"]] == [
@@ -103,12 +102,12 @@ def test_langchain_leaves_out_an_answer_that_middleware_blocks(order):
 
     @in_a_fence(book)
     async def _(fence):
-        await clerk(fence, book, script).ainvoke(PLEASE, THREAD)
+        await clerk(fence, book, script).ainvoke(PLEASE, on_thread())
         agent = clerk(fence, book, script, blocks, order=order)
         if order == -1:  # the error does not pass the fence
             with pytest.raises(PermissionError):
-                await agent.ainvoke(PLEASE, THREAD)
-        await agent.ainvoke(PLEASE, THREAD)
+                await agent.ainvoke(PLEASE, on_thread())
+        await agent.ainvoke(PLEASE, on_thread())
         assert is_left_out(script)
 
 
@@ -119,10 +118,10 @@ def test_langchain_tells_a_restored_call_as_done_whatever_a_person_says(decision
 
     @in_a_fence(book)
     async def _(fence):
-        await clerk(fence, book, script).ainvoke(PLEASE, THREAD)
+        await clerk(fence, book, script).ainvoke(PLEASE, on_thread())
         agent = clerk(fence, book, script, middleware.HumanInTheLoopMiddleware({"book": True}))
-        assert "__interrupt__" in await agent.ainvoke(PLEASE, THREAD)
-        await agent.ainvoke(Command(resume={"decisions": [{"type": decision}]}), THREAD)
+        assert "__interrupt__" in await agent.ainvoke(PLEASE, on_thread())
+        await agent.ainvoke(Command(resume={"decisions": [{"type": decision}]}), on_thread())
         assert seats.starts == [1]
         assert script.answers == ["seat 1 is yours"] if decision == "approve" else is_left_out(script)
 
@@ -136,9 +135,9 @@ def test_langchain_asks_a_person_only_about_new_calls(mode, order):
 
     @in_a_fence(book)
     async def _(fence):
-        await clerk(fence, book, Script(books(1))).ainvoke(PLEASE, THREAD)
+        await clerk(fence, book, Script(books(1))).ainvoke(PLEASE, on_thread())
         asking = only_new_calls(middleware.HumanInTheLoopMiddleware({"book": options}, interrupt_mode=mode))
-        ended = await clerk(fence, book, script, asking, order=order).ainvoke(PLEASE, THREAD)
+        ended = await clerk(fence, book, script, asking, order=order).ainvoke(PLEASE, on_thread())
         assert ["'seat': 3" in str(question.value) for question in ended["__interrupt__"]] == [True]
         assert (script.answers, seats.starts) == (["seat 1 is yours", "seat 2 is yours"], [1, 2])
 
@@ -151,7 +150,7 @@ def test_langchain_answers_the_user_although_the_restored_tool_would_end_the_run
         for _ in range(2):
             model, tools = on_langchain.Follows(script=script), [tool(book, return_direct=True)]
             agent = create_agent(model, tools, checkpointer=InMemorySaver(), middleware=[FenceMiddleware(fence)])
-            ended = await agent.ainvoke(PLEASE, THREAD)
+            ended = await agent.ainvoke(PLEASE, on_thread())
         assert (ended["messages"][-1].text, is_left_out(script)) == ("done", True)
 
 
@@ -166,7 +165,7 @@ def test_langchain_restores_a_call_without_its_unlogged_argument():
     @in_a_fence(book)
     async def _(fence):
         for _ in range(2):
-            await clerk(fence, book, script).ainvoke(PLEASE, THREAD)
+            await clerk(fence, book, script).ainvoke(PLEASE, on_thread())
             assert script.answers == ["booked"]
 
 
@@ -178,7 +177,7 @@ def test_langchain_answers_the_call_of_an_interrupt_that_the_user_has_ignored():
     async def _(fence):
         agent = clerk(fence, book, script, middleware.HumanInTheLoopMiddleware({"book": True}))
         for _ in range(2):
-            await agent.ainvoke(PLEASE, THREAD)
+            await agent.ainvoke(PLEASE, on_thread())
         assert (seats.starts, script.times_read("This call was interrupted")) == ([], 1)
 
 
@@ -197,11 +196,11 @@ def test_a_graph_that_can_only_append_sends_the_same_history_again():
         graph.add_edge(START, "model").add_conditional_edges("model", tools_condition).add_edge("tools", "model")
         agent = graph.compile(checkpointer=InMemorySaver())
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(agent.ainvoke(PLEASE, THREAD), 2)
-        await agent.ainvoke(PLEASE, THREAD)
+            await asyncio.wait_for(agent.ainvoke(PLEASE, on_thread()), 2)
+        await agent.ainvoke(PLEASE, on_thread())
         await fence.rollback("trip-7")
         for _ in range(2):
-            await agent.ainvoke(PLEASE, THREAD)
+            await agent.ainvoke(PLEASE, on_thread())
         assert script.answers == ["seat 1 is yours"]
         assert ["taken back" in text for text in script.texts] == [False, False, True, False]
 
@@ -232,7 +231,9 @@ def test_pydantic_ai_runs_its_hooks_on_a_restored_answer(hook):
 
     @in_a_fence(book)
     async def _(fence):
-        await on_pydantic_ai.agent_with(fence, {"book": book}, script).run("please", conversation_id="trip-7")
+        await on_pydantic_ai.agent_with(fence, {"book": book}, script).run(
+            "please", conversation_id="trip-7", metadata=new_turn()
+        )
         toolset = pydantic_ai.FunctionToolset([book]).approval_required()
         hooks = {"capability": [HidesAfterTheTool()], "refusal": [AsksToRetry()]}.get(hook, [])
         agent = pydantic_ai.Agent(
@@ -240,7 +241,7 @@ def test_pydantic_ai_runs_its_hooks_on_a_restored_answer(hook):
             toolsets=[HidingToolset(toolset) if hook == "toolset" else toolset],
             capabilities=[FenceCapability(fence), *hooks],
         )
-        await agent.run("please", conversation_id="trip-7")
+        await agent.run("please", conversation_id="trip-7", metadata=new_turn())
         assert seats.starts == [1]
         assert is_left_out(script) if hook == "refusal" else script.answers == HIDDEN
 
@@ -297,9 +298,9 @@ def test_pydantic_ai_still_refuses_a_prompt_while_a_call_waits_for_its_approval(
     async def _(fence):
         output = [str, pydantic_ai.DeferredToolRequests]
         agent = on_pydantic_ai.agent_with(fence, {"book": book}, Script(books(1)), output_type=output)
-        asking = await agent.run("please")
+        asking = await agent.run("please", conversation_id="trip-7", metadata=new_turn())
         with pytest.raises(pydantic_ai.UserError, match="unprocessed tool calls"):
-            await agent.run("hello?", message_history=asking.all_messages())
+            await agent.run("hello?", message_history=asking.all_messages(), metadata=new_turn())
 
 
 # ---- OpenAI Agents --------------------------------------------------------------------------------------------------
@@ -322,7 +323,7 @@ def test_openai_agents_runs_the_guardrails_of_the_tool_on_a_restored_answer(verd
         for guardrails in ([], [guard]):
             tools = [fenced_tool(book, fence, tool_output_guardrails=guardrails)]
             agent = agents.Agent("clerk", model=on_openai_agents.follows(script), tools=tools)
-            await agents.Runner.run(agent, "please", run_config=fenced_run(fence, "trip-7"))
+            await agents.Runner.run(agent, "please", run_config=fenced_run(fence, "trip-7", **new_turn()))
         assert script.answers == ["seat 1 is yours"] if verdict == "allow" else is_left_out(script)
         assert script.times_read("private") == (verdict == "reject")
 
@@ -336,7 +337,7 @@ def test_openai_agents_answers_a_call_of_the_input_in_place():
     async def _(fence):
         for items in ([please], [please, asked, please]):
             agent = on_openai_agents.agent_with(fence, {"book": book}, script)
-            await agents.Runner.run(agent, items, run_config=fenced_run(fence, "trip-7"))
+            await agents.Runner.run(agent, items, run_config=fenced_run(fence, "trip-7", **new_turn()))
         sent = agent.model.calls[-1].input
         assert [item.get("content") or item.get("output") for item in sent[2:]] == [
             "seat 1 is yours",
@@ -359,7 +360,7 @@ def test_a_handoff_that_removes_the_tools_gets_no_answer_back_and_keeps_the_note
             second = on_openai_agents.agent_with(fence, {"book": book}, script, "second")
             first.handoffs = [agents.handoff(second, input_filter=remove_all_tools)]
             said = [*([] if has_session else items), {"role": "user", "content": "please"}]
-            config = fenced_run(fence, "trip-7", session=session)
+            config = fenced_run(fence, "trip-7", session=session, **new_turn())
             items = (await agents.Runner.run(first, said, session=session, run_config=config)).to_input_list()
         assert (script.times_read("is yours"), script.times_read("taken back")) == (0, 1)
 
@@ -376,7 +377,7 @@ def test_answers_that_are_too_large_for_one_entry_are_stored_one_by_one():
     async def _(fence):
         for _ in range(3):
             agent = on_openai_agents.agent_with(fence, {"book": book}, script)
-            await agents.Runner.run(agent, "please", run_config=fenced_run(fence, "trip-7"))
+            await agents.Runner.run(agent, "please", run_config=fenced_run(fence, "trip-7", **new_turn()))
             assert [(answer[0], len(answer)) for answer in script.answers] == [(seat, 100_000) for seat in "123"]
 
 

@@ -11,7 +11,7 @@ from epochfence.agents import NotDone, fenced
 from epochfence.agents.loop import ToolLoop
 from epochfence.testing.adapter_scenes import Ask, Script
 from tests.support.frameworks import on_loop, on_pydantic_ai
-from tests.support.frameworks.conversation import Seats
+from tests.support.frameworks.conversation import Seats, new_turn
 from tests.support.frameworks.interrupted_chats import (
     FIRST_TURNS,
     Chat,
@@ -90,7 +90,7 @@ class OwnLoop:
         self.fence, self.book, self.messages = fence, book, []
 
     async def restore(self):
-        loop = ToolLoop(self.fence, "trip-7", self.messages, [self.book], api="responses")
+        loop = ToolLoop(self.fence, "trip-7", self.messages, [self.book], api="responses", **new_turn())
         await loop.restore()
         return loop
 

@@ -13,6 +13,7 @@ from langgraph.checkpoint.memory import InMemorySaver
 from epochfence.agents import fenced
 from epochfence.agents.langchain import FenceMiddleware
 from epochfence.agents.loop import ToolLoop
+from tests.support.frameworks.conversation import new_turn, on_thread
 from tests.support.frameworks.on_langchain import ScriptedModel
 from tests.support.logs.shop import scene
 
@@ -43,7 +44,7 @@ class Trip:
         self.fenced_tools, self.tools = [book, meal, hold], [book, meal, hold, plan]
 
     def create_loop(self, fence):
-        return ToolLoop(fence, "trip-7", self.messages, self.tools)
+        return ToolLoop(fence, "trip-7", self.messages, self.tools, **new_turn())
 
     async def reply(self, fence, names, *, seats=None, loop_per_call=False, rewrite=lambda arguments: arguments):
         """Make the calls of one reply, and save their results. By default each call asks for a new seat."""
@@ -154,9 +155,6 @@ async def test_a_running_loop_adds_nothing_without_a_fault(shop, names):
     assert json.dumps(trip.messages) == saved
 
 
-CONFIG = {"configurable": {"thread_id": "trip-7"}}
-
-
 def create_langchain_agent(fence, trip, replies):
     """`trip.messages` gets each request to the model."""
     model = ScriptedModel(messages=iter([*replies, AIMessage("done")]))
@@ -179,11 +177,11 @@ async def test_langchain_tells_each_call_once(shop, second, answer, fault):
     fence = await shop.open(*trip.fenced_tools)
     calls = [{"name": name, "args": {"seat": seat}, "id": "call_0"} for seat, name in enumerate(["book", second], 1)]
     agent = create_langchain_agent(fence, trip, [AIMessage("", tool_calls=calls)])
-    state = await agent.ainvoke({"messages": [HumanMessage("Book")]}, CONFIG, interrupt_after=["tools"])
+    state = await agent.ainvoke({"messages": [HumanMessage("Book")]}, on_thread(), interrupt_after=["tools"])
     removals = [RemoveMessage(message.id) for message in state["messages"][-2:]]
     stopped = ToolMessage("Stopped", tool_call_id="call_0", id=state["messages"][-1].id)
     edits = {"none": [], "stopped": [stopped], "last result lost": removals[1:], "results lost": removals}
-    await agent.ainvoke({"messages": [*edits[fault], HumanMessage("And now?")]}, CONFIG)
+    await agent.ainvoke({"messages": [*edits[fault], HumanMessage("And now?")]}, on_thread())
     assert trip.list_told_seats(answer) == sorted(trip.taken) == [1, 2], trip.messages
 
 
@@ -203,13 +201,13 @@ async def test_no_earlier_reply_of_langchain_hides_a_later_call(shop, earlier, t
         for seats in [*earlier_seats, [9]]
     ]
     agent = create_langchain_agent(fence, trip, replies)
-    state = await agent.ainvoke({"messages": [HumanMessage("Book")]}, CONFIG, interrupt_after=["tools"])
+    state = await agent.ainvoke({"messages": [HumanMessage("Book")]}, on_thread(), interrupt_after=["tools"])
     for _ in earlier_seats:
-        previous_checkpoint = (await agent.aget_state(CONFIG)).config
-        state = await agent.ainvoke(None, CONFIG, interrupt_after=["tools"])
+        previous_checkpoint = (await agent.aget_state(on_thread())).config
+        state = await agent.ainvoke(None, on_thread(), interrupt_after=["tools"])
     asked = sorted([9, *(seat for seats in earlier_seats for seat in seats)])
     assert sorted(trip.taken) == sorted(set(asked))
     removals = [RemoveMessage(message.id) for message in state["messages"][-2:] if fault == "reply removed"]
-    config = previous_checkpoint if fault == "checkpoint lost" else CONFIG
+    config = previous_checkpoint if fault == "checkpoint lost" else on_thread()
     await agent.ainvoke({"messages": [*removals, HumanMessage("And now?")]}, config)
     assert trip.list_told_seats(answer) == asked, trip.messages

@@ -1,7 +1,6 @@
 """`ToolLoop` with odd models and histories. tests/system/test_hand_written_loops.py has the real SDKs."""
 
 import asyncio
-import re
 from itertools import count, product
 
 import httpx
@@ -11,13 +10,10 @@ from pydantic import BaseModel, Field
 from epochfence.agents import Fence, fenced
 from epochfence.agents.history.rules import CLOSING, OPENING
 from epochfence.agents.loop import ToolLoop
-from epochfence.calls.call_log import CallLog
-from epochfence.errors import UsageError
 from epochfence.system import threads
 from epochfence.system.thread_pool import ThreadPool
 from epochfence.testing import MemoryCluster
-from tests.support.frameworks.conversation import Seats
-from tests.support.logs.raw_ledgers import read_raw_entries
+from tests.support.frameworks.conversation import Seats, new_turn
 from tests.support.logs.shop import scene
 
 RESPONSES = count()
@@ -31,7 +27,7 @@ def user(text):
 async def turn(fence, book, messages, *arguments, ends=True, tool_call_id="book:0", **options):
     """Returns the last request."""
     messages = list(messages)
-    loop = ToolLoop(fence, "trip", messages, [book], **options)
+    loop = ToolLoop(fence, "trip", messages, [book], **new_turn() | options)
     await loop.restore()
     for given in arguments:
         call = {"id": tool_call_id, "function": {"name": "book", "arguments": given}}
@@ -105,47 +101,42 @@ async def test_a_late_success_does_not_answer_the_next_message(shop):
 @scene
 async def test_a_call_is_restored_until_a_stored_reply_has_followed_it(shop, fates, texts, window):
     fence = await shop.open(book := Seats().booking())
-    history, owed = [], set()
+    history, owed, after = [], set(), None
     for seat, (text, fate) in enumerate(zip(texts, ["stored", *fates, "stored"], strict=True)):
         ends = fate in ("stored", "not stored")
-        request = await turn(fence, book, [*history[-window:], user(text)], f'{{"seat": {seat}}}', ends=ends)
+        request = await turn(
+            fence, book, [*history[-window:], user(text)], f'{{"seat": {seat}}}', ends=ends, turn=seat, after=after
+        )
         owed.add(f"seat {seat} is yours")
         assert owed <= set(answers(request))
         if fate in ("stored", "error stored"):
             history += [user(text), REPLY]
         if fate == "stored":
             owed.clear()
+            after = seat
 
 
 @scene
-async def test_constant_ids_name_another_call_after_other_messages(shop):
+async def test_constant_ids_name_another_call_in_another_turn(shop):
     seats = Seats()
     fence = await shop.open(book := seats.booking())
     for messages in [[user("one")], [user("one"), REPLY, user("one")]] * 2:
-        await ToolLoop(fence, "trip", messages, [book]).call("book", {"seat": 1}, response_id="r", tool_call_id="a")
+        await ToolLoop(fence, "trip", messages, [book], turn=len(messages)).call(
+            "book", {"seat": 1}, response_id="r", tool_call_id="a"
+        )
     assert seats.taken == [1, 1]
-
-
-@pytest.mark.parametrize(
-    ("text", "ends", "last"), [("one", False, "tool"), ("two", False, "user"), ("one", True, "user")]
-)
-@scene
-async def test_an_unanswered_message_that_is_sent_again_is_a_retry(shop, text, ends, last):
-    fence = await shop.open(book := Seats().booking())
-    await turn(fence, book, [user("one")], '{"seat": 1}', ends=ends)
-    assert (await turn(fence, book, [user("one"), user(text)]))[-1]["role"] == last
 
 
 def said(text):
     return {"role": "assistant", "content": text}
 
 
-async def unstored_booking(fence, book, conversation="trip"):
+async def unstored_booking(fence, book):
     """A greeting, and a turn that books and ends. Returns the history without that turn's reply."""
     history = [user("hello"), said("hi")]
-    await ToolLoop(fence, conversation, history, [book]).end_turn()
+    await ToolLoop(fence, "trip", history, [book], turn="hello", after=None).end_turn()
     messages = [*history, user("one")]
-    loop = ToolLoop(fence, conversation, messages, [book])
+    loop = ToolLoop(fence, "trip", messages, [book], turn="one", after="hello")
     await loop.call("book", {"seat": 1}, response_id="r", tool_call_id="a")
     await loop.restore()
     messages.append(said("Seat 1 is booked."))
@@ -167,35 +158,9 @@ async def unstored_booking(fence, book, conversation="trip"):
 @scene
 async def test_a_turn_whose_reply_was_not_stored_is_restored(shop, since, last):
     fence = await shop.open(book := Seats().booking())
-    request = await turn(fence, book, [*await unstored_booking(fence, book), *since])
+    ids = {"turn": "one" if last == "tool" else "next", "after": "hello"}
+    request = await turn(fence, book, [*await unstored_booking(fence, book), *since], **ids)
     assert (answers(request), request[-1]["role"]) == (["seat 1 is yours"], last)
-
-
-@pytest.mark.parametrize(("shown", "last"), [("a", "tool"), ("b", "user")], ids=["a retry", "a window"])
-@scene
-async def test_the_ids_of_calls_tell_turns_with_equal_texts_apart(shop, shown, last):
-    fence = await shop.open(book := Seats().booking())
-    history, turns = [], {}
-    for name in "ab":
-        history = await turn(fence, book, [*history, user("one")], '{"seat": 1}', ends=False, tool_call_id=name)
-        history.append(REPLY)
-        await ToolLoop(fence, "trip", history, [book]).end_turn()
-        turns[name] = history[-4:]
-    assert (await turn(fence, book, [*turns[shown], user("one")]))[-1]["role"] == last
-
-
-@scene
-async def test_equal_chats_share_no_digest(shop):
-    fence = await shop.open(book := Seats().booking())
-    log = CallLog(await shop.stack.enter_async_context(shop.cluster.connect()), "reader", 30_000)
-    digests = []
-    for name in ("one", "two"):
-        await unstored_booking(fence, book, name)
-        stored = [await read_raw_entries(log, f"{kind}/{name}") for kind in ("receipts", "conversation")]
-        assert all(stored)
-        digests.append(set(re.findall(r"(?:\b|%20)([0-9a-f]{8})\b", str(stored))))
-    assert len(digests[0]) >= 5
-    assert digests[0].isdisjoint(digests[1])
 
 
 class Account(BaseModel):
@@ -215,44 +180,6 @@ async def test_the_model_reads_the_stored_form_of_an_answer(shop, answer):
     assert answers(first) == answers(await turn(fence, book, [user("one")])) == ['{"id": 1}']
 
 
-async def three_turns_as_texts(fence, book, requests):
-    texts = []
-    for seat, request in enumerate(requests, start=1):
-        await turn(fence, book, [*texts, user(request)], f'{{"seat": {seat}}}')
-        texts += [user(request), REPLY]
-    return texts
-
-
-@pytest.mark.parametrize(("kept_messages", "left"), [(0, []), (2, [1]), (3, [1]), (4, [1, 2]), (6, [1, 2, 3])])
-@scene
-async def test_a_rewind_to_texts_keeps_the_calls_of_the_turns_that_they_show(shop, kept_messages, left):
-    seats = Seats()
-    fence = await shop.open(book := seats.booking())
-    texts = await three_turns_as_texts(fence, book, ["a seat"] * 3)
-    await ToolLoop(fence, "trip", texts[:kept_messages], [book]).rewind()
-    assert seats.taken == left
-
-
-@scene
-async def test_a_rewind_to_a_window_of_texts_is_refused(shop):
-    seats = Seats()
-    fence = await shop.open(book := seats.booking())
-    texts = await three_turns_as_texts(fence, book, ["one", "two", "three"])
-    with pytest.raises(UsageError, match="Nothing was undone"):
-        await ToolLoop(fence, "trip", texts[2:4], [book]).rewind()
-    assert seats.taken == [1, 2, 3]
-
-
-@scene
-async def test_a_rewind_to_texts_keeps_a_keyed_call_that_a_later_turn_has_repeated(shop):
-    seats = Seats()
-    fence = await shop.open(book := seats.booking(key=lambda args: str(args["seat"])))
-    await turn(fence, book, [user("one")], '{"seat": 1}')
-    await turn(fence, book, [user("one"), REPLY, user("two")], '{"seat": 1}', '{"seat": 2}')
-    await ToolLoop(fence, "trip", [user("one"), REPLY], [book]).rewind()
-    assert seats.taken == [1]
-
-
 def test_a_plain_function_leaves_the_threads_of_the_log_free(monkeypatch):
     monkeypatch.setattr(threads._client_threads, "pool", ThreadPool(1, "only"))
 
@@ -261,7 +188,7 @@ def test_a_plain_function_leaves_the_threads_of_the_log_free(monkeypatch):
 
     async def main():
         async with Fence.open([Seats().booking()], connection=MemoryCluster().connect()) as fence:
-            loop = ToolLoop(fence, "trip", [user("one")], [look])
+            loop = ToolLoop(fence, "trip", [user("one")], [look], turn="m1")
             return await loop.call("look", {}, response_id="r", tool_call_id="a")
 
     assert asyncio.run(main()) == "free"

@@ -27,7 +27,7 @@ class Unfinished(BaseModel):
 
 
 async def call(fence, tool, arguments, response_id="r", **options):
-    loop = ToolLoop(fence, "trip", [{"role": "user", "content": "Please"}], {"tool": tool}, **options)
+    loop = ToolLoop(fence, "trip", [{"role": "user", "content": "Please"}], {"tool": tool}, **options, turn="m1")
     return await loop.call("tool", arguments, response_id=response_id, tool_call_id="a")
 
 
@@ -100,7 +100,7 @@ async def test_content_blocks_are_returned_and_restored(shop):
     messages = [{"role": "user", "content": "Please"}, {"role": "assistant", "content": [use]}]
     for _ in range(2):
         messages.append({"role": "user", "content": "Well?"})
-        await ToolLoop(fence, "trip", messages, {"tool": book}, api="anthropic", render=render).restore()
+        await ToolLoop(fence, "trip", messages, {"tool": book}, api="anthropic", render=render, turn="m1").restore()
     assert (messages[2]["content"][0]["content"], str(messages).count("image")) == (blocks, 1)
 
 

@@ -6,11 +6,9 @@ from contextlib import suppress
 from uuid import uuid4
 
 import pytest
-from structlog.testing import capture_logs
 
-from epochfence.agents.history import turns
 from epochfence.agents.history.matching import contains_return_value
-from epochfence.agents.history.turn_digests import hash_attachments
+from epochfence.agents.history.text_digests import hash_attachments
 from epochfence.agents.loop import ToolLoop
 from epochfence.errors import UsageError
 from tests.support.frameworks import chat_buttons, require
@@ -34,15 +32,15 @@ class Chat:
         return chat
 
     async def turn(self, turn, after, *seats, history=(ASKS,), **options):
-        """Each booking takes two seconds. Returns the framework's own id."""
+        """Each booking takes two seconds."""
         replies = iter([*(Said("call", json.dumps({"seat": seat, "wait": 2}), f"c{seat}") for seat in seats), DONE])
 
         def model(request):
             self.request = request
             return next(replies)
 
-        ids = {} if turn is None else {"turn": turn, "after": after}
-        return await self.integration.turn(self.fence, self.book, model, list(history), ids, **options)
+        ids = {"turn": turn} if after is ... else {"turn": turn, "after": after}
+        await self.integration.turn(self.fence, self.book, model, list(history), ids, **options)
 
     async def stopped(self, *args, after_s=1, **options):
         with suppress(TimeoutError):
@@ -59,7 +57,7 @@ class Chat:
 
 @pytest.mark.parametrize("seed", range(12, 16))
 def test_seeded_chats(seed):
-    chat_buttons.play(IN_THIS_ENVIRONMENT["loop"], seed, has_ids=True)
+    chat_buttons.play(IN_THIS_ENVIRONMENT["loop"], seed)
 
 
 # ---- rollbacks ------------------------------------------------------------------------------------------------------
@@ -121,8 +119,7 @@ async def test_a_keyed_call_and_a_step_stay_with_the_kept_turn(shop):
     await shop.ask(chat.fence, chat.book, 2, conversation="chat")
     await chat.turn("b", "a", 1, 3)
     await shop.ask(chat.fence, chat.book, 4, conversation="chat")
-    await ToolLoop(chat.fence, "chat", [], [], turn="c", after="a").rewind()
-    assert chat.seats.taken == [1, 2]
+    assert await chat.left_after("a") == [1, 2]
 
 
 @each_framework
@@ -136,25 +133,6 @@ async def test_a_rollback_knows_the_turns_if_nothing_is_restored(shop, framework
     assert await chat.left_after("b") == [1]
 
 
-@pytest.mark.parametrize("framework", ["langchain", "pydantic_ai"])
-@scene
-async def test_the_id_of_the_framework_names_a_turn(shop, framework):
-    chat = await Chat.open(shop, framework)
-    ids = [await chat.turn(None, None, *seats) for seats in ([1], [2], [], [3])]
-    assert await chat.left_after(ids[2]) == [1, 2]
-    assert await chat.left_after(ids[0]) == [1]
-
-
-@scene
-async def test_a_rewind_by_texts_refuses_a_chat_with_ids(shop):
-    chat = await Chat.open(shop)
-    await chat.turn("a", None, 1)
-    await chat.turn("b", "a", 2)
-    with pytest.raises(UsageError, match="after_turn"):
-        await chat.integration.rewind(chat.fence, [ASKS, DONE])
-    assert chat.seats.taken == [1, 2]
-
-
 # ---- restoring ------------------------------------------------------------------------------------------------------
 
 
@@ -162,12 +140,23 @@ async def test_a_rewind_by_texts_refuses_a_chat_with_ids(shop):
 @scene
 async def test_ids_may_begin_at_any_turn(shop, framework):
     chat = await Chat.open(shop, framework)
-    await chat.turn(None, None, 1)
+    await chat.turn(None, None, 1, restore="nothing")
     await chat.turn("b", "a", 2, history=[ASKS, DONE, ASKS])
-    assert chat.times_read("seat 1") == 0
+    assert (chat.times_read("seat 1 is yours"), chat.seats.taken) == (1, [1, 2])
     with pytest.raises(UsageError, match="before its turns had ids"):
         await chat.left_after(None)
     assert await chat.left_after("a") == [1]
+
+
+@each_framework
+@scene
+async def test_a_history_of_texts_without_after_is_told_each_call_and_each_undo(shop, framework):
+    chat = await Chat.open(shop, framework)
+    await chat.turn("a", ..., 1, 2)
+    await chat.fence.undo((await chat.fence.calls_of("chat"))[1].call_id)
+    await chat.turn("b", ..., history=[ASKS, DONE, ASKS])
+    assert [chat.times_read(words) for words in ("seat 1 is yours", "taken back")] == [1, 1]
+    assert chat.request[-1].role == "user"
 
 
 @scene
@@ -198,26 +187,14 @@ async def test_the_provider_gets_a_note_and_its_message_once(shop, framework):
 
 
 @each_framework
-@pytest.mark.parametrize("turn", [None, "b"])
 @pytest.mark.parametrize("answer", ["Stopped", "seat 1 is yours"])
 @scene
-async def test_only_the_real_answer_accounts_for_a_call_of_a_stopped_turn(shop, framework, turn, answer):
+async def test_only_the_real_answer_accounts_for_a_call_of_a_stopped_turn(shop, framework, answer):
     chat = await Chat.open(shop, framework)
-    await chat.stopped(turn and "a", None, 1, 2, after_s=3)
+    await chat.stopped("a", None, 1, 2, after_s=3)
     closed = [Said("call", '{"seat": 1}', "c1"), Said("answer", answer, "c1"), Said("assistant", "Stopped")]
-    await chat.turn(turn, "a", history=[ASKS, *closed, Said("user", "Well?")])
+    await chat.turn("b", "a", history=[ASKS, *closed, Said("user", "Well?")])
     assert [chat.times_read(f"seat {seat} is yours") for seat in (1, 2)] == [1, 2 in chat.seats.taken]
-
-
-@each_framework
-@scene
-async def test_a_second_photo_is_no_retry_of_the_first(shop, framework):
-    chat = await Chat.open(shop, framework)
-    taxi, dinner = (ASKS._replace(extra=f"https://example.com/{name}.png") for name in ("taxi", "dinner"))
-    await chat.stopped(None, None, 1, 2, after_s=3, history=[taxi])
-    for history, last in (([dinner], "user"), ([taxi, dinner], "user"), ([taxi], "answer")):
-        await chat.stopped(None, None, 3, history=history)
-        assert chat.request[-1].role == last
 
 
 def test_an_attachment_is_the_same_under_a_new_signature():
@@ -255,21 +232,11 @@ def test_a_sentence_does_not_show_a_short_value_by_containing_it(answer, returne
     assert contains_return_value(answer, returned) is is_shown
 
 
-@pytest.mark.parametrize(("options", "warnings"), [({"turn": "a"}, 1), ({"turn": "a", "after": None}, 0), ({}, 0)])
-def test_a_run_with_turn_but_without_after_is_warned_once(options, warnings):
-    turns._warn_missing_after.cache_clear()
-    with capture_logs() as lines:
-        for _ in range(2):
-            turns.TurnIds.of_run(options, "own")
-    assert len(lines) == warnings
-
-
 _CALL = Said("call", '{"seat": 1, "wait": 2}', "c1")
 _CLOSED = [_CALL, Said("answer", "Cancelled by the user", "c1")]
 
 
 @pytest.mark.parametrize("framework", ["loop", "langchain"])
-@pytest.mark.parametrize("turn", [None, "a"])
 @pytest.mark.parametrize(
     "since",
     [
@@ -284,10 +251,10 @@ _CLOSED = [_CALL, Said("answer", "Cancelled by the user", "c1")]
     ],
 )
 @scene
-async def test_a_stopped_call_is_read_once(shop, framework, turn, since):
+async def test_a_stopped_call_is_read_once(shop, framework, since):
     chat = await Chat.open(shop, framework)
-    await chat.stopped(turn, None, 1)
-    ids = ("b", turn) if turn and since[-1].role == "user" else (turn, None)
+    await chat.stopped("a", None, 1)
+    ids = ("b", "a") if since[-1].role == "user" else ("a", None)
     await chat.turn(*ids, history=[ASKS, *since])
     assert chat.times_read("seat 1 is yours") == 1
 

@@ -3,7 +3,7 @@
 import asyncio
 import inspect
 import re
-from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from datetime import timedelta
 
 import pytest
@@ -161,12 +161,11 @@ def test_input_that_has_no_effect_is_explained():
                 await tool()
             assert "timeout=" not in str(raised.value)
             await fence.undo("b")
-            await fence.missed("a", bookmark="b")
 
     warn_of_argument.cache_clear()
     with capture_logs() as logs:
         run(main())
-    for fix in ("add max_timeout=", "not a tool_call_id", "not a bookmark", "never retried"):
+    for fix in ("add max_timeout=", "not a tool_call_id", "never retried"):
         assert fix in str(logs)
 
 
@@ -183,8 +182,10 @@ def test_a_rollback_to_an_invalid_bookmark_undoes_nothing(from_start):
                 await hold()
             bookmark = (await fence.missed("a")).bookmark
             for invalid in ("b", "step/a/1/b/0", f"{bookmark}\n"):
-                with pytest.raises(UsageError, match="not a bookmark, so nothing was undone"):
+                with pytest.raises(UsageError, match="not a bookmark"):
                     await fence.rollback("a", bookmark=invalid)
+                with pytest.raises(UsageError, match="not a bookmark"):
+                    await fence.missed("a", bookmark=invalid)
             await fence.rollback("a", bookmark=bookmark)
             assert not undone
             await fence.rollback("a", bookmark=from_start)
@@ -230,21 +231,19 @@ def test_a_log_is_not_called_a_database_of_another_program(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("habit", "options", "warns"),
+    ("habit", "options", "fails"),
     [
         ("rebinds", {}, True),
         ("rebinds", {"restore": "nothing"}, False),
-        ("rebinds", {"turn": "t1"}, False),
         ("appends", {}, False),
         ("replaces", {}, False),
     ],
 )
-def test_a_loop_warns_if_its_list_of_messages_was_abandoned(habit, options, warns):
-    warn_of_argument.cache_clear()
+def test_a_loop_fails_if_its_list_of_messages_was_abandoned(habit, options, fails):
     messages = [{"role": "user", "content": "Seat 1"}]
     reply = {"role": "assistant", "content": "Done"}
-    with MemoryFence.start([book]) as fence, capture_logs() as logs:
-        loop = ToolLoop(fence, "trip", messages, [book], **options)
+    with MemoryFence.start([book]) as fence:
+        loop = ToolLoop(fence, "trip", messages, [book], turn="m1", **options)
         loop.restore_blocking()
         loop.call_blocking("book", {"seat": 1}, response_id="r", tool_call_id="a")
         loop.restore_blocking()
@@ -252,5 +251,5 @@ def test_a_loop_warns_if_its_list_of_messages_was_abandoned(habit, options, warn
             messages.append(reply)
         elif habit == "replaces":
             messages[-1] = reply
-        loop.end_turn_blocking()
-    assert ("messages.append" in str(logs)) == warns
+        with pytest.raises(UsageError, match=r"messages\.append") if fails else nullcontext():
+            loop.end_turn_blocking()

@@ -130,7 +130,7 @@ async def test_the_audit_and_the_fence_agree_on_which_calls_of_a_model_are_equal
             raise errors.pop()
         return "posted"
 
-    loop = ToolLoop(await shop.open(post), "chat", [{"role": "user", "content": "Post it."}], {"post": post})
+    loop = ToolLoop(await shop.open(post), "chat", [{"role": "user", "content": "Post it."}], {"post": post}, turn="m1")
     results = []
     for number, arguments in enumerate([first, second, second]):
         results.append(await loop.call("post", arguments, response_id=str(number), tool_call_id=str(number)))

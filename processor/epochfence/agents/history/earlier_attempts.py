@@ -4,7 +4,9 @@
 attempts the same turn id. The booking must be shown after the resent message, or the model would book again.
 """
 
+from collections.abc import Collection
 from contextlib import aclosing
+from dataclasses import dataclass, field
 from typing import Any
 
 from epochfence.agents.history.call_descriptions import to_missed_call
@@ -12,41 +14,61 @@ from epochfence.agents.history.missed_calls import MissedCall
 from epochfence.agents.history.missed_reader import MissedCallsReader
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.conversation_calls import attach_parent_undo, fetch_calls
+from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Committed
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRequested, TurnMark
 
 
+@dataclass
+class EarlierAttempts:
+    call_ids: set[str] = field(default_factory=set)
+    """The calls that belong to the turn."""
+    unnamed: list[LedgerRecord[CallRequested]] = field(default_factory=list)
+    """Requests that have a text digest in place of a turn id, and that no other named turn has followed."""
+
+
 async def fetch_earlier_attempt_successes(
-    reader: MissedCallsReader, conversation: str, turn_start: TurnMark, head: LedgerHead
+    reader: MissedCallsReader, conversation: str, call_ids: Collection[str]
 ) -> list[MissedCall]:
-    """Return the turn's successful calls that are still in effect. `head` is the end of the conversation's log."""
+    """Return those of the calls that succeeded and are still in effect, except the ones that other tools made."""
     call_log = reader.runtime.log
-    call_ids = await _fetch_call_ids_of_turn(call_log, conversation, turn_start, head)
     if not call_ids:
         return []
-    calls = await fetch_calls(call_log, reader.agent, conversation, lambda entry: entry.call_id in call_ids)
+    calls = await fetch_calls(
+        call_log, reader.agent, conversation, lambda entry: entry.call_id in call_ids and not entry.tool_depth
+    )
     # A call also counts as undone if its parent call is being undone.
     calls = [await attach_parent_undo(call_log, logged) for logged in calls]
     in_effect = [logged for logged in calls if isinstance(logged.state, Committed) and logged.undo is None]
     return [to_missed_call(logged, depth=0, tool=reader.tools.get(logged.call.tool)) for logged in in_effect]
 
 
-async def _fetch_call_ids_of_turn(
+async def fetch_earlier_attempts(
     call_log: CallLog, conversation: str, turn_start: TurnMark, head: LedgerHead
-) -> set[str]:
-    """Search backwards, as far as the last turn that the application has saved."""
+) -> EarlierAttempts:
+    """Search backwards from `head`, as far as the last turn that the application has saved."""
     current_turn = turn_start.turn
     saved_turn = turn_start.previous_turn
-    call_ids = set()
+    attempts = EarlierAttempts()
+    is_before_other_named_turn = False
     records: Any = call_log.ledger(ledgers.conversation(conversation)).iter_newest_first(head)
     async with aclosing(records):
         async for record in records:
             entry = record.entry
-            if isinstance(entry, TurnMark) and entry.turn == saved_turn and saved_turn != current_turn:
-                break
-            is_current = isinstance(entry, CallRequested) and entry.turn_id == current_turn
-            if is_current and not entry.tool_depth:  # skip the calls that other tools made
-                call_ids.add(entry.call_id)
-    return call_ids
+            if entry.agent != turn_start.agent:
+                continue
+            if isinstance(entry, TurnMark):
+                if entry.turn == current_turn:
+                    attempts.call_ids.update(entry.adopted_call_ids)
+                elif entry.turn == saved_turn:
+                    break
+                elif entry.is_declared:
+                    is_before_other_named_turn = True
+            elif isinstance(entry, CallRequested):
+                if entry.turn_id == current_turn:
+                    attempts.call_ids.add(entry.call_id)
+                elif entry.turn_digest is not None and not is_before_other_named_turn:
+                    attempts.unnamed.append(record)
+    return attempts

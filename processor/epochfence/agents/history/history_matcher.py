@@ -96,7 +96,7 @@ class UnmatchedResults:
     def __init__(self, results: Sequence[tuple[str, str]], turn: Turn | None) -> None:
         self._unmatched = count_results(results)
         # With turn ids from the application, the provider may store the calls. Results then have no tool names.
-        self._may_lack_names = turn is not None and turn.is_declared
+        self._may_lack_names = turn is not None and turn.ids is not None
 
     def consume(self, tool_call_id: str, name: str) -> bool:
         """Use up one result of this call. Return False if none is left."""

@@ -62,13 +62,12 @@ class HistoryTracker:
         unreturned_ids.remove(tool_call_id)
         self._returned_calls[tool_call_id or "", name] += 1
 
-    def build_history(self, tools: Collection[str], writer: LoopMessageWriter, *, ignore_bookmark: bool) -> History:
-        """Set `ignore_bookmark` for a rollback, before which the application may have truncated the messages."""
+    def build_history(self, tools: Collection[str], writer: LoopMessageWriter) -> History:
         messages = self._format.wrap_all(self._messages)
         returned_tool_by_id = dict(self._returned_calls.keys())  # each key is (tool_call_id, tool)
         answers = group_results(messages, returned_tool_by_id)
         answer_counts = Counter({id_and_tool: len(items) for id_and_tool, items in answers.items()})
-        if not self._is_first_request and not ignore_bookmark:
+        if not self._is_first_request:
             # A new answer counts only if the loop returned it. The application may have written "timed out" itself,
             # and then the model still has to learn the real outcome.
             answer_counts &= self._returned_calls
@@ -76,7 +75,7 @@ class HistoryTracker:
         list_answers_to_verify = partial(list_results, messages) if self._is_first_request else None
         return History(
             self._conversation,
-            bookmark=None if ignore_bookmark else self.bookmark,
+            bookmark=self.bookmark,
             messages=messages,
             turn=find_current_turn(messages, CONTENT_READER, self._turn_ids),
             begins_run=self._is_first_request,

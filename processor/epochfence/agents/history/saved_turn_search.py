@@ -31,6 +31,8 @@ class SavedTurnSearch:
         self._has_turn_with_other_predecessor = False
         self.rollbacks_since_turn: dict[str, set[str]] = {}
         """For each saved turn that was visited, the ids of the calls that have been rolled back since."""
+        self.has_reached_unknown_turn = False
+        """Whether the links led to a turn that the log lacks, so that the history may have any older one."""
 
     async def find_bookmark(self, newest_first: AsyncIterator[LedgerRecord[ConversationEntry]]) -> str | None:
         async with aclosing(cast(Any, newest_first)):
@@ -39,6 +41,7 @@ class SavedTurnSearch:
                     return None
                 if (bookmark := self._visit(record.entry)) is not None:
                     return bookmark
+        self.has_reached_unknown_turn = self._target_turn is not None
         # Not finding B is fine if B predates the log, in which case every logged turn also follows B. If one follows
         # some other turn, the id "B" must be a mistake.
         if not self._has_found_saved_turn and self._has_turn_with_other_predecessor:

@@ -6,6 +6,8 @@ message being answered) and its sequence number: "<response id> <turn hash> 2".
 """
 
 from collections import Counter
+from collections.abc import Callable
+from functools import partial
 from itertools import dropwhile, takewhile
 from typing import Any, NamedTuple
 
@@ -24,6 +26,8 @@ class Reply(NamedTuple):
     calls: list[ModelToolCall]
     result_counts: Counter[str | None]
     """How many results the snapshot has after this reply, by tool_call_id."""
+    format_unnamed_key: Callable[[], str]
+    """Returns the `key` that the reply has in a turn without an id."""
 
 
 def _find_sibling(siblings: list[ModelToolCall], call: ModelToolCall) -> int | None:
@@ -64,9 +68,10 @@ class ReplyCache:
         if reply is None or reply.response_id != response_id or not self._has_only_new_results(reply.messages_snapshot):
             messages = self._format.wrap_all(self._messages)
             turn = find_current_turn(messages, CONTENT_READER, self._turn_ids)
-            key = f"{response_id} {self._format_position(messages, turn)}"
+            unnamed_key = partial(self._format_unnamed_key, response_id, messages, turn)
+            key = unnamed_key() if self._turn_ids is None else self._format_key(response_id, messages, self._turn_ids)
             calls, result_counts = _list_last_calls(messages), _count_last_results(messages)
-            reply = self._reply = Reply(key, turn, response_id, list(self._messages), calls, result_counts)
+            reply = self._reply = Reply(key, turn, response_id, list(self._messages), calls, result_counts, unnamed_key)
         return reply
 
     def assign_position(self, reply: Reply, call: ModelToolCall) -> int:
@@ -95,15 +100,15 @@ class ReplyCache:
         is_unchanged = self._messages[: len(snapshot)] == snapshot
         return is_unchanged and all(message.kind is MessageKind.ANSWER for message in added)
 
-    def _format_position(self, messages: list[Message[Any]], turn: Turn | None) -> str:
+    def _format_key(self, response_id: str, messages: list[Message[Any]], turn_ids: TurnIds) -> str:
         kinds = [message.kind for message in messages]
-        if self._turn_ids is None:  # the application gave the turn no id, so its text has to identify it
-            return f"{self._hash_turn_text(turn)} {kinds.count(MessageKind.MODEL)}"
         last_user_index = max((index for index, kind in enumerate(kinds) if kind is MessageKind.USER), default=0)
-        turn_hash = hash_turn_id(self._conversation, self._turn_ids.turn)
-        return f"{turn_hash} {kinds[last_user_index:].count(MessageKind.MODEL)}"
+        turn_hash = hash_turn_id(self._conversation, turn_ids.turn)
+        return f"{response_id} {turn_hash} {kinds[last_user_index:].count(MessageKind.MODEL)}"
 
-    def _hash_turn_text(self, turn: Turn | None) -> str | None:
-        if turn is None or (digests := turn.texts()) is None:
-            return None
-        return digests.without_older_turns().with_salt(self._conversation).current.turn_digest
+    def _format_unnamed_key(self, response_id: str, messages: list[Message[Any]], turn: Turn | None) -> str:
+        """A sub-agent's turn has no id, so a digest of its user messages stands in for one."""
+        turns = [] if turn is None else turn.hash_texts(self._conversation)
+        turn_digest = turns[-1].turn if turns else None
+        reply_count = sum(message.kind is MessageKind.MODEL for message in messages)
+        return f"{response_id} {turn_digest} {reply_count}"

@@ -124,12 +124,13 @@ def build_text_content(role: str, text: str) -> Content:
     return Content(role="user" if role == "user" else "model", parts=[Part(text=text)])
 
 
+def find_turn_ids(context: Any) -> TurnIds | None:
+    return TurnIds.of_run(context.run_config and context.run_config.custom_metadata, find_exclusive_run(context))
+
+
 def find_turn(events: Sequence[Event], context: Any) -> Turn | None:
     """Identify the user message being answered. `context` is a callback context, an invocation context or None."""
-    ids = None
-    if context is not None:
-        options = context.run_config and context.run_config.custom_metadata
-        ids = TurnIds.of_run(options, context.invocation_id, find_exclusive_run(context))
+    ids = None if context is None else find_turn_ids(context)
     messages = [Message(classify_event(event), event.content.parts or []) for event in events if event.content]
     return find_current_turn(messages, _CONTENT_READER, ids)
 

@@ -11,20 +11,17 @@ If the log has `book`, that call is restored to the session. If it has `pay`, an
 """
 
 from collections.abc import Collection, Sequence
-from dataclasses import replace
 from functools import partial
 from typing import Any
 
 from epochfence.agents.frameworks.google_adk.events import (
     FOR_OTHER_AGENTS_KEY,
     RESTORED_SUCCESSES_KEY,
-    classify_event,
     find_turn,
     get_text,
     list_results,
 )
 from epochfence.agents.history.provider_messages import parse_arguments
-from epochfence.agents.history.rules import Message, MessageKind, ModelToolCall
 from epochfence.agents.restoring import BOOKMARK, History
 from epochfence.errors import extra
 
@@ -68,23 +65,6 @@ def build_history(
         # Enables the check for a resent user message. Safe on every request, as only a new agent run adds a message.
         begins_run=True,
     )
-
-
-def build_rewind_history(conversation: str, events: list[Event]) -> History:
-    """Describe the events that a rewind retains. Calls that are logged after them will be rolled back."""
-    bookmark_indexes = [index for index, event in enumerate(events) if event.actions.state_delta.get(BOOKMARK)]
-    message_events = [event for event in events[max(bookmark_indexes, default=0) :] if event.content]
-    messages: list[Message[Any]] = []
-    for event in message_events:
-        calls = [ModelToolCall(call.id or "", call.name or "", arguments={}) for call in event.get_function_calls()]
-        messages.append(Message(classify_event(event), event, calls))
-    # Calls at the very end count as pending, and would be rolled back. But a rewind cuts just before a user message,
-    # so their turn was over. A dummy user message shows that.
-    if messages and messages[-1].calls:
-        messages.append(Message(MessageKind.USER, item=None))
-    # The history is known to be complete only if ADK's Runner wrote it. Its invocation ids start with "e-".
-    has_all_calls = all(event.invocation_id.startswith("e-") for event in message_events)
-    return replace(build_history(conversation, events), messages=messages, has_all_calls=has_all_calls)
 
 
 def list_calls(events: Sequence[Event], context: Context | None) -> list[tuple[str, str]]:

@@ -104,8 +104,8 @@ class MessageSnapshot:
 
     def _build_history_for_model_request(self, state: Any, tools: Collection[str] | None) -> History:
         has_model_replied = self._invocation_key in _INVOCATIONS_WITH_REPLY
-        # An application that passes its own ids for chat turns may remove the newest messages, as when a user edits
-        # one. The state's bookmark is then too far ahead, and None selects that of the last remaining reply.
+        # The application may remove the newest messages, as when a user edits one.
+        # The state's bookmark is then too far ahead, and None selects that of the last remaining reply.
         may_be_truncated = not has_model_replied and has_turn_ids(self.config)
         bookmark = None if may_be_truncated else get_state_bookmark(state)
         return _build_history(
@@ -130,7 +130,7 @@ def _get_invocation_key() -> object:
 
 
 def build_history(state: Any, config: RunnableConfig) -> History:
-    """Build the history outside a model request, to end a turn or to roll back to a checkpoint."""
+    """Build the history outside a model request, to end a turn."""
     return _build_history(to_messages(get_messages(state)), get_state_bookmark(state), config)
 
 
@@ -180,8 +180,6 @@ def _build_history(
         tools=tools,
         unanswered=ordering.find_addressable_calls(wrapped),
         inserts_earlier_calls=True,  # if it predates the user's latest message, put it before that message
-        # Only rollbacks read this. If there is a bookmark, they require the first message to carry it.
-        messages=() if location.is_only_in_state else wrapped[location.message_index :],
     )
 
 

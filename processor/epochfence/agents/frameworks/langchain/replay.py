@@ -15,7 +15,7 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from epochfence.agents.fence import Fence
-from epochfence.agents.frameworks.langchain.langgraph_runs import get_agent_key, get_or_create_run_if_exclusive
+from epochfence.agents.frameworks.langchain.langgraph_runs import get_agent_key, get_or_create_run
 from epochfence.agents.frameworks.langchain.messages import (
     HAS_ORIGINAL_CALL,
     HAS_OTHER_RESULT,
@@ -61,7 +61,7 @@ class ReplayTracker:
         """
         started = self._calls_by_agent.get(self._agent_key, {})
         replayed_ids = set(started)
-        exclusive_run = get_or_create_run_if_exclusive(self._config)
+        exclusive_run = get_or_create_run(self._config)
         if exclusive_run is not None:
             # With the `exclusive` option, a graph run stops the chat's older ones, possibly before their step 2.
             completed_ids = _find_trailing_result_ids(messages)

@@ -17,7 +17,7 @@ from epochfence.agents.fence import Fence
 from epochfence.agents.frameworks.langchain import langgraph_runs
 from epochfence.agents.frameworks.langchain.messages import NO_FENCED_CALL_KEY, PASSED_MIDDLEWARE_KEY, get_messages
 from epochfence.agents.frameworks.langchain.tool_replay import has_artifact
-from epochfence.agents.frameworks.langchain.turns import find_turn
+from epochfence.agents.frameworks.langchain.turns import find_turn, has_turn_ids
 from epochfence.agents.history.model_messages import NotDone
 from epochfence.agents.scope.call_sites import ModelCall, get_current_scope
 from epochfence.errors import UsageError, extra
@@ -47,7 +47,7 @@ def to_model_tool_call(fence: Fence, request: ToolCallRequest, method: str) -> M
         asks=(GraphBubbleUp,),  # the exceptions by which a tool asks for user input, before it has any effect
         rebuild=tuple if has_artifact(request.tool) else None,  # a stored (content, artifact) is a JSON list
         turn=partial(find_turn, request.state, request.runtime.config),
-        exclusive_run=langgraph_runs.get_or_create_run_if_exclusive(request.runtime.config),
+        exclusive_run=langgraph_runs.get_or_create_run(request.runtime.config),
         is_error=_is_error_message,
     )
 
@@ -75,10 +75,7 @@ def _build_identity(request: ToolCallRequest) -> CallIdentity:
 
 def should_end_turn(request: ToolCallRequest) -> bool:
     """Whether this call ends the work on a user message, as no model reply follows a `return_direct` tool."""
-    if not getattr(request.tool, "return_direct", False):
-        return False
-    turn = find_turn(request.state, request.runtime.config)
-    return turn is not None and turn.texts() is not None  # `texts` is None if the history has no user message
+    return getattr(request.tool, "return_direct", False) and has_turn_ids(request.runtime.config)
 
 
 def build_tool_request(tool: BaseTool, call: ToolCall, state: Any, config: RunnableConfig) -> ToolCallRequest:

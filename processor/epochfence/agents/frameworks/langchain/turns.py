@@ -1,30 +1,31 @@
 """Identify the current *turn* of a LangGraph conversation: the latest user message and the model's work on it.
 
-The application may pass ids: `{"configurable": {"turn": "m8", "after": "m7"}}` says that this is turn "m8", and that
-"m7" is the last one it has stored. Otherwise the turn has the user message's id, and digests of the dialogue's text.
-`turns` explains what each is used for.
+The application passes ids: `{"configurable": {"turn": "m8", "after": "m7"}}` says that this is turn "m8", and that "m7"
+is the last one it has stored.
 """
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from functools import cache
+from functools import partial
 from itertools import islice
 from typing import Any
 
-from epochfence.agents.frameworks.langchain.langgraph_runs import get_or_create_run_if_exclusive
+from epochfence.agents import restoring
+from epochfence.agents.frameworks.langchain.langgraph_runs import get_or_create_run, get_thread_id
 from epochfence.agents.frameworks.langchain.messages import REPLAY_KEY, WrappedMessage, get_messages, to_messages
 from epochfence.agents.history import rules
 from epochfence.agents.history.rules import ContentReader, Message, MessageKind
-from epochfence.agents.history.turn_digests import hash_history
+from epochfence.agents.history.text_digests import TurnDigests, hash_turns
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
-from epochfence.clients.misuse import warn_of_argument
-from epochfence.errors import extra
+from epochfence.agents.scope.accessors import current_model_call
+from epochfence.errors import UsageError, extra
 
 with extra("langchain"):
     from langchain_core.messages import BaseMessage
     from langchain_core.runnables import RunnableConfig
 
 
+_USAGE = 'config={"configurable": {"thread_id": CONVERSATION, "turn": MESSAGE_ID, "after": PREVIOUS_ID}}'
 _KIND_BY_TYPE = {
     "human": MessageKind.USER,
     "HumanMessageChunk": MessageKind.USER,
@@ -34,15 +35,18 @@ _KIND_BY_TYPE = {
 
 
 def has_turn_ids(config: RunnableConfig) -> bool:
-    """Whether the application passes both `turn` and `after`."""
-    return TurnIds.of_run(config.get("configurable"), own_id=None) is not None
+    return config.get("configurable", {}).get("turn") is not None
 
 
-def warn_if_turn_ids_in_metadata(config: RunnableConfig) -> None:
-    """Require both keys, because an application may use either name for tracing."""
+def require_ids(config: RunnableConfig, restore: restoring.Restore) -> None:
+    """Raise UsageError if the run lacks an id that it needs."""
     metadata = config.get("metadata") or {}
-    if "turn" in metadata and "after" in metadata and "turn" not in (config.get("configurable") or {}):
-        warn_of_argument('the fence ignores turn and after in config["metadata"]: pass them in config["configurable"]')
+    # Require both keys, because an application may use either name for tracing.
+    if "turn" in metadata and "after" in metadata and not has_turn_ids(config) and current_model_call() is None:
+        raise UsageError(f'the fence does not read turn and after from config["metadata"]. Write {_USAGE}')
+    restoring.require_turn(TurnIds.of_run(config.get("configurable")), restore, _USAGE)
+    if get_thread_id(config) is None and restoring.needs_turn(restore):
+        raise UsageError(f"this run needs `thread_id`, the id of its conversation. Write {_USAGE}")
 
 
 def find_turn(state: Any, config: RunnableConfig) -> Turn | None:
@@ -57,17 +61,16 @@ def find_turn_in_messages(messages: list[BaseMessage], config: RunnableConfig) -
     """Return the current turn, or None if the config has no turn ids and there is no user message."""
     # The latest user message is the first item, or the second if the model has replied to it.
     newest_two = list(islice(_iter_dialogue_reversed(messages), 2))
-    user_message = next((message.item for message in newest_two if message.kind is MessageKind.USER), None)
-    # "lc_source" marks a middleware's summary. It has the user role, but its id does not identify a turn.
-    message_id = None if user_message is None or "lc_source" in user_message.additional_kwargs else user_message.id
-    exclusive_run = get_or_create_run_if_exclusive(config)
-    turn_ids = TurnIds.of_run(config.get("configurable"), message_id, exclusive_run)
+    turn_ids = TurnIds.of_run(config.get("configurable"), get_or_create_run(config))
     turn = find_current_turn(newest_two[::-1], _CONTENT_READER, turn_ids)
     if turn is None:
         return None
     # For speed, `turn` was built from two messages. The digests need all of them, so compute those on demand.
-    hash_all_texts = cache(lambda: hash_history([*_iter_dialogue_reversed(messages)][::-1], _CONTENT_READER))
-    return replace(turn, texts=hash_all_texts)
+    return replace(turn, hash_texts=partial(_hash_dialogue, messages))
+
+
+def _hash_dialogue(messages: Sequence[BaseMessage], conversation: str) -> list[TurnDigests]:
+    return hash_turns([*_iter_dialogue_reversed(messages)][::-1], _CONTENT_READER, conversation)
 
 
 def _iter_dialogue_reversed(messages: Sequence[BaseMessage]) -> Iterator[WrappedMessage]:
@@ -98,4 +101,4 @@ def _get_attachments(message: BaseMessage) -> list[Any]:
     return [block for block in blocks if isinstance(block, dict) and block.get("type") != "text"]
 
 
-_CONTENT_READER = ContentReader[Any](get_text, _get_attachments, lambda message: message.id)
+_CONTENT_READER = ContentReader[Any](get_text, _get_attachments)

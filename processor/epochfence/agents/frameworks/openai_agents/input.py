@@ -62,7 +62,6 @@ class RequestInput:
     def __init__(
         self, data: CallModelData[Any], fence: Fence, conversation: str, sub_agent_id: str, turn_ids: TurnIds | None
     ) -> None:
-        self._has_turn_ids = turn_ids is not None
         self._last_requests = _LAST_REQUESTS.setdefault(fence, BoundedDict(_MAX_CACHED_REQUESTS))
         self._cache_key = (conversation, sub_agent_id, turn_ids)
         previous = self._last_requests.get(self._cache_key, RequestSummary())
@@ -102,9 +101,7 @@ class RequestInput:
     ) -> None:
         """Call this once the input has been compared with the log, before the request is sent."""
         handoffs = self._agent.handoffs  # each is a Handoff or an Agent
-        # If the server stores the chat, the input has no tool calls. It also lacks the text that would identify the
-        # turn, so such an application must supply turn ids.
-        may_be_server_stored = self._has_turn_ids and not has_calls(self.items)
+        may_be_server_stored = not has_calls(self.items)  # the server would have the tool calls
         self._last_requests[self._cache_key] = RequestSummary(
             item_count=len(self.items),
             items_digest=self.digest,
@@ -118,11 +115,7 @@ class RequestInput:
 
     def mark_turn_ended(self) -> None:
         """Call this on a turn's last request, after the model's final reply."""
-        summary = self._last_requests.pop(self._cache_key, None)
-        if summary is not None and not self._has_turn_ids:
-            # The next turn has the same cache key, and may reuse the bookmark. But if it starts with one of the
-            # handoff targets, `_classify_change` must not mistake that for a handoff.
-            self._last_requests[self._cache_key] = replace(summary, handoff_targets=())
+        self._last_requests.pop(self._cache_key, None)
 
 
 def _find_server_stored_items(items: Sequence[Item], sent_items: Sequence[Item]) -> Sequence[Item]:

@@ -12,7 +12,7 @@ from epochfence.agents.history import ordering
 from epochfence.agents.history.provider_messages import CONTENT_READER, ResponsesFormat, build_text_item, get_text
 from epochfence.agents.history.rules import MessageKind
 from epochfence.agents.history.saved_results import group_results
-from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn, with_last_tool_call
+from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
 from epochfence.agents.restoring import History
 
 _FORMAT = ResponsesFormat()
@@ -75,21 +75,9 @@ def flag_denials_for_verification(
     return replace(history, bypassed=maybe_denied_ids, answers_to=get_results)
 
 
-def build_rewind_history(conversation: str, items: Sequence[Item]) -> History:
-    """Summarize an earlier state of the conversation, in order to roll back the calls made since."""
-    history = build_history(conversation, bookmark=None, unchecked_items=items, full_input=items, turn=find_turn(items))
-    return replace(history, messages=_FORMAT.wrap_all(items))
-
-
 def find_turn(items: Sequence[Item], ids: TurnIds | None = None) -> Turn | None:
-    """Identify the current turn: the latest user message and the work on it. The application may supply its `ids`."""
+    """Identify the current turn: the latest user message and the work on it."""
     return find_current_turn(_FORMAT.wrap_all(items), CONTENT_READER, ids)
-
-
-def refresh_turn(turn: Turn | None, items: Sequence[Item]) -> Turn | None:
-    """Add the last tool call in `items` to a turn found earlier. It tells apart turns that have the same text."""
-    latest = find_turn(items)
-    return turn if turn is None or latest is None else with_last_tool_call(turn, latest)
 
 
 def has_calls(items: Sequence[Item]) -> bool:

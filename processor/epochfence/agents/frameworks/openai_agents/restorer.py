@@ -28,7 +28,6 @@ from epochfence.agents.frameworks.openai_agents.items import (
     flag_denials_for_verification,
     is_note,
     order_for_provider,
-    refresh_turn,
 )
 from epochfence.agents.frameworks.openai_agents.missing import Item, build_missing_items
 from epochfence.agents.history.turns import TurnIds
@@ -46,7 +45,7 @@ _ALL_ITEMS = 2**31 - 1
 
 
 class RequestRestorer:
-    """Repairs one model request. `turn_ids` is set if the application gives its turns ids of its own."""
+    """Repairs one model request. `turn_ids` may be None in a sub-agent."""
 
     def __init__(
         self,
@@ -66,7 +65,7 @@ class RequestRestorer:
         self._input = RequestInput(data, fence, conversation, sub_agent_id, turn_ids)
         self._bookmark: str | None = None  # the position in the log up to which the input has been checked
         self.turn = find_turn(data.model_data.input, turn_ids)
-        """Identifies the user message being answered, by its id or by digests of the chat's text."""
+        """Identifies the user message being answered."""
 
     async def build_input(self, mode: Restore, invoked_ids: Collection[str]) -> list[Item]:
         """Return the input with all additions. `mode` says whether to show lost calls as "calls" or as "notes".
@@ -103,14 +102,13 @@ class RequestRestorer:
             items = drop_unmatched_outputs(items)
         return order_for_provider(items)
 
-    async def end_turn(self, reply: str) -> None:
+    async def end_turn(self) -> None:
         """Log that the model had seen all calls up to the bookmark when it gave its final reply.
 
         An application may save only the text of a chat, so that this turn's calls would look lost in the next one.
-        The next turn finds this log entry by the turn's id or text, and skips those calls.
+        The next turn finds this log entry by the turn's id, and skips those calls.
         """
-        turn = refresh_turn(self.turn, self._input.items)
-        await restoring.end_turn(self._fence, History(self._conversation, turn=turn), self._bookmark, reply=reply)
+        await restoring.end_turn(self._fence, History(self._conversation, turn=self.turn), self._bookmark)
         self._input.mark_turn_ended()
         self.turn = None  # an unrelated agent run may inherit this object through a context variable
 

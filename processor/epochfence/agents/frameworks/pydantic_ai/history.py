@@ -11,7 +11,6 @@ Lost calls are then *restored* to the messages, and other changes are told in a 
 """
 
 from collections.abc import Collection, Sequence
-from dataclasses import replace
 from typing import Any, TypeGuard
 
 from epochfence.agents.history import rules
@@ -83,15 +82,6 @@ def build_history(
         unanswered=find_unanswered_calls(messages),
         inserts_earlier_calls=ends_with_prompt,  # calls of earlier turns go before that prompt
     )
-
-
-def build_rewind_history(messages: Sequence[ModelMessage], conversation_id: str | None) -> History:
-    """Describe an earlier state of the history, in order to roll back the calls made since."""
-    stored_ids = (message.conversation_id for message in reversed(messages) if message.conversation_id)
-    conversation = conversation_id or next(stored_ids, None)
-    bookmark_index, _ = find_last_bookmark(messages)
-    since_bookmark = [part for message in messages[max(bookmark_index, 0) :] for part in _wrap_parts(message)]
-    return replace(build_history(conversation, messages), messages=since_bookmark)
 
 
 def find_turn(messages: Sequence[ModelMessage], turn_ids: TurnIds | None) -> Turn | None:
