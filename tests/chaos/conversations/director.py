@@ -235,6 +235,8 @@ class Director:
                     # This submit may have died before it superseded the first, and the judge cannot date its calls.
                     await self._rivals[transcript.name]
                 await self._roll_back(transcript)
+                transcript.turns += 1  # a turn cannot be resumed after a rollback
+                order["ids"] = order["ids"] | {"turn": transcript.turns}
         raise AssertionError(f"{transcript.name} never ends: {self._result.errors[-1:]}")
 
     async def _start_rival(self, order: dict) -> None:

@@ -21,7 +21,7 @@ from pydantic import BaseModel
 from epochfence.agents import Fence, fenced
 from epochfence.agents.openai_agents import fenced_run, fenced_tool
 from epochfence.testing.adapter_scenes import Ask, Script
-from tests.support.frameworks.conversation import Conversation, Reply, Retries, StreamingDriver
+from tests.support.frameworks.conversation import Conversation, Reply, Retries, StreamingDriver, new_turn
 from tests.support.providers.clients import real_model
 
 set_tracing_disabled(True)
@@ -167,8 +167,10 @@ class DrivesWithoutSession(Drives):
 
     async def turn(self, fence: Fence, tools: Mapping[str, Any], script: Script) -> None:
         self.items = [*self.items, {"role": "user", "content": self.says}]
-        config = fenced_run(fence, self.conversation, **self.begin_turn())
+        ids = {**new_turn(), "after": self.ids_of_turn["turn"]}
+        config = fenced_run(fence, self.conversation, **ids)
         ended = await self.run(self.agent_for(fence, tools, script), self.items, run_config=config)
+        self.ids_of_turn = ids
         self.items = json.loads(json.dumps(ended.to_input_list()))
 
     async def save(self) -> Any:

@@ -80,6 +80,16 @@ async def resend_twice_on_one_replica(chat):
     assert chat.seats.starts == [1]
 
 
+async def submit_a_retry_twice(chat):
+    """Both runs restore the booking at the same time."""
+    await chat.send(Model(books(1)))
+    models = [Model(books(1), thinks_s=1) for _ in range(2)]
+    endings = await asyncio.gather(*map(chat.send, models), return_exceptions=True)
+    assert sorted(isinstance(ending, SupersededError) for ending in endings) == [False, True]
+    assert "is yours" in models[endings.index(None)].requests[-1]
+    assert chat.seats.starts == [1]
+
+
 async def write_again(chat, *, after):
     """A second message, or a second tab, while the first message's tool runs."""
     run = await chat.start(Model(books(1, wait=2)), exclusive())
@@ -165,11 +175,11 @@ async def roll_back_in_a_tool(chat, *, ids, **options):
     assert (chat.seats.taken, len(model.requests)) == ([2], 2)
 
 
-async def approve_a_removed_turn(chat):
+async def decide_in_a_removed_turn(chat, *, is_approved):
     decide = await chat.integration.ask_for_approval(chat.fence, chat.book, Model(books(1)), plain())
     await chat.roll_back()
     await chat.send(Model(books(2)), plain("m2"))
-    await expect_superseded(decide(True))
+    await expect_superseded(decide(is_approved))
     assert chat.seats.starts == [2]
 
 
@@ -259,6 +269,7 @@ CASES = {
     "resend during the streamed reply": partial(resend, old_s=0.7, streams=True),
     "resend without restoring": partial(resend, old_s=2, restore="nothing"),
     "resend twice on one replica": resend_twice_on_one_replica,
+    "a retry is submitted twice": submit_a_retry_twice,
     "second message": partial(write_again, after="m1"),
     "second tab": partial(write_again, after=None),
     "edit while the model thinks": partial(edit, old_s=2),
@@ -279,7 +290,8 @@ CASES = {
     "a rollback of a stream": partial(roll_back_everything, streams=True),
     "a tool rolls back everything": partial(roll_back_in_a_tool, ids=plain("m2", "m1")),
     "a tool rolls back all turns": partial(roll_back_in_a_tool, ids=exclusive("m2", "m1"), after_turn=None),
-    "approve a removed turn": approve_a_removed_turn,
+    "approve a removed turn": partial(decide_in_a_removed_turn, is_approved=True),
+    "deny in a removed turn": partial(decide_in_a_removed_turn, is_approved=False),
     "resend during an approved call": resend_during_an_approved_call,
     "approve again after the next turn": approve_again_after_the_next_turn,
     "a run without a turn": refuse_a_run_without_a_turn,

@@ -59,7 +59,9 @@ async def on_pydantic_ai(fence: Fence, function: Any, name: str) -> None:
 async def on_openai_agents(fence: Fence, function: Any, name: str) -> None:
     model = ScriptedModel([[function_call(name, SEAT, call_id="call_0")], [assistant_message("done")]])
     agent = agents.Agent("clerk", model=model, tools=[fenced_tool(function, fence)])
-    await agents.Runner.run(agent, "a seat", run_config=fenced_run(fence, "trip-7", turn="m1", tracing_disabled=True))
+    await agents.Runner.run(
+        agent, "a seat", run_config=fenced_run(fence, "trip-7", restore="nothing", tracing_disabled=True)
+    )
 
 
 async def on_mcp(fence: Fence, function: Any, name: str) -> None:

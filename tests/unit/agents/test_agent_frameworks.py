@@ -9,7 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
-from epochfence.agents import Fence, fenced
+from epochfence.agents import Fence, SupersededError, fenced
 from epochfence.agents.decorator import find_fenced_tool
 from epochfence.agents.openai_agents import fenced_run
 from epochfence.clients import MemoryJournal
@@ -318,7 +318,10 @@ def test_two_replicas_resume_one_conversation(agent: Agent) -> None:
             with pytest.raises(asyncio.CancelledError):
                 await turn
             async with agent.process() as other:
-                told = await asyncio.gather(*(agent.conversation.resume(each, "done") for each in (fence, other)))
+                runs = (agent.conversation.resume(each, "done") for each in (fence, other))
+                endings = await asyncio.gather(*runs, return_exceptions=True)
+        told = [ending for ending in endings if not isinstance(ending, SupersededError)]
+        assert told
         assert all("seat 12 is yours" in text for (text,) in told)
         assert (agent.seats.starts, agent.seats.undone) == ([12], [])
 

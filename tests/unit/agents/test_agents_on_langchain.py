@@ -38,9 +38,9 @@ def test_a_run_that_resumes_at_the_model_knows_the_call_that_its_checkpoint_lack
     @in_a_fence(book)
     async def _(fence: Fence) -> None:
         agent = agent_with(fence, {"book": book}, script, checkpointer=InMemorySaver())
-        await agent.ainvoke(PLEASE, on_thread())
+        await agent.ainvoke(PLEASE, on_thread(turn="m1"))
         *_, first = [state async for state in agent.aget_state_history(on_thread()) if state.next == ("model",)]
-        ended = await agent.ainvoke(None, first.config)
+        ended = await agent.ainvoke(None, on_thread(turn="m1", **first.config["configurable"]))
         assert ended.keys() == {"messages"}
         _, asked, answer, _ = ended["messages"]
         assert [(call["name"], call["args"], call["id"]) for call in asked.tool_calls] == [
@@ -194,10 +194,10 @@ def test_a_tool_updates_the_state_with_a_command_also_when_it_is_repeated() -> N
     @in_a_fence(book)
     async def _(fence: Fence) -> None:
         agent = agent_with(fence, {"book": book}, script, checkpointer=InMemorySaver())
-        await agent.ainvoke(PLEASE, on_thread())
+        await agent.ainvoke(PLEASE, on_thread(turn="m1"))
         for node in ("tools", "model"):
             *_, first = [state async for state in agent.aget_state_history(on_thread()) if state.next == (node,)]
-            await agent.ainvoke(None, first.config)
+            await agent.ainvoke(None, on_thread(turn="m1", **first.config["configurable"]))
             assert (script.answers, seats.starts) == (["seat 1 is yours"], [1])
 
 

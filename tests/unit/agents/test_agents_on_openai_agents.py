@@ -10,6 +10,7 @@ from agents import (
     RunConfig,
     RunContextWrapper,
     Runner,
+    RunState,
     SQLiteSession,
     function_tool,
     output_guardrail,
@@ -157,10 +158,10 @@ def test_a_call_of_a_run_that_a_guardrail_has_ended_is_known_to_the_next_run() -
     @in_a_fence(book)
     async def _(fence: Fence) -> None:
         session, agent = SQLiteSession("trip-7"), agent_with(fence, {"book": book}, script)
-        options: Any = {"session": session, "run_config": fenced_run(fence, "trip-7", session=session, **new_turn())}
+        first, second = (fenced_run(fence, "trip-7", session=session, **new_turn()) for _ in range(2))
         with pytest.raises(OutputGuardrailTripwireTriggered):
-            await Runner.run(agent.clone(output_guardrails=[never]), "please", **options)
-        await Runner.run(agent, "please", **options)
+            await Runner.run(agent.clone(output_guardrails=[never]), "please", session=session, run_config=first)
+        await Runner.run(agent, "please", session=session, run_config=second)
         assert script.answers == ["seat 1 is yours"]
 
 
@@ -206,3 +207,20 @@ def test_a_plain_run_config_is_refused_before_any_effect(config: Any) -> None:
             await Runner.run(agent_with(fence, {"book": book}, Script(books(1))), "please", run_config=config)
 
     assert not seats.starts
+
+
+def test_an_approved_call_of_a_turn_without_an_id_is_not_repeated_under_one() -> None:
+    seats = Seats()
+    book = seats.booking()
+
+    @in_a_fence(book)
+    async def _(fence: Fence) -> None:
+        agent = Agent("clerk", model=follows(Script(books(1))), tools=[fenced_tool(book, fence, needs_approval=True)])
+        card = await Runner.run(agent, "please", run_config=fenced_run(fence, "trip-7", restore="nothing"))
+        stored = card.to_state().to_string()
+        for options in ({"restore": "nothing"}, new_turn()):
+            state = await RunState.from_string(agent, stored)
+            state.approve(*state.get_interruptions())
+            await Runner.run(agent, state, run_config=fenced_run(fence, "trip-7", **options))
+
+    assert seats.starts == [1]

@@ -7,7 +7,7 @@ import pytest
 from epochfence.agents.adapter import without_notes
 from epochfence.testing.adapter_scenes import Script
 from tests.support.frameworks import require
-from tests.support.frameworks.conversation import Seats, books
+from tests.support.frameworks.conversation import Seats, books, on_thread
 from tests.support.logs.shop import scene
 
 
@@ -26,7 +26,9 @@ async def test_updates_have_no_old_message_and_no_text_of_the_fence(shop, graph,
         await asyncio.wait_for(driver.turn(fence, {"book": book}, Script(books(2, wait=2))), 1)
 
     shown = []
-    async for mode, event in driver.agent.astream({"messages": ["Well?"]}, driver.thread, stream_mode=modes):
+    async for mode, event in driver.agent.astream(
+        {"messages": ["Well?"]}, on_thread("trip", **driver.begin_turn()), stream_mode=modes
+    ):
         if mode == "updates":
             shown += [(one.type, one.text) for update in event.values() for one in update["messages"]]
     assert shown == [("ai", ""), ("tool", "seat 2 is yours"), ("ai", "done")]

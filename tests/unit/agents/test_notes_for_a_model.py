@@ -13,11 +13,13 @@ from epochfence.clients.operator import Operator
 from tests.support.logs.shop import scene
 
 DONE = "was done. Do not repeat it"
+TURN = turn_of([], turn="m1", after=None)
 
 
 async def asked(fence, tool_call_id, work):
     """Run work as a tool call of the model."""
-    return await fence.around(ModelCall(partial(CallIdentity, "trip", tool_call_id, "a"), "book", tool_call_id), work)
+    identity = partial(CallIdentity, "trip", tool_call_id, "a")
+    return await fence.around(ModelCall(identity, "book", tool_call_id, turn=lambda: TURN), work)
 
 
 async def bundle(fence, add, rows, wait=0.0, timeout=10):
@@ -28,7 +30,7 @@ async def bundle(fence, add, rows, wait=0.0, timeout=10):
 
 
 def trip(*args, **options):
-    return History("trip", *args, turn=turn_of([], turn="m1", after=None), **options)
+    return History("trip", *args, turn=TURN, **options)
 
 
 async def told(fence):

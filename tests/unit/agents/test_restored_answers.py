@@ -255,7 +255,7 @@ async def turn_in_a_browser(agent, shown: list) -> None:
         results.append(result)
 
     adapter = VercelAIAdapter(agent, VercelAIAdapter.build_run_input(body), sdk_version=6)
-    assert "error" not in [event.type async for event in adapter.run_stream(on_complete=keep)]
+    assert "error" not in [event.type async for event in adapter.run_stream(on_complete=keep, metadata=new_turn())]
     replies = [one for one in VercelAIAdapter.dump_messages(results[0].new_messages()) if one.role == "assistant"]
     shown += [reply.model_dump(mode="json", by_alias=True, exclude_none=True) for reply in replies]
 

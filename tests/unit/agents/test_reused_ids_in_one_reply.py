@@ -208,6 +208,6 @@ async def test_no_earlier_reply_of_langchain_hides_a_later_call(shop, earlier, t
     asked = sorted([9, *(seat for seats in earlier_seats for seat in seats)])
     assert sorted(trip.taken) == sorted(set(asked))
     removals = [RemoveMessage(message.id) for message in state["messages"][-2:] if fault == "reply removed"]
-    config = previous_checkpoint if fault == "checkpoint lost" else on_thread()
+    config = on_thread(**previous_checkpoint["configurable"]) if fault == "checkpoint lost" else on_thread()
     await agent.ainvoke({"messages": [*removals, HumanMessage("And now?")]}, config)
     assert trip.list_told_seats(answer) == asked, trip.messages

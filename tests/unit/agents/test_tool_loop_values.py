@@ -98,9 +98,9 @@ async def test_content_blocks_are_returned_and_restored(shop):
     blocks = await call(fence, book, {"seat": 1}, render=render)
     use = {"type": "tool_use", "id": "a", "name": "tool", "input": {"seat": 1}}
     messages = [{"role": "user", "content": "Please"}, {"role": "assistant", "content": [use]}]
-    for _ in range(2):
+    for turn in ("m2", "m3"):
         messages.append({"role": "user", "content": "Well?"})
-        await ToolLoop(fence, "trip", messages, {"tool": book}, api="anthropic", render=render, turn="m1").restore()
+        await ToolLoop(fence, "trip", messages, {"tool": book}, api="anthropic", render=render, turn=turn).restore()
     assert (messages[2]["content"][0]["content"], str(messages).count("image")) == (blocks, 1)
 
 

@@ -9,9 +9,10 @@ middleware cannot invoke another's hooks. So it is *replayed*:
 3. The model node executes again, finds nothing left to replay, and calls the model.
 """
 
+from collections import Counter
 from collections.abc import Collection, Sequence
 from itertools import takewhile
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from epochfence.agents.fence import Fence
@@ -43,13 +44,38 @@ _STARTED_REPLAYS: "WeakKeyDictionary[Fence, BoundedDict[object, dict[str, Missed
 _STARTED_TOOL_CALL_IDS_BY_RUN: "WeakKeyDictionary[ExclusiveRun, set[str]]" = WeakKeyDictionary()
 
 
+class _UnfinishedReplay(NamedTuple):
+    """A run has taken step 1 for this call, but not step 3."""
+
+    run_id: str
+    turn: str
+    tool_call_id: str
+
+
+_UNFINISHED_REPLAYS: "WeakKeyDictionary[Fence, BoundedDict[object, list[_UnfinishedReplay]]]" = WeakKeyDictionary()
+
+
+def _find_failed_ids(unfinished: Sequence[_UnfinishedReplay], turn: str) -> set[str]:
+    """Return the calls whose replay has ended a run, as when a middleware raises. It would end every later run too.
+
+    One unfinished replay in the same turn proves nothing, because the run of a double submit may still be at it.
+    """
+    counts = Counter(replay.tool_call_id for replay in unfinished)
+    return {replay.tool_call_id for replay in unfinished if replay.turn != turn or counts[replay.tool_call_id] > 1}
+
+
 class ReplayTracker:
     """Holds one agent's replayed calls from step 1 to step 3. All instances for that agent share their state."""
 
     def __init__(self, fence: Fence, config: RunnableConfig) -> None:
-        self._config = config
         self._calls_by_agent = _STARTED_REPLAYS.setdefault(fence, BoundedDict(_MAX_AGENTS))
+        self._unfinished_by_agent = _UNFINISHED_REPLAYS.setdefault(fence, BoundedDict(_MAX_AGENTS))
         self._agent_key = get_agent_key(config)
+        self._run = get_or_create_run(config)
+        self._turn = str(config.get("configurable", {}).get("turn"))
+        if self._run is not None and (unfinished := self._unfinished_by_agent.get(self._agent_key, [])):
+            # This run is back at the model node.
+            unfinished[:] = [replay for replay in unfinished if replay.run_id != self._run.id]
 
     def start(
         self, additions: Restored, messages: Sequence[BaseMessage], excluded_tools: Collection[str]
@@ -61,23 +87,27 @@ class ReplayTracker:
         """
         started = self._calls_by_agent.get(self._agent_key, {})
         replayed_ids = set(started)
-        exclusive_run = get_or_create_run(self._config)
-        if exclusive_run is not None:
-            # With the `exclusive` option, a graph run stops the chat's older ones, possibly before their step 2.
+        unfinished = self._unfinished_by_agent.get(self._agent_key, [])
+        run = self._run
+        if run is not None:
+            # What an older run has replayed is lost with that run.
             completed_ids = _find_trailing_result_ids(messages)
-            started_by_this_run = _STARTED_TOOL_CALL_IDS_BY_RUN.get(exclusive_run, ())
-            replayed_ids &= completed_ids.union(started_by_this_run)
+            started_by_this_run = _STARTED_TOOL_CALL_IDS_BY_RUN.get(run, ())
+            replayed_ids &= completed_ids.union(started_by_this_run, _find_failed_ids(unfinished, self._turn))
         calls = _select_calls(additions, replayed_ids, excluded_tools)
         if not calls:
             return None
         self._calls_by_agent[self._agent_key] = started | {call.tool_call_id: call for call in calls}
-        if exclusive_run is not None:
-            _STARTED_TOOL_CALL_IDS_BY_RUN.setdefault(exclusive_run, set()).update(call.tool_call_id for call in calls)
+        if run is not None:
+            _STARTED_TOOL_CALL_IDS_BY_RUN.setdefault(run, set()).update(call.tool_call_id for call in calls)
+            new_replays = [_UnfinishedReplay(run.id, self._turn, call.tool_call_id) for call in calls]
+            self._unfinished_by_agent[self._agent_key] = unfinished + new_replays
         return build_replay_message(calls, original_call_ids={call.tool_call_id for call in additions.in_place})
 
     def clear(self) -> None:
         """Step 3: release the calls once the model has replied."""
         self._calls_by_agent.pop(self._agent_key, None)
+        self._unfinished_by_agent.pop(self._agent_key, None)
 
 
 def is_replayed_call(state: Any, tool_call_id: str | None) -> bool:
