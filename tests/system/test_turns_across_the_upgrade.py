@@ -63,10 +63,9 @@ def old(tmp_path_factory):
 def play(folder, old, chat, before, after):
     """Run statements on 0.9.0 and then on this tree. Return the number of seats after each of the latter."""
     python = python_with_google_adk() if chat == "GoogleADK" else sys.executable
-    (folder / "tests").symlink_to(ROOT / "tests")
     try:
         for variables, statements in ((old, before), (environment(), after)):
-            command = [python, "-c", PROGRAM, chat, *statements]
+            command = [python, "-c", f"import sys; sys.path.append({str(ROOT)!r})\n{PROGRAM}", chat, *statements]
             ran = subprocess.run(command, cwd=folder, env=variables, capture_output=True, text=True, timeout=200)
             assert ran.returncode == 0, ran.stderr
     finally:
