@@ -95,7 +95,7 @@ def test_pydantic_ai_answers_an_interrupted_call_in_place(accident, kept, client
                 if accident == "prompt appended":
                     history, prompt = [*history, ModelRequest.user_text_prompt(prompt)], None
                 stored = ModelMessagesTypeAdapter.validate_json(ModelMessagesTypeAdapter.dump_json(history))
-                ended = await agent.run(prompt, message_history=stored)
+                ended = await agent.run(prompt, message_history=stored, metadata=new_turn())
                 history = ended.all_messages() if kept == "all" else [*history, *ended.new_messages()]
 
     _, first, second = provider.requests
@@ -233,6 +233,7 @@ def test_a_session_that_has_stored_half_of_a_call_gets_the_whole_call(lost):
     async def scene(driver, turn, fence):
         items = await driver.save()
         await driver.load([items[0], *(item for item in items if item.get("call_id") and item["type"] != lost)])
+        driver.ids_of_turn = {"turn": None}  # the turn has no stored reply
         await turn()
         await turn()
 

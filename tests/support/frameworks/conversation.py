@@ -97,11 +97,14 @@ class StreamingDriver(Driver):
         self.trims_each_turn = False
         self.streamed: list[str] = []
         self.ids_of_turn: dict[str, Any] = {"turn": None}
+        self.resends_next = False
         self._last_turn_by_saved: list[tuple[Any, str | None]] = []
 
     def begin_turn(self) -> dict[str, Any]:
         """Return the ids of a new user message, which follows the history's last."""
-        self.ids_of_turn = {**new_turn(), "after": self.ids_of_turn["turn"]}
+        if not self.resends_next:
+            self.ids_of_turn = {**new_turn(), "after": self.ids_of_turn["turn"]}
+        self.resends_next = False
         return self.ids_of_turn
 
     def remember(self, saved: Any) -> Any:

@@ -200,6 +200,7 @@ def test_another_agent_is_told_a_restored_call_without_its_texts(accident: str) 
         await interrupt(driver, driver.turn(fence, tools, Script(books(1, wait=4))), accident)
         if accident == "history lost":
             await driver.load([])
+            driver.resends_next = True
         await driver.turn(fence, tools, script)
         assert (script.times_read("is yours"), script.times_read("was done")) == (0, 1)
         await driver.turn(fence, tools, script)
