@@ -175,4 +175,5 @@ class RequestRestorer:
         if self._session is None:
             return items
         stored: list[Item] = await self._session.get_items(limit=_ALL_ITEMS)
-        return stored if len(stored) >= len(self._input.items) else items
+        # The model never sees a result whose call the session has lost, so that call must be restored.
+        return drop_unmatched_outputs(stored if len(stored) >= len(self._input.items) else items)
