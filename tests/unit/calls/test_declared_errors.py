@@ -11,6 +11,7 @@ from importlib import import_module
 import httpx
 import pytest
 from starlette.exceptions import HTTPException
+from starlette.responses import JSONResponse
 
 from epochfence.agents.tool_errors.restored_errors import deserialize_error
 from epochfence.agents.tool_errors.stored_errors import format_error_for_model, serialize_error
@@ -99,9 +100,12 @@ def test_only_an_sdks_class_without_a_status_gets_a_warning(caplog):
         {"__init__": lambda self, *, status=400: ApiError.__init__(self, status)},
         {"__init__": lambda self: ApiError.__init__(self, 400)},
         {"__init__": lambda self: ApiError.__init__(self, HTTPStatus.BAD_REQUEST)},
+        {"__init__": lambda self, text="": ApiError.__init__(self, 413 if len(text) > 200 else 400)},
+        {"status_code": 400, "response": httpx.Response(200)},
+        {"status_code": 400, "response": JSONResponse({}, status_code=400)},
     ],
 )
-def test_a_constant_of_the_authors_class_is_no_refusal(members):
+def test_a_status_without_the_backends_response_is_no_refusal(members):
     base = type("AppError", (Exception,), members)
     assert not is_refusal(base())
     assert not is_refusal(type("SeatError", (base,), {})())
@@ -112,9 +116,8 @@ def test_a_hand_written_client_keeps_its_refusals():
     class ClientError(Exception):
         status_code = 500
 
-        def __init__(self, status):
-            self.status_code = status
-            self.is_final = 400 <= status < 500
+        def __init__(self, response):
+            self.status_code, self.response = response.status_code, response
 
     class BadRequestError(Exception):
         status_code = 400
@@ -122,7 +125,7 @@ def test_a_hand_written_client_keeps_its_refusals():
         def __init__(self, response):
             self.response = response
 
-    for error in (ClientError(400), BadRequestError(httpx.Response(400))):
+    for error in (ClientError(httpx.Response(400)), BadRequestError(httpx.Response(400))):
         assert is_refusal(error)
         assert classify_attempt(error, is_declared_no_effect=False) is AttemptVerdict.IN_DOUBT
         assert (

@@ -16,6 +16,7 @@ from epochfence.clients.tool_errors.table import (
     BY_HTTP_STATUS,
     HTTP_STATUS_BY_GRPC_CODE,
     WEB_FRAMEWORK_ERRORS,
+    WEB_FRAMEWORK_RESPONSES,
     get_mro_names,
 )
 
@@ -82,6 +83,13 @@ def iter_attributes(source: object, paths: str) -> Iterator[Any]:
 def find_status(source: object) -> int | None:
     values = iter_attributes(source, _STATUS_PATHS)
     return next((int(value) for value in values if isinstance(value, int) and 200 <= value < 600), None)
+
+
+def holds_response(error: BaseException, status: int) -> bool:
+    """Return whether the exception has a backend's response with this status, and not only the number."""
+    attached = iter_attributes(error, "response resp")
+    received = (response for response in attached if WEB_FRAMEWORK_RESPONSES.isdisjoint(get_mro_names(response)))
+    return status in map(find_status, received)
 
 
 def hints_at_server_error(error: BaseException) -> bool:

@@ -116,6 +116,14 @@ WEB_FRAMEWORK_ERRORS = frozenset(
 )
 """A web application raises these to respond to its own caller, so their status is not from a backend."""
 
+WEB_FRAMEWORK_RESPONSES = frozenset(
+    (
+        *(f"{package}.Response" for package in ("starlette", "litestar", "werkzeug", "pyramid", "falcon")),
+        *("django.HttpResponseBase", "aiohttp.StreamResponse", "sanic.BaseHTTPResponse", "bottle.BaseResponse"),
+    )
+)
+"""A web application sends these to its own caller."""
+
 BY_MCP_CODE = dict.fromkeys((-32000, -32001, 408), LOST)
 """The MCP SDK's codes for a closed connection and for a timeout. Its version 1 uses 408."""
 
