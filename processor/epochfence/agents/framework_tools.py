@@ -20,8 +20,8 @@ from contextvars import ContextVar
 from dataclasses import dataclass, replace
 from typing import Any
 
+from epochfence.agents.callback_signatures import check_callback
 from epochfence.agents.tool_options import FencedTool, Undo
-from epochfence.agents.undo_signature import check_callback
 from epochfence.clients.function_runner import call_function
 from epochfence.clients.tool_errors.returned_errors import ToolReportedError
 from epochfence.errors import UsageError

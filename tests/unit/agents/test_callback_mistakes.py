@@ -1,14 +1,16 @@
 """Mistakes with `@fenced`, `carry` and undos are reported with their fix."""
 
 import asyncio
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
 
-from epochfence.agents import carry, fenced
+from epochfence.agents import carry, fenced, this_call
 from epochfence.agents.runtime_tools import to_runtime_tool
 from epochfence.calls import Effect
 from epochfence.errors import UsageError
+from tests.support.logs.shop import scene
 
 
 def release(undo): ...
@@ -20,19 +22,27 @@ def run_undo(undo):
     asyncio.run(to_runtime_tool(tool, "").undo(effect))
 
 
-def test_an_undo_that_only_returns_its_function_is_logged(caplog):
-    run_undo(lambda undo: release)
-    assert "returned a function" in caplog.text
+@pytest.mark.parametrize("work", [release, partial(release, None), map(release, [1]), (release(seat) for seat in [1])])
+def test_an_undo_that_only_returns_its_work_has_failed(work):
+    with pytest.raises(UsageError, match="return None"):
+        run_undo(lambda undo: work)
 
 
-def test_an_undo_may_return_the_handler_that_it_removed(caplog):
-    handlers = {"key": release}
+@scene
+async def test_an_undo_that_returns_the_handler_that_it_removed_ends_at_its_second_run(shop):
+    handlers = {}
 
-    def unsubscribe(undo):
-        return handlers.pop(undo.key)
+    async def unsubscribe(undo):
+        return handlers.pop(undo.uuid, None)
 
-    run_undo(unsubscribe)
-    assert not caplog.text
+    @fenced(undo=unsubscribe)
+    async def subscribe() -> None:
+        handlers[this_call().uuid] = release
+
+    fence = await shop.open(subscribe)
+    await shop.ask(fence, subscribe)
+    assert len((await fence.rollback("trip")).undone) == 1
+    assert handlers == {}
 
 
 @pytest.mark.parametrize(

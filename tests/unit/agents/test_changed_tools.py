@@ -175,13 +175,21 @@ async def given_up_with(shop, arguments):
 
 
 @scene
-async def test_the_calls_of_an_older_version_get_today_s_defaults_and_the_fence_says_so_once(shop, caplog):
-    for article in "xy":
-        await given_up_with(shop, {"a": article})
-    async with release(shop, source("a: str, depot: str = 'north'")):
+async def test_a_default_that_an_older_version_did_not_store_is_not_guessed(shop):
+    await given_up_with(shop, {"a": "x"})
+    async with release(shop, source("a: str, depot: str = 'south'", undo="undone.append(undo.args['depot'])")):
         await asyncio.sleep(60)
-    assert {"a": "x", "depot": "north"} in shop.undone
-    assert caplog.text.count("stored no defaults") == 1
+    assert shop.undone == []
+    assert len(shop.for_a_person()) == 1
+
+
+@scene
+async def test_an_undo_may_state_the_default_that_an_older_version_did_not_store(shop):
+    await given_up_with(shop, {"a": "x"})
+    undo = "undone.append(undo.args.get('depot', 'north'))"
+    async with release(shop, source("a: str, depot: str = 'south'", undo=undo)):
+        await asyncio.sleep(60)
+    assert set(shop.undone) == {"north"}
 
 
 @scene

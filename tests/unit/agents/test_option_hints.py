@@ -60,9 +60,19 @@ def test_a_failed_callback_is_logged_with_its_line(option, error):
     assert "in fail_once" in collect_advice({option: fail_once, "timeout": 1, "settle": 0}, {}, field="at")
 
 
-@pytest.mark.parametrize(("option", "wrong", "right"), [("no_effect", lambda: True, is_refusal)])
-def test_a_misread_tool_option_is_reported(option, wrong, right):
-    assert f"{option}=" in collect_advice({option: wrong, "deferred": False}, {})
+@pytest.mark.parametrize(
+    ("option", "wrong", "right"),
+    [
+        ("settle", True, 1),
+        ("no_effect", lambda: True, is_refusal),
+        ("idempotent", "false", False),
+        ("idempotent", "PARAMETER", True),
+        ("was", "reserve_seat, hold", ["reserve_seat", "hold"]),
+    ],
+)
+def test_a_tool_option_that_would_be_misread_is_refused(option, wrong, right):
+    with pytest.raises(UsageError, match=f"{option}="):
+        declare(**{option: wrong}, deferred=False)
     assert not collect_advice({option: right, "deferred": False}, {})
 
 

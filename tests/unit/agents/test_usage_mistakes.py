@@ -125,7 +125,6 @@ def test_each_time_option_of_a_fence_is_checked(long, short, warning_count):
     ("options", "fix"),
     [
         ({"undo": lambda undo: this_call()}, "undo.uuid"),
-        ({"undo": None, "key": None, "idempotent": "seat"}, "use key="),
         ({"undo": lambda undo: book(1)}, "an undo must not call it"),
         ({"undo": lambda undo: fenced(undo=None, key="seat")(reserve)(1)}, "Add this function to the list"),
     ],

@@ -5,13 +5,11 @@ The option is a parameter name, a tuple of names, or a function that takes the d
 
 import re
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
 from epochfence.agents.tool_options import ArgumentsCallback, FencedTool
 from epochfence.errors import UsageError
-from epochfence.system.annotations import get_signature
 from epochfence.system.usage_hints import suggest_name
 
 KeyOption = str | tuple[str, ...] | ArgumentsCallback
@@ -42,24 +40,12 @@ def to_key_function(option: KeyOption | None) -> ArgumentsCallback | None:
 
 
 def validate_key_option(tool: FencedTool) -> None:
-    """Raise UsageError if `key` names an unknown parameter.
-
-    Also warn about `key=lambda order: ...` or the same in `resource`, which gets all arguments rather than `order`.
-    """
+    """Raise UsageError if `key` names an unknown parameter."""
     if isinstance(tool.key, NamedKey):
         for name in tool.key.names:
             if not tool.parameters.accepts(name):
                 hint = suggest_parameters(tool, "key", tool.key.names, name)
                 raise UsageError(f"key names {name!r}, but {tool.name} has no such parameter. {hint}")
-    for option, function in (("key", tool.key), ("resource", tool.resource)):
-        name = _get_first_parameter(function)
-        parameter = tool.signature.parameters.get(name)
-        if parameter is not None and parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
-            suggestion = f'"{name}"' if option == "key" else f'lambda args: args["{name}"]'
-            tool.warn_once(
-                f"the function in {option}= gets a dict of all arguments, not the tool's parameter {name}",
-                what_to_do=f"write {option}={suggestion}. If you mean the dict, rename the function's parameter",
-            )
 
 
 def suggest_parameters(tool: FencedTool, option: str, names: Sequence[str], unknown: str) -> str:
@@ -68,10 +54,3 @@ def suggest_parameters(tool: FencedTool, option: str, names: Sequence[str], unkn
     if len(parts) > len(names) and all(map(tool.parameters.accepts, parts)):
         return f"For several parameters, write a tuple: {option}={tuple(dict.fromkeys(parts))}"
     return suggest_name(unknown, tool.signature.parameters)
-
-
-def _get_first_parameter(function: ArgumentsCallback | None) -> str:
-    if function is not None and not isinstance(function, NamedKey):
-        with suppress(ValueError):  # some functions in C have no signature
-            return next(iter(get_signature(function).parameters), "")
-    return ""

@@ -7,7 +7,7 @@ an operator:
 2. If the current annotation would alter a value, escalate when the undo reads it.
 3. Do the same for a parameter added since the call, whose default says nothing about that call.
 
-Versions 0.2.0 and 0.3.0 logged no defaults, so their calls get the current defaults instead.
+Versions 0.2.0 and 0.3.0 logged no defaults, so a parameter that their call omitted counts as added since.
 """
 
 from collections.abc import Iterator
@@ -30,7 +30,6 @@ class MismatchConsequence(Enum):
     ESCALATES = "a person is asked"
     ESCALATES_IF_READ = "a person is asked if the undo reads this value"
     NEW_PARAMETER = "a person is asked if the undo reads it without .get()"
-    DEFAULT_ASSUMED = "the undo gets today's default"
     RUNS_AGAIN = "a repetition of the call runs the tool again"
 
 
@@ -49,17 +48,12 @@ class UndoArguments(dict[str, Any]):
         self.mismatches = mismatches
         self.decode_error: PersonNeeded | None = None
 
-    @property
-    def assumed_defaults(self) -> list[str]:
-        assumed = MismatchConsequence.DEFAULT_ASSUMED
-        return [name for name, mismatch in self.mismatches.items() if mismatch.consequence is assumed]
-
     def _escalate(self, name: str) -> NoReturn:
         self.decode_error = PersonNeeded(self.mismatches[name].reason)
         raise self.decode_error
 
     def __getitem__(self, name: str) -> Any:
-        if name in self.mismatches and self.mismatches[name].consequence is not MismatchConsequence.DEFAULT_ASSUMED:
+        if name in self.mismatches:
             self._escalate(name)
         return super().__getitem__(name)
 
@@ -126,13 +120,8 @@ def recover_arguments(
     for name in parameters.logged:
         if name in values or name in stored.explicit.get(parameters.kwargs_name or "", ()):
             continue
-        if name in parameters.defaults and not stored.includes_defaults:
-            values[name] = parameters.defaults[name]
-            reason = f"an older version of epochfence did not store {name!r}"
-            mismatches[name] = ArgumentMismatch(MismatchConsequence.DEFAULT_ASSUMED, reason)
-        else:
-            reason = f"the log has no value of {name!r} for this call"
-            mismatches[name] = ArgumentMismatch(MismatchConsequence.NEW_PARAMETER, reason)
+        reason = f"the log has no value of {name!r} for this call"
+        mismatches[name] = ArgumentMismatch(MismatchConsequence.NEW_PARAMETER, reason)
     return values, mismatches
 
 

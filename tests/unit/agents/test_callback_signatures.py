@@ -1,8 +1,9 @@
-"""An undo or a lookup that cannot work is noticed, and one that works is never refused."""
+"""A callback that expects something else than it gets is refused, with its fix."""
 
 import asyncio
 import json
 import re
+from collections.abc import Mapping
 from contextlib import suppress
 from decimal import Decimal
 from functools import partial, wraps
@@ -47,12 +48,6 @@ class Theatre:
     async def __call__(self, seat: int, *, notify=False):
         seats.discard(seat)
 
-    def delegate(self, record: dict):
-        self.read(record)
-
-    def read(self, record: dict):
-        seats.discard(record.args["seat"])
-
 
 @pytest.mark.parametrize("option", ["undo", "lookup"])
 @pytest.mark.parametrize(
@@ -93,46 +88,44 @@ def test_a_function_that_takes_an_undo_passes_in_silence(function, caplog):
     assert not caplog.text
 
 
-def test_a_record_is_refused_only_if_it_is_the_tools_own_parameter(caplog):
-    def rent(value: Theatre): ...
-
-    def build(value: int) -> Theatre: ...
-
-    with pytest.raises(UsageError, match="gets an Undo"):
-        fenced(undo=annotated_as(Theatre))(rent)
-    fenced(undo=annotated_as(Theatre))(build)
-    assert "gets an Undo" in caplog.text
-
-
-theatre = Theatre()
-
-
-def forward_to_client(seat: int):
-    theatre.read(seat)
-
-
-def ignore(seat: int):
-    seats.clear()
-
-
 @pytest.mark.parametrize(
     "function",
     [
         lambda seat: release(int(seat)),
-        lambda seat: release(seat.args["seat"]),
-        lambda seat: None,
-        wraps(release)(lambda undo: release(**undo.args)),
-        Theatre().read,
-        ignore,
-        forward_to_client,
+        wraps(release)(lambda *given: release(*given)),
         *map(annotated_as, (CompensationRun, Theatre | None, dict[str, Any])),
-        Theatre().delegate,
-        wraps(release)(lambda *given: release(**given[0].args)),
     ],
 )
-def test_a_function_that_may_work_gets_a_warning(function, caplog):
-    fenced(undo=function)(book)
-    assert "write undo=lambda undo:" in caplog.text
+def test_only_the_signature_decides(function):
+    with pytest.raises(UsageError, match="write undo=lambda undo:"):
+        fenced(undo=function)(book)
+
+
+@pytest.mark.parametrize("annotation", [Undo, "OnlyForTypeCheckers"])
+def test_an_undo_with_its_own_annotation_may_have_any_name(annotation):
+    def free(seat: annotation): ...
+
+    fenced(undo=free)(book)
+
+
+ARGUMENT_OPTIONS = ["key", "resource", "before", "labels"]
+
+
+@pytest.mark.parametrize("option", ARGUMENT_OPTIONS)
+@pytest.mark.parametrize("function", [release, lambda seat: seat, annotated_as(str), annotated_as(Undo)])
+def test_a_function_that_cannot_take_the_dict_of_arguments_is_refused(option, function):
+    with pytest.raises(UsageError, match=rf"write {option}=lambda args: \w+\(args\["):
+        fenced(**{"undo": repr, "resource": repr, option: function})(book)
+
+
+@pytest.mark.parametrize("option", ARGUMENT_OPTIONS)
+@pytest.mark.parametrize(
+    "function", [lambda args: args["command"], *map(annotated_as, (dict[str, Any], Mapping, Booking, Any, object))]
+)
+def test_a_function_of_the_dict_is_accepted_beside_a_parameter_named_args(option, function):
+    def execute(command: str, args: list[str]) -> None: ...
+
+    fenced(**{"undo": repr, "resource": repr, option: function})(execute)
 
 
 @pytest.mark.parametrize("in_doubt", ["undo", "finish"])
@@ -159,7 +152,7 @@ def test_the_log_names_the_authors_line_of_a_failure_in_a_library(in_doubt, capl
             await asyncio.sleep(20)
 
     run(main())
-    named = re.findall(r' at="test_undo_signature.py:\d+ in (\w+)" raised_at="decoder.py', caplog.text)
+    named = re.findall(r' at="test_callback_signatures.py:\d+ in (\w+)" raised_at="decoder.py', caplog.text)
     assert set(named) == {"order", "cancel", "search"}
 
 
