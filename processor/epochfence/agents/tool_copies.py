@@ -26,9 +26,13 @@ from epochfence.agents.framework_tools import (
     make_fenced_stub,
     raise_unless_refused,
 )
+from epochfence.agents.secret_parameters import reject_secrets_in_schema
 from epochfence.agents.tool_options import find_fenced_tool
 from epochfence.errors import UsageError
 from epochfence.system.annotations import wraps
+
+_SCHEMA_ATTRIBUTES = ("params_json_schema", "args_schema", "parameters")
+"""Where OpenAI Agents, LangChain and FastMCP keep the JSON Schema of a tool's arguments."""
 
 
 def is_tool_object(obj: object) -> bool:
@@ -46,7 +50,13 @@ def make_fenced_copy(obj: Any, options: WrapOptions) -> Any:
     assert copier is not None
     if not is_tool_collection(obj) and find_fenced_tool(obj) is not None:
         raise UsageError(f"{obj.name} is fenced already: fence the tool or its function, not both")
-    return copier(obj, options)
+    clone = copier(obj, options)
+    tool = find_fenced_tool(clone)
+    if tool is not None and tool.parameters.kwargs_name is not None:  # so only the schema names its parameters
+        for attribute in _SCHEMA_ATTRIBUTES:
+            if isinstance(schema := getattr(obj, attribute, None), dict):
+                reject_secrets_in_schema(tool, schema)
+    return clone
 
 
 def _find_copier(obj: object) -> Callable[[Any, WrapOptions], Any] | None:

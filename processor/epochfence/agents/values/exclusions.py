@@ -96,6 +96,15 @@ def find_exclusions(value: Any, annotation: Any = Any) -> Exclusions:
     return search.exclusions
 
 
+def list_included_fields(annotation: Any) -> dict[str, Any]:
+    """Return the annotations of a record's fields that are never excluded, or {} if the class is no record."""
+    cls = get_origin(annotation) or annotation
+    if not (is_model(cls) or is_dataclass(cls) or _is_typed_dict(cls) or hasattr(cls, "_fields")):
+        return {}
+    declared = _bind(annotation).items()
+    return {name: field.annotation for name, field in declared if not field.exclude and field.exclude_if is None}
+
+
 class _Search:
     """Walks a value beside the annotations that may describe it. `known` has the dicts of an earlier search."""
 
@@ -107,7 +116,7 @@ class _Search:
         if id(value) in path or is_flat_list(value):
             return
         path = (*path, id(value))
-        types = [member for annotation in annotations for member in _iter_members(annotation)]
+        types = [member for annotation in annotations for member in iter_alternatives(annotation)]
         hidden: set[str] = set(self._known.get_names(value))
         children = []
         for name, child, declarations in _iter_children(value, types):
@@ -179,7 +188,7 @@ def _is_generic(annotation: Any, base: type) -> bool:
     return is_container and bool(get_args(annotation))
 
 
-def _iter_members(annotation: Any, depth: int = 0) -> Iterator[Any]:
+def iter_alternatives(annotation: Any, depth: int = 0) -> Iterator[Any]:
     """Yield the alternatives of an annotation, without `Annotated`, qualifiers and type aliases."""
     origin = get_origin(annotation)
     if annotation is Any or depth > _MAX_ALIAS_DEPTH:
@@ -201,7 +210,7 @@ def _iter_members(annotation: Any, depth: int = 0) -> Iterator[Any]:
         yield annotation
         return
     for part in parts:
-        yield from _iter_members(part, depth + 1)
+        yield from iter_alternatives(part, depth + 1)
 
 
 def _is_qualifier(origin: Any) -> bool:
