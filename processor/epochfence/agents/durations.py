@@ -1,8 +1,8 @@
 """Read the time options of the agent API, and warn about a number that looks like the wrong unit.
 
-A number means seconds, or milliseconds if the option's name ends in `_ms`. A timedelta is never suspect. A suspect number
-is used as written: it makes the fence wait longer or refuse sooner, and changes no result. The warning is logged,
-because `warnings.warn` would stop a program that runs with `-W error`.
+A number means seconds, or milliseconds if the option's name ends in `_ms`. A timedelta is never suspect. A suspect
+number is used as written: it makes the fence wait longer or refuse sooner, and changes no result. The warning is
+logged, because `warnings.warn` would stop a program that runs with `-W error`.
 """
 
 from datetime import timedelta

@@ -58,9 +58,16 @@ def reject_secrets_in_schema(tool: FencedTool, schema: Mapping[str, Any]) -> Non
 
 def reject_secrets_in_kwargs(tool: FencedTool, arguments: Mapping[str, Any]) -> None:
     """Check the arguments that no parameter names."""
-    if tool.parameters.kwargs_name is not None:
-        kwargs = arguments.get(tool.parameters.kwargs_name, {})
-        _reject(tool, list(_search_value(kwargs, ())), can_annotate=False)
+    if tool.parameters.kwargs_name is None:
+        return
+    kwargs = arguments.get(tool.parameters.kwargs_name, {})
+    # The keys between a parameter and a secret may be data, such as a user's address.
+    found = [path if len(path) == 1 else (path[0], path[-1]) for path in _search_value(kwargs, ())]
+    try:
+        _reject(tool, found, can_annotate=False)
+    except UsageError as error:
+        tool.warn_once("a call was refused", what_to_do=str(error))  # a framework may show the error only to the model
+        raise
 
 
 def _reject(tool: FencedTool, found: list[Path], *, can_annotate: bool) -> None:

@@ -53,6 +53,7 @@ OTHER_VALUES = {
     "max_attempts": 1,
     "labels": repr,
     "unlogged": "to",
+    "logged": "token",
     "name": "other",
     "was": "former",
 }

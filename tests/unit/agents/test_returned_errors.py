@@ -38,6 +38,8 @@ class Seats:
         return self.lookup_errors.pop(0) if self.lookup_errors else self.rows.get(call.uuid)
 
     def tool(self, **options):
+        options.setdefault("logged", () if "unlogged" in options else "pin")
+
         @fenced_with_defaults(**{"undo": self.remove, "failed": is_error_result, "timeout": 10, "settle": 10} | options)
         async def book(seat, pin=""):
             return await self.write(this_call())

@@ -121,7 +121,7 @@ def test_a_name_cannot_be_both():
     "arguments",
     [{"password": SECRET}, {"users": [{"password": SECRET}]}, {"user": User(name="ann", password=SECRET)}],
 )
-def test_a_secret_among_kwargs_is_refused_before_the_call_starts(arguments, tmp_path):
+def test_a_secret_among_kwargs_is_refused_before_the_call_starts(arguments, tmp_path, caplog):
     added = []
 
     def add(**fields) -> None:
@@ -129,14 +129,15 @@ def test_a_secret_among_kwargs_is_refused_before_the_call_starts(arguments, tmp_
 
     refused = fenced_create(undo=repr)(add)
     mended = fenced_create(undo=repr, unlogged=list(arguments), name="mended")(add)
-    with Fence.start([refused, mended], connection=f"file:{tmp_path}/log") as fence:
-        with fence.step("chat", step=1, tool_call_id="a"):
-            with pytest.raises(UsageError, match=f'unlogged="{min(arguments)}"') as caught:
-                refused(**arguments)
-            assert added == []
-            mended(**arguments)
+    log = f"file:{tmp_path}/log"
+    with Fence.start([refused, mended], connection=log) as fence, fence.step("chat", step=1, tool_call_id="a"):
+        with pytest.raises(UsageError, match=f'unlogged="{min(arguments)}"') as caught:
+            refused(**arguments)
+        assert added == []
+        mended(**arguments)
     assert added == [arguments]
-    assert SECRET not in str(caught.value)
+    assert "a call was refused" in caplog.text
+    assert SECRET not in str(caught.value) + caplog.text
     assert not any(SECRET.encode() in path.read_bytes() for path in tmp_path.iterdir() if path.is_file())
 
 

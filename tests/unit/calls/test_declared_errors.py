@@ -165,9 +165,11 @@ def test_an_installed_package_is_a_library_unless_it_declares_the_option(folder,
 
 
 def test_the_status_of_the_authors_own_error_counts_only_without_a_known_cause():
-    assert is_refusal(ApiError(400))
+    answered = ApiError(400)
+    answered.response = httpx.Response(400)
+    assert is_refusal(answered)
     assert not is_refusal(HTTPException(400))
-    assert not is_refusal(on_purpose(ApiError(400), TimeoutError()))
+    assert not is_refusal(on_purpose(answered, TimeoutError()))
     assert is_refusal(on_purpose(ApiError(502), raised_by(raise_status, 404)))
 
 
@@ -175,7 +177,11 @@ def test_the_status_of_the_authors_own_error_counts_only_without_a_known_cause()
     ("declared", "error", "advice"),
     [
         ((), raised_by(raise_status, 422), "only write is its last request, add no_effect=is_refusal"),
-        ((), ApiError(422), "the backend's, and the tool's only write is its last request, add no_effect=is_refusal"),
+        (
+            (),
+            ApiError(422),
+            "self.response = response. If the tool's only write is its last request, add no_effect=is_refusal",
+        ),
         ((), build_sdk_error(status=422, method="GET"), "cannot have written yet"),
         ((is_refusal,), ApiError(404), "If its retries are off"),
         ((is_refusal,), RuntimeError(), "cannot have written yet"),

@@ -62,6 +62,8 @@ class Files:
         self.contents[undo.args["path"]] = undo.before
 
     def tool(self, prepare=lambda: None, **options):
+        options.setdefault("logged", () if "unlogged" in options else "password")
+
         @fenced_with_defaults(**{"undo": self.delete, "failed": is_error_result, "timeout": 3} | options)
         async def create(path: str, password: str = ""):
             prepare()
