@@ -24,10 +24,11 @@ FAULTS = ("connection_refused", "answer_lost", "504_after_write", "422")
 
 
 class ApiError(Exception):
-    """A hand-written client gives it the backend's status, and an application its own."""
+    """A hand-written client gives it the backend's response, and an application its own."""
 
-    def __init__(self, status_code: int) -> None:
+    def __init__(self, status_code: int, response: object = None) -> None:
         self.status_code = status_code
+        self.response = response
 
 
 class BadRequestError(Exception):
@@ -52,7 +53,7 @@ async def post_with_http_client(app: App) -> str:
     connection.request("POST", "/items/order", headers=build_headers())
     response = connection.getresponse()
     if response.status >= 400:
-        raise ApiError(response.status)
+        raise ApiError(response.status, response)
     return json.load(response)["id"]
 
 
@@ -135,14 +136,14 @@ def register_crossed() -> None:
 register_crossed()
 
 
-def checking_status(app: App, build_error: Callable[[int], Exception], **options: Any) -> Caller:
+def checking_status(app: App, build_error: Callable[[Any], Exception], **options: Any) -> Caller:
     """The tool reads the status itself, so no library's error lies behind its own."""
 
     @app.tool(idempotent=True, **options)
     async def order() -> str:
         response = await app.send("POST", "/items/order", idempotent=True)
         if response.status_code >= 400:
-            raise build_error(response.status_code)
+            raise build_error(response)
         return response.json()["id"]
 
     return order
@@ -150,14 +151,16 @@ def checking_status(app: App, build_error: Callable[[int], Exception], **options
 
 @program(faults=("504_after_write", "422"), in_doubts=("undo",))
 def own_status_constant(app: App) -> Caller:
-    return checking_status(app, lambda status: BadRequestError(), no_effect=agents.is_refusal)
+    return checking_status(app, lambda response: BadRequestError(), no_effect=agents.is_refusal)
 
 
 @program(faults=("504_after_write", "422"), raises_on=("422",), alerts_on=("504_after_write",))
 def own_status_from_backend(app: App) -> Caller:
-    return checking_status(app, ApiError, undo=None, no_effect=agents.is_refusal)
+    return checking_status(
+        app, lambda response: ApiError(response.status_code, response), undo=None, no_effect=agents.is_refusal
+    )
 
 
 @program(faults=("504_after_write", "503_for_3s"), in_doubts=("finish",))
 def own_status_undeclared(app: App) -> Caller:
-    return checking_status(app, lambda status: ApiError(400))
+    return checking_status(app, lambda response: ApiError(400))
