@@ -16,7 +16,7 @@ from typing import Any, Literal, get_args, get_origin
 
 from epochfence.agents.tool_options import FencedTool
 from epochfence.agents.values.context_parameters import is_context
-from epochfence.agents.values.exclusions import iter_alternatives, list_included_fields
+from epochfence.agents.values.exclusions import Exclusions, find_exclusions, iter_alternatives, list_included_fields
 from epochfence.errors import UsageError
 from epochfence.text.names import split_words
 from epochfence.text.secret_masking import is_secret_name
@@ -58,11 +58,14 @@ def reject_secrets_in_schema(tool: FencedTool, schema: Mapping[str, Any]) -> Non
 
 def reject_secrets_in_kwargs(tool: FencedTool, arguments: Mapping[str, Any]) -> None:
     """Check the arguments that no parameter names."""
-    if tool.parameters.kwargs_name is None:
+    kwargs_name = tool.parameters.kwargs_name
+    if kwargs_name is None:
         return
-    kwargs = arguments.get(tool.parameters.kwargs_name, {})
+    kwargs = arguments.get(kwargs_name, {})
+    exclusions = find_exclusions(kwargs, tool.parameters.get_annotation(kwargs_name))
+    paths = _search_value(kwargs, (), exclusions)
     # The keys between a parameter and a secret may be data, such as a user's address.
-    found = [path if len(path) == 1 else (path[0], path[-1]) for path in _search_value(kwargs, ())]
+    found: list[Path] = [path if len(path) == 1 else (path[0], path[-1]) for path in paths]
     try:
         _reject(tool, found, can_annotate=False)
     except UsageError as error:
@@ -122,7 +125,7 @@ def _search_schema(schema: Any, path: Path, root: Mapping[str, Any], references:
         yield from _search_schema(target, path, root, references | {reference})
 
 
-def _search_value(value: Any, path: Path, depth: int = 0) -> Iterator[Path]:
+def _search_value(value: Any, path: Path, exclusions: Exclusions, depth: int = 0) -> Iterator[Path]:
     if isinstance(value, str | bytes):
         if value and is_named_like_secret(path[-1]):
             yield path
@@ -130,9 +133,9 @@ def _search_value(value: Any, path: Path, depth: int = 0) -> Iterator[Path]:
         return
     elif isinstance(value, list | tuple):
         for item in value:
-            yield from _search_value(item, path, depth + 1)
+            yield from _search_value(item, path, exclusions, depth + 1)
     elif isinstance(value, dict):
-        for name, item in value.items():
-            yield from _search_value(item, (*path, str(name)), depth + 1)
+        for name in value.keys() - exclusions.get_names(value):
+            yield from _search_value(value[name], (*path, str(name)), exclusions, depth + 1)
     else:
         yield from _search_annotation(type(value), path, frozenset())

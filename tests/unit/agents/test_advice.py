@@ -54,7 +54,7 @@ class Depot:
         self.rented.pop(undo.uuid, None)
 
     def tool(self, **options):
-        @fenced_with_defaults(**{"undo": self._undo, "logged": () if "unlogged" in options else "pin"} | options)
+        @fenced_with_defaults(**{"undo": self._undo, "logged": () if options.get("unlogged") else "pin"} | options)
         async def rent(size: str = "M", pin: str = "") -> str:
             self.rented[this_call().uuid] = size
             if self.errors:

@@ -108,7 +108,7 @@ async def test_no_error_carries_an_unlogged_value_into_the_log(shop, in_doubt, n
     async def refund(undo):
         raise ValueError(ECHO)
 
-    async def pay(card=None if given else CARD, token=None):
+    async def pay(card=None if given else CARD, token: SecretStr | None = None):
         raise ValueError(ECHO)
 
     pay = fenced(undo=refund, in_doubt=in_doubt, no_effect=no_effect, unlogged=() if "token" in given else "card")(pay)

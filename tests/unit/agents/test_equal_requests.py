@@ -56,7 +56,7 @@ class Till:
         self.paid, self.errors = [], list(errors)
 
     def tool(self, annotation=Order, **options):
-        @fenced_with_defaults(**{"undo": None, "timeout": 30, "settle": 5} | options)
+        @fenced_with_defaults(**{"undo": None, "timeout": 30, "settle": 5, "logged": "pin"} | options)
         async def pay(table: int, order: annotation, user: str = "") -> str:
             self.paid.append(order)
             if self.errors:
@@ -116,7 +116,7 @@ async def test_after_a_deploy_a_key_still_tells_amounts_and_options_apart(shop, 
     class Priced(base):
         amount: Decimal
 
-    @fenced(undo=None, key="table")
+    @fenced(undo=None, key="table", logged="pin")
     async def pay(table: int, order: Priced, user: str = "", note: str = "") -> str:
         raise AssertionError
 
@@ -212,7 +212,7 @@ async def test_an_object_among_an_adapters_arguments_does_not_hide_the_others(sh
 async def test_pydantic_ai_spreads_a_sole_parameter(shop):
     numbers = count(1)
 
-    @fenced(undo=None, key=lambda args: args["order"].item)
+    @fenced(undo=None, key=lambda args: args["order"].item, logged="pin")
     async def pay(order: SecretOrder) -> str:
         return f"payment {next(numbers)}"
 

@@ -168,11 +168,10 @@ def test_an_unfit_key_is_refused_at_the_declaration(key):
 
 
 @pytest.mark.parametrize("option", ["key", "resource"])
-def test_a_function_that_seems_to_expect_one_argument_gets_a_warning(option, caplog):
+def test_a_function_that_expects_one_argument_is_refused(option):
     Mail().tool(**{option: lambda args: args["order"]})
-    assert not caplog.text
-    Mail().tool(**{option: lambda order: f"mail:{order}"})
-    assert f"{option}= gets a dict of all arguments" in caplog.text
+    with pytest.raises(UsageError, match=f"{option}= gets a dict of all arguments"):
+        Mail().tool(**{option: lambda order: f"mail:{order}"})
 
 
 @pytest.mark.parametrize("option", ["key", "resource"])

@@ -513,11 +513,12 @@ def test_a_useless_observe_is_found_before_any_write(observe, problem):
 def test_a_function_that_hangs_is_a_finding(part, is_async):
     released = threading.Event()
 
-    async def hang(seat=None):
+    async def hang(undo=None):
         await asyncio.Event().wait()
 
     backend = WithLookup()
-    setattr(backend, part, hang if is_async else lambda seat=None: released.wait())
+    block = (lambda seat: released.wait()) if part == "book" else (lambda undo: released.wait())
+    setattr(backend, part, hang if is_async else block)
     report = backend.probed(PATIENT, limit=0.5)
     released.set()
     (finding,) = report.findings
