@@ -2,7 +2,7 @@
 
 import pytest
 
-from epochfence.agents import Fence, KeyConflictWarning, fenced, this_call
+from epochfence.agents import Fence, KeyConflictError, fenced, this_call
 from epochfence.settings import load_settings
 from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import until
@@ -16,9 +16,12 @@ def test_a_key_merges_no_requests_before_or_after_its_expiry(cluster, prefix, tm
         requests.append(this_call().uuid)
         return cents
 
-    def runs_again():
-        pay(7, 100)
-        return len(requests) > 1
+    def is_refused():
+        try:
+            pay(7, 100)
+        except KeyConflictError:
+            return True
+        return False
 
     with Sandbox(cluster, prefix, tmp_path, partitions=1, retention_ms=20_000) as sandbox:
         processor = sandbox.apply().processor()
@@ -27,8 +30,10 @@ def test_a_key_merges_no_requests_before_or_after_its_expiry(cluster, prefix, tm
         settings = load_settings(bootstrap_servers=cluster.bootstrap_servers, topic_prefix=prefix)
         with Fence.start([pay], connection=settings, name=None) as fence:
             pay(7, 100)
-            with pytest.warns(KeyConflictWarning, match="cents"):
-                assert pay(7, 200) == 100
-            until(runs_again, "the key has expired", 120)
-            assert "same key" in str(fence.undo_blocking("key/pay/7"))
-    assert (len(set(requests)), undone) == (1, [])
+            with pytest.raises(KeyConflictError, match="cents"):
+                pay(7, 200)
+            until(is_refused, "the key has expired", 120)
+            assert len(requests) == 1
+            fence.free_key_blocking("key/pay/7")
+            assert pay(7, 200) == 200
+    assert (len(set(requests)), undone) == (2, [])

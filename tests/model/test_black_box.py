@@ -127,7 +127,7 @@ def test_reused_ids_merge_no_requests(seed):
 @pytest.mark.parametrize(
     ("rule", "answer", "kind", "first_seed"),
     [
-        ("used_keys.has_earlier_effect", False, "undo of another call's effect", 12),
+        ("used_keys.try_record_start", True, "dropped untold", 0),
         ("opening_event._choose_idempotency_key", "", "undo of another call's effect", 228),
         ("lifecycle.find_conflict", None, "dropped untold", 5),
     ],

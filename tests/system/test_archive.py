@@ -439,21 +439,6 @@ def test_a_full_disk_deletes_nothing_and_leaves_nothing(path, tmp_path, monkeypa
         assert log.archive(tmp_path / "archive", 5).decision_count == 2 * len(OLD)
 
 
-@pytest.mark.parametrize(("days", "warns"), [(2, True), (7, False)])
-def test_a_fence_with_keys_says_at_its_start_that_the_log_forgets_them_soon(path, caplog, days, warns):
-    @fenced(undo=lambda undo: None, key=lambda arguments: arguments["order"])
-    async def pay(order: str) -> None: ...
-
-    with FastLog(path, 0, Parameters(days * DAY_MS)) as log:
-        log.calls(["earlier"])
-
-    async def scene():
-        async with connect(f"file:{path}") as log, Fence.open([pay], connection=log):
-            assert ("the log forgets a key" in caplog.text) == warns
-
-    asyncio.run(scene())
-
-
 def test_the_command_says_why_old_calls_stay(path, tmp_path):
     log = FastLog(path, 100)
     log.ahead_ms -= 100 * DAY_MS  # the machine was off since then

@@ -80,7 +80,7 @@ def test_another_set_is_another_call(play):
     other = play("sets", 2, variant=1)
 
     assert find_others(other, "step", ["ran", "whole"], ["ToolChangedError"]) == {}
-    assert find_others(other, "key", ["KeyConflictWarning"]) == {}
+    assert find_others(other, "key", ["KeyConflictError"]) == {}
 
 
 def test_an_excluded_field_is_compared_but_never_logged_or_invented(play, tmp_path):
@@ -93,7 +93,7 @@ def test_an_excluded_field_is_compared_but_never_logged_or_invented(play, tmp_pa
     assert find_others(first, "step key", ["ran", "whole"]) == {}
     assert find_others(first, "before", ["NotDone"], seeds=restorable) == {}
     assert find_others(other, "step", ["ToolChangedError"]) == {}
-    assert find_others(other, "key", ["KeyConflictWarning"]) == {}
+    assert find_others(other, "key", ["KeyConflictError"]) == {}
     assert find_others(again, "step key undo", ["withheld"], ["altered"]) == {}
     assert find_others(again, "step key undo", ["withheld"], seeds=restorable) == {}
 
@@ -107,7 +107,7 @@ def test_an_excluded_field_that_0_8_0_logged_is_recognized_and_restored(play, re
     assert count_secrets(tmp_path) >= len(whole) > 0
     assert {name: now[name] for name in on_release} == on_release
     assert find_others(now, "undo", ["whole"], seeds=whole) == {}
-    assert find_others(play("secrets", 4, variant=1), "key", ["KeyConflictWarning"], seeds=whole) == {}
+    assert find_others(play("secrets", 4, variant=1), "key", ["KeyConflictError"], seeds=whole) == {}
 
 
 def test_a_replica_of_0_8_0_never_repeats_a_call_with_an_excluded_field(play, released):

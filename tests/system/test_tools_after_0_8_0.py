@@ -45,7 +45,7 @@ def pay(invoice: int) -> str:
     note("pay", invoice)
     return "paid"
 
-@choose("irreversible", {"undo": None, "in_doubt": "finish", "allow_resend": True}, key="to")
+@choose("irreversible", {"undo": None, "in_doubt": "finish"}, key="to")
 def mail(to: str) -> str:
     note("mail", to)
     return "sent"

@@ -67,7 +67,7 @@ def choose_options(tool: Tool, undo: object, lookup: object, timeout_s: float) -
         "lookup": {"in_doubt": "finish", "lookup": lookup},
         "finish or undo": {"in_doubt": "finish", "undo": undo},
         "undo": {"undo": undo},
-        "none": {"in_doubt": "finish", "allow_resend": True},
+        "none": {"in_doubt": "finish"},
     }
     times = {"timeout": timeout_s, "settle": timeout_s, "deferred": False}
     options = {"undo": None, **times, "key": tool.key, **by_recovery[tool.recovery]}

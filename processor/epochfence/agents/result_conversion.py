@@ -16,10 +16,7 @@ from typing import Any, NoReturn
 
 from epochfence.agents.call_errors import Caller, CallErrors
 from epochfence.agents.call_waiter import CallWaiter
-from epochfence.agents.identity.call_identity import (
-    warn_if_instance_may_differ,
-    warn_key_conflict,
-)
+from epochfence.agents.history.model_messages import describe_repeat
 from epochfence.agents.identity.changed_tools import ToolChangedError
 from epochfence.agents.tool_invocation import ToolInvocation
 from epochfence.agents.tool_options import UNSET, FencedTool
@@ -66,11 +63,9 @@ class ResultConverter:
 
     def get_result(self, call_result: CallResult) -> Any:
         outcome = call_result.outcome
-        self.warn_if_key_conflict()
         payload = parse_json_object(outcome.payload) if isinstance(outcome, Committed | Failed) else {}
         if isinstance(outcome, Committed):
-            if _is_duplicate(call_result):
-                warn_if_instance_may_differ(self._invocation.arguments)
+            self._announce_repeat()
             value = self._get_return_value(call_result, payload)
             return value if self._caller is Caller.MODEL else match_iterator_annotation(value, self._codec.annotation)
         if RETURNED_FAILURE in payload:
@@ -92,10 +87,13 @@ class ResultConverter:
         was_awaitable = self._invocation.was_awaitable or AWAITED in parse_json_object(call_result.outcome.payload)
         return _return_async(result) if was_awaitable else result
 
-    def warn_if_key_conflict(self) -> None:
-        """Warn if the outcome belongs to a call with the same deduplication key but different arguments."""
-        if self._waiter.key_conflict is not None:
-            warn_key_conflict(self._tool.name, self._waiter.key_conflict)
+    def _announce_repeat(self) -> None:
+        repeat, scope = self._waiter.repeat, self._invocation.scope
+        if repeat is None or scope is None:
+            return
+        for state in scope.model_tool_calls:
+            if state.call.on_repeat is not None:
+                state.call.on_repeat(describe_repeat(self._tool.name, repeat))
 
     def _get_return_value(self, call_result: CallResult, payload: dict[str, Any]) -> Any:
         """Choose between the original object that the function returned here and a copy rebuilt from the log."""

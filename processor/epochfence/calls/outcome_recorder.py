@@ -19,7 +19,7 @@ from epochfence.calls.request import CallResult, Request, Services
 from epochfence.clients.outcomes import Cancelled, Committed, Failed, Kept, KeptAnswer, Permit
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.finishing import uses_forward_recovery
-from epochfence.protocol.conventions.ledgers import CallRequested, InterimReported, OutcomeReported
+from epochfence.protocol.conventions.ledgers import CallRequested, InterimReported, OutcomeReported, Repeat
 from epochfence.protocol.conventions.relations import TRANSACTION
 
 
@@ -31,12 +31,17 @@ class OutcomeRecorder:
     """Determines what the message to the model says about an aborted call's effect."""
     is_caller_cancelled: bool
 
-    async def record(self, call_result: CallResult) -> None:
+    async def record(self, call_result: CallResult, repeat: Repeat | None = None) -> None:
         outcome = call_result.outcome
         if not _belongs_in_conversation(outcome, has_key=self.request.identity.is_key):
             return
         if not is_final(outcome):
             await self.append(self.build_interim_entry(outcome.call_id, outcome))
+        elif not self.is_caller_cancelled and repeat is not None:
+            request = self.request
+            await self.append(
+                OutcomeReported(outcome.call_id, self.services.agent, request.note, repeat, request.tool.name)
+            )
         elif not self.is_caller_cancelled and self._may_follow_interim_outcome(call_result):
             await self.append(OutcomeReported(outcome.call_id, self.services.agent, metadata=self.request.note))
 

@@ -67,9 +67,9 @@ class OutcomeReuse:
         self._record_permanent_failure(earlier)
         return CallResult(caller_outcome, None)
 
-    async def advance_if_resent(self, state: CallState, *, has_conflict: bool) -> bool:
+    async def advance_if_resent(self, state: CallState) -> bool:
         """Leave a key's escalated run if another request has resent it, or if this one may. Return whether it did."""
-        if not self._request.tool.allows_resend or not isinstance(state, Escalated) or has_conflict:
+        if not self._request.tool.allows_resend or not isinstance(state, Escalated):
             return False
         await self._runs.load_newest_number()
         has_newer_run = self._runs.newest_stored_number > self._runs.number

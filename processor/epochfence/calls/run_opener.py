@@ -10,7 +10,7 @@ Two replicas request `book(seat=12)`. In each, `RunOpener.open` does the followi
 5. If the id already held a call with other bytes, ask whether that `is_ours`. The same arguments in another encoding
    are. `book(seat=14)` is not: the identity then raises, or rules out that id, and step 1 chooses another.
 
-A *deduplication key*, such as an order number, fixes the call_id. Any call under it is ours, whatever its arguments.
+A *deduplication key*, such as an order number, fixes the call_id. `key_conflicts.py` compares the arguments.
 A call that left no effect can *run* again, under a call_id derived from that of run 0, so it skips steps 1 and 5.
 """
 
@@ -128,15 +128,14 @@ class RunOpener:
         """Do steps 3 and 4. The event includes the idempotency key, by which the tool's backend detects repeats."""
         if self._request.last_arguments is not None:  # computed last: they may depend on the calls that were waited for
             self._request.arguments = await self._request.last_arguments()
-        # A run inherits the previous run's key if the backend may still have an effect under it. None means a new key.
-        idempotency_key = await self._runs.fetch_inherited_idempotency_key(call_id) if self._runs.number > 0 else None
         driver = self._services.create_driver(self.subscribe(call_id))
         # The deduplication key may be taken by another user's call, which this conversation must not roll back.
-        must_compare_arguments_first = self._runs.identity.refuses_conflicts
+        is_listed = self._request.conversation is not None or self._parent is not None
+        must_compare_arguments_first = self._runs.identity.has_arguments and is_listed
         if not must_compare_arguments_first:
             self._registration.register_while_opening(call_id)
         allowance_ms = self._start_limit.allowance_ms
-        event = build_opening_event(self._call_log, self._request, self._runs, idempotency_key, allowance_ms)
+        event = build_opening_event(self._call_log, self._request, self._runs, None, allowance_ms)
         response = await self._compete_to_start(driver, event)
         may_differ_by_chance = not response.is_identical_request and not self._runs.has_deduplication_key
         if may_differ_by_chance and isinstance(response.state, Permit):

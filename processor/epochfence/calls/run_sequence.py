@@ -12,6 +12,7 @@ from epochfence.calls import used_keys
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState, has_no_effect, parse_call_kind, to_call_ref
 from epochfence.calls.identity import Identity
+from epochfence.calls.key_conflicts import report_expired_key
 from epochfence.calls.repetition_rules import EarlierRun, RunAction, RunOutcome
 from epochfence.calls.run_numbers import advance_newest_run, fetch_newest_run
 from epochfence.calls.run_state import Lineage, ToolExecution
@@ -21,8 +22,9 @@ from epochfence.protocol.conventions.relations import TRANSACTION
 
 
 class RunSequence:
-    def __init__(self, call_log: CallLog, identity: Identity) -> None:
+    def __init__(self, call_log: CallLog, identity: Identity, tool_name: str) -> None:
         self._call_log = call_log
+        self._tool_name = tool_name
         self.identity = identity
         """Maps run numbers to call_ids. Its `first_id` is that of run 0."""
         self.has_deduplication_key = identity.is_key
@@ -49,21 +51,27 @@ class RunSequence:
         original_id = execution.call_id if self.resumed_from is None else self.resumed_from.call_id
         execution.is_rerun = original_id != self.identity.first_id
 
-    async def record_key_use(self, execution: ToolExecution) -> None:
-        """Record the use of the key, if any, and learn whether an expired call has used it before.
-
-        Both would send the backend the same idempotency key, so undoing this call could remove the older effect.
-        """
-        if self._is_key_sent_to_backend and execution.key_has_earlier_effect is None:  # None: not recorded yet
-            execution.key_has_earlier_effect = await used_keys.record_start(self._call_log, execution.ref)
+    async def try_record_key_use(self, execution: ToolExecution, requester: str | None) -> bool:
+        """Record the use of the key, if any. Return False if an expired call has used this run, so it cannot start."""
+        if not self._is_key_sent_to_backend:
+            return True
+        if not execution.has_recorded_key_use:
+            execution.has_recorded_key_use = await used_keys.try_record_start(self._call_log, execution.ref, requester)
+        return execution.has_recorded_key_use
 
     async def withdraw_key_use(self, failure: Failed) -> None:
         if self._is_key_sent_to_backend:
             await used_keys.record_no_effect(self._call_log, to_call_ref(failure))
 
-    async def warn_if_expired_key_is_reused(self, state: CallState) -> None:
-        if self._is_key_sent_to_backend and not has_no_effect(state) and not isinstance(state, Cancelled):
-            await used_keys.warn_if_reused(self._call_log, to_call_ref(state))
+    async def raise_if_key_has_expired(self, state: CallState) -> None:
+        """Raise KeyConflictError if this run has the id of an expired call, whose effect may stand."""
+        if not self._is_key_sent_to_backend or isinstance(state, Cancelled):
+            return
+        if not await used_keys.has_earlier_effect(self._call_log, to_call_ref(state)):
+            return
+        # If the key has a newer run, the expired call was undone.
+        if await fetch_newest_run(self._call_log, self.identity.first_id) <= self.number:
+            raise report_expired_key(self._tool_name, state.call_id)
 
     async def load_newest_number(self) -> None:
         self.newest_stored_number = await fetch_newest_run(self._call_log, self.identity.first_id)
@@ -76,7 +84,7 @@ class RunSequence:
           `Failed`, with the original's call_id as its text. Only calls without a deduplication key end this way.
         - REOPEN_RUN: it has expired from the log, so use its number again.
 
-        With a deduplication key, skip ahead if other requests have already reached a higher number.
+        With a deduplication key, skip ahead if other requests have reached a higher number. Raises KeyConflictError.
         """
         outcome = earlier.outcome
         failure = parse_no_effect_reason(outcome.payload) if isinstance(outcome, Failed) else None
@@ -87,7 +95,7 @@ class RunSequence:
             self.has_deduplication_key = False
             number = 0
         elif action is RunAction.NEXT_RUN:
-            await self._let_next_run_inherit_key(outcome)
+            await self.raise_if_key_has_expired(outcome)
             number += 1
         number = max(number, self.newest_stored_number)  # the latter stays 0 without a deduplication key
         if self.has_deduplication_key and number > 0:
@@ -103,19 +111,3 @@ class RunSequence:
             self.resumed_from = self.resumed_from or Lineage(outcome.call_id, outcome.incarnation)
         elif action is not RunAction.REOPEN_RUN and failure_kind is not NoEffectKind.NOT_STARTED:
             self.resumed_from = None
-
-    async def _let_next_run_inherit_key(self, outcome: RunOutcome) -> None:
-        """Let the next run reuse a failed run's idempotency key, where a new key could duplicate an effect.
-
-        Say a payment succeeded, expired from the log and was requested again, and that run failed. The payment still
-        exists, and the backend recognizes it only by the old key.
-        """
-        if not isinstance(outcome, Failed) or not self._is_key_sent_to_backend:
-            return
-        is_newest_run = await fetch_newest_run(self._call_log, self.identity.first_id) <= self.number
-        if is_newest_run:  # otherwise another request has already set up the next run
-            next_id = self.identity.run_id(self.number + 1)
-            await used_keys.forward_idempotency_key(self._call_log, to_call_ref(outcome), next_id)
-
-    async def fetch_inherited_idempotency_key(self, call_id: str) -> str | None:
-        return await used_keys.fetch_inherited_key(self._call_log, call_id) if self._is_key_sent_to_backend else None

@@ -8,22 +8,25 @@ another order, so they are matched by content. Suppose that the first attempt pu
 2. `book_flight` finds itself in `unmatched_calls`, and takes slot 0.
 3. `book_car` tries slot 2, which is empty, so it runs as a new call.
 
+Had the retry begun with a flight to another city, that could be the first attempt's flight with a changed argument. It
+is refused, unless another call of the retry has asked for that flight already, or the flight has no effect any more.
+
 An empty slot ends the search, so there must be no gaps. That is why calls choose one at a time, under a lock.
 """
 
 import asyncio
 from collections.abc import Callable, Hashable
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState
 from epochfence.calls.identity import AmbiguityCheck, Identity, IsSame, find_ambiguity_error
-from epochfence.clients.outcomes import Cancelled
-from epochfence.logger import Logger
+from epochfence.calls.run_numbers import build_run_id, find_run_with_effect
+from epochfence.clients.outcomes import Cancelled, Compensating
+from epochfence.protocol.conventions.finishing import uses_forward_recovery
 from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
 from epochfence.protocol.events import ToolCall
-
-log = Logger()
 
 
 class StepSlots:
@@ -44,6 +47,8 @@ class StepSlots:
         """The slots assigned in this attempt."""
         self.unmatched_calls: dict[int, ToolCall] = {}
         """By slot, the calls from earlier attempts that this attempt has read but not requested."""
+        self.waiting: set[StepIdentity] = set()
+        """The calls of this attempt that have no slot yet. Concurrent calls may choose theirs in any order."""
 
         # Only for `_legacy_scan_past_gap`.
         self.keyed_call_count = 0
@@ -60,14 +65,21 @@ class StepIdentity(Identity):
     """Identifies a call by its slot in a step. Identical calls have the same `fingerprint`. See `Identity` for use."""
 
     def __init__(
-        self, slots: StepSlots, fingerprint: Hashable, is_same: IsSame, doubt_about: AmbiguityCheck = lambda _: None
+        self,
+        slots: StepSlots,
+        fingerprint: Hashable,
+        is_same: IsSame,
+        doubt_about: AmbiguityCheck = lambda _: None,
+        doubt_if_unclaimed: AmbiguityCheck = lambda _: None,
     ) -> None:
         super().__init__(slots.slot_id(0), is_same=is_same, doubt_about=doubt_about)
         self._slots = slots
         self._fingerprint = fingerprint
         self._slot = 0
         self._is_known_match = False
+        self._check_unclaimed = doubt_if_unclaimed
         self.step = slots.name
+        slots.waiting.add(self)
 
     def choosing(self) -> AbstractAsyncContextManager[object]:
         return self._slots.lock
@@ -89,11 +101,22 @@ class StepIdentity(Identity):
         while (slot := self._find_matching_slot()) is None:
             unmatched = list(self._slots.unmatched_calls.values())
             error = await find_ambiguity_error(call_log, self._check_ambiguity, unmatched)
+            error = error or await self._find_unclaimed_call_error(call_log, unmatched)
             if error is None:
                 return None
             if await self._load_slot(call_log, self._slots.first_free) is None:
                 raise error
         return slot
+
+    async def _find_unclaimed_call_error(self, call_log: CallLog, unmatched: list[ToolCall]) -> Exception | None:
+        """Return the error for an earlier attempt's call whose effect may stay, and which this one may duplicate."""
+        for call in unmatched:
+            error = self._check_unclaimed(call)
+            if error is None or not await _may_stay(call_log, call):
+                continue
+            if not any(other._is_same(call) for other in list(self._slots.waiting)):
+                return error
+        return None
 
     def _find_matching_slot(self) -> int | None:
         slots = self._slots
@@ -114,10 +137,7 @@ class StepIdentity(Identity):
         slots = self._slots
         slots.mark_used(self._slot)
         slots.unmatched_calls.pop(self._slot, None)
-        earlier = next((call for call in slots.unmatched_calls.values() if call.tool == tool), None)
-        if is_new and earlier:
-            message = "a repeated step calls a tool with new arguments. This is another call, and it runs"
-            log.warning(message, call_id=self.first_id, earlier=earlier.call_id)
+        slots.waiting.discard(self)
         slots.slot_by_fingerprint[self._fingerprint] = self._slot
 
     async def is_ours(self, calls: CallLog, state: CallState) -> bool:
@@ -151,3 +171,11 @@ class StepIdentity(Identity):
                 slots.has_no_gaps = CONVERSATION_LABEL in call.labels
                 return
         slots.has_no_gaps = True
+
+
+async def _may_stay(call_log: CallLog, call: ToolCall) -> bool:
+    """Whether the call may have an effect that is not being undone."""
+    state = await find_run_with_effect(call_log, partial(build_run_id, call.call_id))
+    if state is None or (isinstance(state, Compensating) and not uses_forward_recovery(call.labels)):
+        return False
+    return bool(await call_log.may_have_effect(state.call_id))

@@ -40,6 +40,7 @@ _INVALID = 99
 # Fragments of the notices that the fence sends to the model.
 _BEING_UNDONE = "is being undone"
 _ROLLED_BACK = "taken back"
+_NOTHING_NEW = "nothing new was done"
 
 
 @dataclass(frozen=True)
@@ -492,3 +493,25 @@ async def _check_rollback_by_model(harness: _Harness) -> None:
         script = await harness.turn(fence, *tool_calls, take_back=take_back_tool(fence))
     _assert_equal(["1: book" in script.answers[2], "3: book" in script.answers[2]], [True, False], "calls in the list")
     _assert_equal(harness.seats, [2, 8, 9, 10], "seats")
+
+
+@_scenario("a repeat by key does not read as a new effect")
+async def _check_repeat_by_key(harness: _Harness) -> None:
+    @fenced(undo=None, key="seat")
+    async def book(seat: int) -> str:
+        """Book a seat."""
+        harness.attempted_seats.append(seat)
+        return f"seat {seat} is yours"
+
+    async def ask_for_seat(driver: Driver, times: int) -> Script:
+        script = Script(*harness.bookings(*[1] * times))
+        async with Fence.open([book], connection=harness.cluster.connect()) as fence:
+            await driver.turn(fence, {"book": book}, script)
+        return script
+
+    _assert_model_saw(await ask_for_seat(harness.driver, times=1), _NOTHING_NEW, times=0)
+    _assert_model_saw(await ask_for_seat(harness.driver, times=2), _NOTHING_NEW, times=2)
+    in_another_conversation = await ask_for_seat(harness.create_driver("trip-8"), times=1)
+    _assert_model_saw(in_another_conversation, "seat 1 is yours")
+    _assert_model_saw(in_another_conversation, _NOTHING_NEW)
+    _assert_equal(harness.attempted_seats, [1], "starts")

@@ -4,16 +4,13 @@ A call_id names no single call here, so each record of the backend also has the 
 """
 
 import asyncio
-import logging
 import random
-import warnings
 from contextlib import AsyncExitStack, suppress
-from logging.handlers import BufferingHandler
 from typing import NamedTuple
 
 from pydantic import BaseModel, Field
 
-from epochfence.agents import Fence, KeyConflictWarning, NotDone, ToolChangedError, fenced, this_call
+from epochfence.agents import Fence, KeyConflictError, NotDone, ToolChangedError, fenced, this_call
 from epochfence.agents.loop import ToolLoop
 from epochfence.calls import UnknownConversationError
 from epochfence.protocol.admission import Parameters
@@ -68,7 +65,6 @@ class ReusedIds:
         self.alerts = []
         self._records = []
         self._fates = []
-        self._logged = BufferingHandler(10_000)
         self._machines = []
 
     def _draw(self, chance):
@@ -86,10 +82,7 @@ class ReusedIds:
         )
 
     async def run(self):
-        warnings.simplefilter("error", KeyConflictWarning)
         self._logs = [MemoryCluster(1, parameters=Parameters(_RETENTION_S * 1000)) for _ in range(2)]
-        logging.disable(logging.NOTSET)
-        logging.getLogger().addHandler(self._logged)
         try:
             async with AsyncExitStack() as stack:
                 watchers = {}
@@ -100,8 +93,6 @@ class ReusedIds:
                 for request in self._requests:
                     await self._play(request, watchers[request.log])
         finally:
-            logging.disable(logging.CRITICAL)
-            logging.getLogger().removeHandler(self._logged)
             self.faults = tuple(self.faults)  # the crashed processes go on now, so that they can end
             for machine in self._machines:
                 machine.stop_before(None, None)
@@ -126,19 +117,16 @@ class ReusedIds:
 
     async def _process(self, machine, request):
         paint = self._tool(request.log)
-        self._logged.flush()
         async with (
             machine.connect(self._logs[request.log]) as connection,
             Fence.open([paint], connection=connection, on_attention=self.alerts.append) as fence,
         ):
             try:
                 heard = await _call(fence, paint, request, self._hides_text)
-            except (NotDone, PermissionError, KeyConflictWarning, ToolChangedError) as error:
+            except (NotDone, PermissionError, KeyConflictError, ToolChangedError) as error:
                 heard = repr(error)
             self.trace.append(f"{request} hears {heard}")
-            # For an expired key the backend decides, and the fence can only log that it may drop the request.
-            is_warned = any("expired key" in record.getMessage() for record in self._logged.buffer)
-            if heard in ("red", "blue") and heard != request.text and not is_warned:
+            if heard in ("red", "blue") and heard != request.text:
                 self._fault("dropped untold", str(request))
 
     def _fault(self, kind, detail):

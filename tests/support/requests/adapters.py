@@ -83,7 +83,7 @@ async def _call_server(driver, fence, tool, arguments, chat, reply):
             result = await client.session.call_tool(name, arguments, meta=meta)
         except MCPError as error:
             return str(error)
-    return " ".join(part.text for part in result.content)
+    return result.content[0].text  # any further part is a note
 
 
 async def on_google_adk(fence, tool, arguments, chat, reply):

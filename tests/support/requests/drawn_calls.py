@@ -7,7 +7,6 @@ import asyncio
 import dataclasses
 import json
 import sys
-import warnings
 from collections import defaultdict, deque
 
 from pydantic import BaseModel
@@ -69,7 +68,6 @@ def build_tools(seed, drawn):
 async def main(log, kind, seed_count, variant, then=""):
     drawn = [getattr(drawn_values, f"draw_with_{kind}")(seed) for seed in range(int(seed_count))]
     tools = [build_tools(seed, value) for seed, value in enumerate(drawn)]
-    warnings.filterwarnings("error", message=".*same key")
     async with Fence.open([tool for by_kind in tools for tool in by_kind.values()], connection=log) as fence:
         for seed, by_kind in enumerate(tools):
             for name, tool in by_kind.items():

@@ -3,7 +3,6 @@
 import functools
 import inspect
 import random
-import warnings
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -14,9 +13,8 @@ import sqlalchemy
 from django.utils.functional import SimpleLazyObject
 from pydantic import BaseModel, Field
 from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
-from structlog.testing import capture_logs
 
-from epochfence.agents import KeyConflictWarning, NotDone, fenced
+from epochfence.agents import KeyConflictError, NotDone, fenced
 from epochfence.agents.adapter import CallIdentity, ModelCall
 from tests.support.logs.shop import scene
 from tests.support.requests import adapters
@@ -117,11 +115,10 @@ async def test_only_the_same_user_gets_the_result(shop, seed):
     ask, add = WAYS[seed % len(WAYS)]
     fence = await shop.open(pay := build_pay(paid, unlogged=draw.choice(["user", ()])))
 
-    with capture_logs() as lines:
-        assert await ask(fence, add(pay, make_user(0)), ORDER, "a", "1") == "receipt 1"
-        assert await ask(fence, add(pay, make_user(0)), ORDER, "b", "2") == "receipt 1"
+    assert await ask(fence, add(pay, make_user(0)), ORDER, "a", "1") == "receipt 1"
+    told = await ask(fence, add(pay, make_user(0)), ORDER, "b", "2")
     is_held = not any(hasattr(make_user(0), name) for name in ("id", "pk", "uuid"))
-    assert any("parameters" in line for line in lines) == is_held  # what stands beside it is not compared
+    assert ("differ: perhaps user" if is_held else "receipt 1") in told  # what stands beside it cannot be compared
     assert "differ: user" in await ask(fence, add(pay, make_user(1)), ORDER, "c", "3")
     assert len(paid) == 1
 
@@ -156,10 +153,10 @@ async def test_a_row_of_sqlalchemy_is_compared_without_a_query(shop, state):
         (User(1), type("Admin", (User,), {})(1), "b", "refusal"),
         (User(1), User(None), "b", "refusal"),
         (User(1), None, "b", "refusal"),
-        (User(None), User(None), "b", "warning"),
-        (Dependencies("alice", User(1)), Dependencies("bob", User(1)), "b", "warning"),
-        (Context(user=User(None)), Context(user=User(None)), "b", "warning"),
-        (User(None), User(1), "b", "warning"),  # the tool may have saved it
+        (User(None), User(None), "b", "refusal"),
+        (Dependencies("alice", User(1)), Dependencies("bob", User(1)), "b", "refusal"),
+        (Context(user=User(None)), Context(user=User(None)), "b", "refusal"),
+        (User(None), User(1), "b", "refusal"),  # the tool may have saved it
     ],
 )
 @pytest.mark.parametrize("unlogged", ["user", ()])
@@ -167,11 +164,9 @@ async def test_a_row_of_sqlalchemy_is_compared_without_a_query(shop, state):
 async def test_what_a_second_object_gets(shop, unlogged, first, second, chat, outcome):
     fence = await shop.open(pay := build_pay([], unlogged=unlogged))
     await on_loop(fence, partial(pay, user=first), ORDER, "a", "1")
-    with capture_logs() as lines:
-        told = await on_loop(fence, partial(pay, user=second), ORDER, chat, "2")
+    told = await on_loop(fence, partial(pay, user=second), ORDER, chat, "2")
 
     assert (REFUSED if outcome == "refusal" else "receipt 1") in told
-    assert any("parameters" in line for line in lines) == (outcome != "result")
 
 
 @scene
@@ -189,12 +184,11 @@ async def test_an_object_that_a_callback_puts_among_the_models_arguments_counts(
 
 
 @scene
-async def test_application_code_is_warned_of_another_user(shop):
+async def test_application_code_is_refused_for_another_user(shop):
     fence = await shop.open(pay := build_pay([]))
-    with warnings.catch_warnings(action="error"):
-        assert [await shop.ask(fence, pay, 7, User(1)) for _ in range(2)] == ["receipt 1"] * 2
-    with pytest.warns(KeyConflictWarning, match="user"):
-        assert await shop.ask(fence, pay, 7, User(2)) == "receipt 1"
+    assert [await shop.ask(fence, pay, 7, User(1)) for _ in range(2)] == ["receipt 1"] * 2
+    with pytest.raises(KeyConflictError, match="user"):
+        await shop.ask(fence, pay, 7, User(2))
 
 
 @scene

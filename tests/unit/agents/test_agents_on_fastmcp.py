@@ -14,7 +14,6 @@ from fastmcp.server.middleware.error_handling import RetryMiddleware
 from mcp.server.auth.middleware.auth_context import auth_context_var
 from mcp.server.auth.middleware.bearer_auth import AuthenticatedUser
 from mcp.server.auth.provider import AccessToken
-from structlog.testing import capture_logs
 
 from epochfence.agents import Fence, fenced
 from epochfence.agents.fastmcp import FenceMiddleware
@@ -26,7 +25,7 @@ from tests.support.frameworks.conversation import Seats, in_a_fence
 KEY = {"dev.epochfence/idempotency-key": "trip-7/1"}
 
 
-async def call_tool(client: Any, name: str, arguments: dict[str, Any], meta: dict[str, str] | None = None) -> str:
+async def call_tool(client: Any, name: str, arguments: dict[str, Any], meta: dict[str, Any] | None = None) -> str:
     """Return the text that the model would read."""
     result = await client.call_tool(name, arguments, meta=meta, raise_on_error=False)
     return " ".join(part.text for part in result.content)
@@ -179,28 +178,29 @@ def test_a_background_task_is_fenced_or_refused_by_name(has_key: bool, meta: Any
     assert seats.starts == starts
 
 
-@pytest.mark.parametrize(
-    ("values", "meta", "key", "warnings"),
-    [
-        pytest.param(["a", "a", "a"], {}, None, 1, id="retries with the misnamed key"),
-        pytest.param(["a", "b", "c"], {}, None, 0, id="different requests"),
-        pytest.param(["a", "a", "a"], KEY, None, 0, id="the right key is there too"),
-        pytest.param(["a", "a", "a"], {}, "seat", 0, id="the tool has a key"),
-    ],
-)
-def test_a_misnamed_key_is_reported_only_if_a_retry_is_a_new_call(
-    values: list[str], meta: dict[str, str], key: str | None, warnings: int
-) -> None:
-    @fenced(undo=None, key=key)
-    async def book(seat: int) -> str:
-        return "booked"
+@pytest.mark.parametrize("field", ["dev.epochfence/idempotency-key", "idempotency_key", "idempotencyKey"])
+def test_a_retry_is_recognized_under_each_spelling_of_its_key(field: str) -> None:
+    seats = Seats()
 
-    with capture_logs() as logs:
+    @in_a_fence(book := seats.booking())
+    async def _(fence: Fence) -> None:
+        async with Client(FastMCP("seats", tools=[book], middleware=[FenceMiddleware(fence)])) as client:
+            for value in ("a", "a", 7, "7"):
+                assert await call_tool(client, "book", {"seat": 1}, {field: value}) == "seat 1 is yours"
+            with pytest.raises(Exception, match="must be a string"):
+                await client.call_tool("book", {"seat": 1}, meta={field: ["a"]})
 
-        @in_a_fence(book)
-        async def _(fence: Fence) -> None:
-            async with Client(FastMCP("seats", tools=[book], middleware=[FenceMiddleware(fence)])) as client:
-                for value in values:
-                    assert await call_tool(client, "book", {"seat": 1}, meta | {"idempotency_key": value}) == "booked"
+    assert seats.starts == [1, 1]
 
-    assert sum("dev.epochfence/idempotency-key" in line.get("what_to_do", "") for line in logs) == warnings
+
+def test_a_client_without_a_conversation_reads_of_a_repeat_but_not_of_its_own_retry() -> None:
+    seats = Seats()
+
+    @in_a_fence(book := seats.booking(key="seat"))
+    async def _(fence: Fence) -> None:
+        async with Client(FastMCP("seats", tools=[book], middleware=[FenceMiddleware(fence)])) as client:
+            answers = [await call_tool(client, "book", {"seat": 1}, meta) for meta in (KEY, KEY, None)]
+        assert ["nothing new was done" in answer for answer in answers] == [False, False, True]
+        assert answers[2].startswith("seat 1 is yours")
+
+    assert seats.starts == [1]

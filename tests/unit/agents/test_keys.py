@@ -1,20 +1,22 @@
 """One id, one effect: equal keys with other arguments, keys by name, and the UUIDs of different calls."""
 
 import asyncio
-import warnings
+import pickle
+from contextlib import AsyncExitStack, nullcontext
 from decimal import Decimal
 
 import pytest
 from pydantic import BaseModel, SecretStr
 
-from epochfence.agents import Fence, KeyConflictWarning, NotDone, fenced, this_call
+from epochfence.agents import Fence, KeyConflictError, NotDone, ToolChangedError, fenced, this_call
 from epochfence.agents.loop import ToolLoop
 from epochfence.calls.tools import PersonNeeded
+from epochfence.clients.operator import Operator
 from epochfence.errors import UsageError
+from epochfence.operations.resolving import ResolveAction, Resolver
 from epochfence.testing import MemoryCluster
 from tests.support.logs.shop import scene
 
-pytestmark = pytest.mark.filterwarnings("error::epochfence.agents.KeyConflictWarning")
 both_modes = pytest.mark.parametrize("in_doubt", ["undo", "finish"])
 DAY_MS = 86_400_000
 
@@ -50,19 +52,50 @@ async def model_calls(fence, send, conversation, **arguments):
 
 
 @both_modes
+@pytest.mark.parametrize("place", ["bare", "step", "transaction"])
 @scene
-async def test_a_program_gets_the_first_result_and_a_warning(shop, in_doubt, caplog):
+async def test_a_program_with_other_arguments_is_refused(shop, in_doubt, place, caplog):
     mail = Mail()
-    await shop.open(send := mail.tool(in_doubt=in_doubt))
+    fence = await shop.open(send := mail.tool(in_doubt=in_doubt))
     await send(7, "ada@")
-    with pytest.warns(KeyConflictWarning, match="copies, to") as caught:
-        assert await send(7, "bob@", 2) == "sent to ada@"
-    assert caught[0].filename == __file__
-    with pytest.raises(KeyConflictWarning):
-        await send(7, "bob@")
-    assert mail.addresses == ["ada@"]
-    assert "other arguments" in caplog.text
-    assert "@" not in caplog.text + str(caught[0].message)
+    with pytest.raises(KeyConflictError, match="copies, to") as raised:  # noqa: PT012 - the block must see the error
+        async with AsyncExitStack() as stack:
+            if place == "step":
+                stack.enter_context(fence.step("job", step=1, tool_call_id="a"))
+            if place == "transaction":
+                await stack.enter_async_context(fence.transaction("job"))
+            await send(7, "bob@", 2)
+    await asyncio.sleep(600)
+    error = pickle.loads(pickle.dumps(raised.value))
+    assert (isinstance(error, NotDone), error.call_id, error.parameters) == (False, "key/send/7", ["copies", "to"])
+    assert (mail.addresses, shop.for_a_person()) == (["ada@"], [])
+    assert "key=(" in caplog.text
+    assert "@" not in caplog.text + str(error)
+
+
+@pytest.mark.parametrize("is_fenced", [False, True])
+@scene
+async def test_code_within_a_models_tool_gets_the_error_and_the_model_a_refusal(shop, is_fenced):
+    mail, caught = Mail(), []
+    inner = mail.tool()
+
+    async def send(order: int, to: str) -> str:
+        try:
+            return await inner(order, to)
+        except Exception as error:
+            caught.append(type(error))
+            raise
+
+    async def undo(_): ...
+
+    if is_fenced:
+        send = fenced(undo=undo, name="outer")(send)
+    fence = await shop.open(inner, *([send] if is_fenced else []))
+    await inner(7, "ada@")
+    told = await model_calls(fence, send, "chat", order=7, to="bob@")
+    await asyncio.sleep(600)
+    assert (caught, "differ: to." in told) == ([KeyConflictError], True)
+    assert (mail.addresses, shop.for_a_person()) == (["ada@"], [])
 
 
 @both_modes
@@ -117,7 +150,7 @@ async def test_a_changed_tool_is_no_conflict_but_another_value_still_is(shop):
 
     await shop.open(deliver)
     assert await deliver(7, "ada@", "en") == "sent to ada@"
-    with pytest.raises(KeyConflictWarning, match=r"differ: to\."):
+    with pytest.raises(KeyConflictError, match=r"differ: to\."):
         await deliver(7, "bob@", "en")
 
 
@@ -138,10 +171,8 @@ async def test_which_differences_count(shop, changed, name):
     await shop.open(pay)
     usual = {"client": object(), "card": SecretStr("4242"), "items": {"tea": 1}, "table": 4}
     await pay(7, **usual)
-    with warnings.catch_warnings(record=True, action="always") as caught:
+    with pytest.raises(KeyConflictError, match=rf"differ: {name}\.") if name else nullcontext():
         await pay(7, **usual | changed)
-    conflicts = [str(one.message) for one in caught if one.category is KeyConflictWarning]
-    assert [f"differ: {name}." in text for text in conflicts] == ([True] if name else [])
 
 
 @pytest.mark.parametrize(
@@ -197,58 +228,62 @@ async def test_equal_steps_on_two_logs_have_different_uuids(shop, in_doubt):
 
 
 @both_modes
-@pytest.mark.parametrize("how", ["fails", "is rolled back", "is refused first"])
 @scene(retention_ms=DAY_MS)
-async def test_the_undo_of_an_expired_keys_repeat_is_escalated(shop, in_doubt, how, caplog):
-    mail, alerts = Mail(), []
-    fence = await shop.open(send := mail.tool(in_doubt=in_doubt), on_attention=alerts.append)
+async def test_an_expired_key_is_refused_until_it_is_freed(shop, in_doubt, caplog):
+    mail = Mail()
+    fence = await shop.open(send := mail.tool(in_doubt=in_doubt))
     await send(7, "ada@")
-    await shop.pass_hours(29 * 24)
-    if how == "is refused first":
-        mail.errors = [PermissionError()]
-        with pytest.raises(PermissionError):
-            await send(7, "ada@")
-        await shop.pass_hours(25)
-    mail.errors = [] if how == "is rolled back" else [ConnectionResetError()]
-    heard = await shop.ask(fence, send, 7, "ada@")
-    if how == "is rolled back":
-        assert (await fence.rollback("trip")).not_undone
+    with pytest.raises(UsageError, match="has not expired"):
+        await fence.free_key("key/send/7")
+    for hours in (29 * 24, 0, 25, 29 * 24):
+        await shop.pass_hours(hours)
+        assert "too old" in await model_calls(fence, send, "chat", order=7, to="ada@")
+        with pytest.raises(KeyConflictError, match="too old") as raised:
+            await send(7, "bob@")
+    await fence.rollback("chat")
+    assert (mail.addresses, len(mail.uuids), shop.for_a_person()) == (["ada@"], 1, [])
+    assert "free_key" in caplog.text
+
+    await fence.free_key(raised.value.call_id)
+    await shop.pass_hours(25)
+    assert await send(7, "bob@") == "sent to bob@"  # under a UUID that the backend does not know
+
+
+@pytest.mark.parametrize("is_rollback", [False, True])
+@pytest.mark.parametrize("action", [ResolveAction.DONE, ResolveAction.KEEP])
+@scene(retention_ms=DAY_MS)
+async def test_an_operators_word_outlasts_the_call(shop, action, is_rollback):
+    async def refuse(undo):
+        raise PersonNeeded("it is final")
+
+    mail, alerts = Mail(*([] if is_rollback else [ConnectionResetError()])), []
+    fence = await shop.open(send := mail.tool(undo=refuse), on_attention=alerts.append)
+    await shop.ask(fence, send, 7, "ada@")
+    if is_rollback:
+        await fence.rollback("trip")
     await asyncio.sleep(600)
-    assert (mail.addresses, len(set(mail.uuids)), len(mail.uuids) > 1) == (["ada@"], 1, True)
-    assert ["same key" in alert.cause for alert in alerts] == [True]
-    assert "being undone" not in str(heard)
-    assert "repeats an expired key" in caplog.text
+    async with shop.cluster.connect() as connection:
+        await Resolver(Operator(connection, "operator ada"), action, "", lambda _: None).resolve(alerts[0].call_id)
+    await shop.pass_hours(48)
+    with pytest.raises(KeyConflictError) if action is ResolveAction.KEEP else nullcontext():
+        assert await send(7, "bob@") == "sent to bob@"
 
 
+async def find_nothing(_): ...
+
+
+@pytest.mark.parametrize("options", [{}, {"in_doubt": "finish", "lookup": find_nothing, "max_attempts": 1}])
 @pytest.mark.parametrize("error", [PermissionError(), ConnectionResetError()])
 @scene(retention_ms=DAY_MS)
-async def test_a_key_that_has_had_no_effect_is_undone_as_usual(shop, error, caplog):
+async def test_an_expired_key_that_has_had_no_effect_runs_as_usual(shop, error, options):
     mail = Mail(error)
-    fence = await shop.open(send := mail.tool())
+    fence = await shop.open(send := mail.tool(**options))
     with pytest.raises((PermissionError, NotDone)):
         await send(7, "ada@")
     await shop.pass_hours(48)
     assert await shop.ask(fence, send, 7, "ada@") == "sent to ada@"
     await fence.rollback("trip")
     assert (mail.addresses, shop.for_a_person()) == ([], [])
-    assert "expired key" not in caplog.text
-
-
-@both_modes
-@scene(retention_ms=DAY_MS)
-async def test_an_expired_key_keeps_its_uuid_through_refusals(shop, in_doubt):
-    mail = Mail()
-    fence = await shop.open(send := mail.tool(in_doubt=in_doubt))
-    await send(7, "ada@")
-    for _ in range(2):
-        await shop.pass_hours(25)
-        mail.errors = [PermissionError(), PermissionError()]
-        for _ in range(2):
-            with pytest.raises(PermissionError):
-                await send(7, "ada@")
-        await shop.ask(fence, send, 7, "ada@")
-    await fence.rollback("trip")
-    assert (mail.addresses, len(mail.uuids), len(set(mail.uuids))) == (["ada@"], 7, 1)
 
 
 class Address(BaseModel):
@@ -275,18 +310,17 @@ async def test_an_unlogged_value_that_the_first_call_lacked_is_a_conflict(shop):
     await shop.open(pay)
     await pay(7)
     await pay(7, None)
-    with pytest.raises(KeyConflictWarning, match="card"):
+    with pytest.raises(KeyConflictError, match="card"):
         await pay(7, "4111")
 
 
-@pytest.mark.parametrize("key", [None, "order"])
 @scene(retention_ms=DAY_MS)
-async def test_the_undo_of_an_expired_call_is_not_taken_for_that_of_the_next_with_its_id(shop, key):
+async def test_the_undo_of_an_expired_call_is_not_taken_for_that_of_the_next_with_its_id(shop):
     async def refuse(undo):
         raise PersonNeeded("it is final")
 
     mail, add = Mail(), shop.tool()
-    fence = await shop.open(add, send := mail.tool(key=key, undo=refuse))
+    fence = await shop.open(add, send := mail.tool(key=None, undo=refuse))
     await shop.ask(fence, send, 7, "ada@", step="mail")
     await fence.rollback("trip")
     await shop.pass_hours(25)
@@ -301,8 +335,10 @@ async def test_the_undo_of_an_expired_call_is_not_taken_for_that_of_the_next_wit
 async def test_a_repeated_step_with_other_arguments_does_not_get_the_late_answer_of_its_first_call(shop):
     mail = Mail()
     fence = await shop.open(send := mail.tool(key=None, in_doubt="finish", timeout=0.2, max_timeout=0.5))
-    for address in ("ada@", "bob@", "ada@", "bob@"):
-        heard = await shop.ask(fence, send, 7, address, step=1)
-        assert isinstance(heard, NotDone) or heard == f"sent to {address}"
+    assert isinstance(await shop.ask(fence, send, 7, "ada@", step=1), NotDone)
+    for _ in range(2):
+        with pytest.raises(ToolChangedError):
+            await shop.ask(fence, send, 7, "bob@", step=1)
         await asyncio.sleep(60)
-    assert mail.addresses == ["ada@", "bob@"]
+    assert await shop.ask(fence, send, 7, "ada@", step=1) == "sent to ada@"
+    assert mail.addresses == ["ada@"]

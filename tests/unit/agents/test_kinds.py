@@ -33,7 +33,7 @@ REQUIRED = {
 }
 SETS = {
     fenced_idempotent: {"in_doubt": "finish", "idempotent": True, "undo": None},
-    fenced_irreversible: {"in_doubt": "finish", "undo": None, "allow_resend": True},
+    fenced_irreversible: {"in_doubt": "finish", "undo": None},
 }
 OTHER_VALUES = {
     "undo": repr,
@@ -41,7 +41,7 @@ OTHER_VALUES = {
     "before": repr,
     "key": repr,
     "in_doubt": "finish",
-    "allow_resend": False,
+    "allow_resend": True,
     "timeout": 7,
     "settle": 10,
     "deferred": True,

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from pydantic import BaseModel
 
-from epochfence.agents import KeyConflictWarning
+from epochfence.agents import KeyConflictError
 from tests.support.logs.shop import scene
 from tests.support.tool_defaults import fenced_with_defaults
 
@@ -58,5 +58,5 @@ async def test_a_reversed_pair_conflicts_under_a_key(shop, seed):
     fence = await shop.open(transfer := build_transfer(key="batch"))
     first, second = draw_plans(seed)
     await shop.ask(fence, transfer, 7, first)
-    with pytest.warns(KeyConflictWarning, match="plan"):
+    with pytest.raises(KeyConflictError, match="plan"):
         await shop.ask(fence, transfer, 7, second, conversation="other")

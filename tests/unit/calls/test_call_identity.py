@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from pydantic import BaseModel, ConfigDict, Field, SecretStr, field_validator
 
-from epochfence.agents import NotDone, fenced, this_call
+from epochfence.agents import KeyConflictError, NotDone, fenced, this_call
 from epochfence.agents.identity.key_text import format_key
 from epochfence.clients import Planner
 from epochfence.clients.operator import Operator
@@ -233,7 +233,7 @@ async def test_a_key_of_version_0_2_0_with_another_text_is_found(shop):
 
 
 @scene
-async def test_a_key_whose_declined_first_try_is_forgotten_still_stands_and_keeps_its_idempotency_key(shop, caplog):
+async def test_a_key_whose_declined_first_try_is_forgotten_still_stands(shop):
     fence = await shop.open(pay := paying(keys := []))
     with pytest.raises(ValueError):  # noqa: PT011
         await shop.ask(fence, pay, "A1", "declined")
@@ -242,9 +242,9 @@ async def test_a_key_whose_declined_first_try_is_forgotten_still_stands_and_keep
     await shop.pass_hours(5)
     assert await shop.ask(fence, pay, "A1") == 1
     await shop.pass_hours(100)
-    await shop.ask(fence, pay, "A1")
-    assert keys == [keys[0]] * 2
-    assert "the log forgets a key" in caplog.text
+    with pytest.raises(KeyConflictError):
+        await shop.ask(fence, pay, "A1")
+    assert len(keys) == 1
 
 
 @pytest.mark.parametrize("hours", [0, 100])

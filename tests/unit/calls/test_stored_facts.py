@@ -6,7 +6,7 @@ import pytest
 
 from epochfence.calls import Key, undo_refusals, used_keys
 from epochfence.calls.call_states import to_call_ref
-from epochfence.calls.key_conflicts import KeyConflict, KeyConflictError, find_differing_keys
+from epochfence.calls.key_conflicts import KeyConflict, KeyConflictError, describe_conflict, find_differing_keys
 from epochfence.calls.labels import belongs_to_agent
 from epochfence.calls.open_calls import compute_target
 from epochfence.calls.run_numbers import advance_newest_run, build_run_id
@@ -72,30 +72,26 @@ async def test_a_refusal_keeps_the_lease_that_overtakes_it(fleet):
 @scenario
 async def test_only_the_call_that_has_used_a_key_withdraws_that_use(fleet, refused):
     log = (await fleet.replica()).calls.log
-    assert [await used_keys.record_start(log, call) for call in (FIRST, FIRST, SECOND, SECOND)] == [
-        False,
-        False,
-        True,
-        True,
-    ]
+    may_start = [await used_keys.try_record_start(log, call) for call in (FIRST, FIRST, SECOND, SECOND)]
+    assert may_start == [True, True, False, False]
     await used_keys.record_no_effect(log, refused)
-    assert await used_keys.record_start(log, THIRD) == (refused != FIRST)
-
-
-@pytest.mark.parametrize(("refused", "key"), [(FIRST, None), (SECOND, "a")])
-@scenario
-async def test_refusals_pass_on_only_the_key_of_an_expired_call(fleet, refused, key):
-    log = (await fleet.replica()).calls.log
-    await used_keys.record_start(log, FIRST)
-    await used_keys.forward_idempotency_key(log, refused, "b")
-    await used_keys.forward_idempotency_key(log, CallRef("b", 5), "c")
-    assert [await used_keys.fetch_inherited_key(log, call_id) for call_id in "bc"] == [key, key]
+    assert await used_keys.try_record_start(log, THIRD) == (refused == FIRST)
 
 
 @scenario
-async def test_a_key_that_has_moved_on_inherits_nothing_from_its_first_run(fleet):
+async def test_a_key_that_an_older_release_has_passed_on_is_refused(fleet):
     replica = await fleet.replica()
-    await used_keys.record_start(replica.calls.log, CallRef("a", 10_000))
+    await advance_newest_run(replica.calls.log, "a", 1)
+    await replica.calls.log.ledger(ledgers.key_use(build_run_id("a", 1))).append(ledgers.KeyUse(None, "a"))
+    with pytest.raises(KeyConflictError, match="too old"):
+        await replica.book("a", identity=Key("a"))
+    assert fleet.seats == []
+
+
+@scenario
+async def test_a_key_that_has_moved_on_is_not_refused_for_its_first_run(fleet):
+    replica = await fleet.replica()
+    await used_keys.try_record_start(replica.calls.log, CallRef("a", 10_000))
     await advance_newest_run(replica.calls.log, "a", 1)
     outcome = await replica.book("a", identity=Key("a"))
     opening = await replica.calls.log.fetch_tool_call(*to_call_ref(outcome))
@@ -195,7 +191,7 @@ async def test_a_call_that_follows_an_undo_is_entered_for_later_undos(fleet, key
     ],
 )
 def test_a_conflict_names_the_state_of_the_earlier_call(earlier, is_rollback_pending, words):
-    assert words in str(KeyConflictError(KeyConflict("a", ["seat"]), earlier, is_rollback_pending=is_rollback_pending))
+    assert words in describe_conflict(KeyConflict("a", ["seat"]), earlier, is_rollback_pending=is_rollback_pending)
 
 
 def test_a_value_that_either_call_lacks_differs_unless_it_is_null():

@@ -27,7 +27,7 @@ from tests.support.logs.scripted_calls import (
 
 
 def conflicting_key():
-    return Key("a", differences=lambda _: ["seat"], refuses_conflicts=True)
+    return Key("a", differences=lambda _: ["seat"])
 
 
 @scenario

@@ -39,7 +39,7 @@ async def test_each_part_of_its_place_tells_a_transaction_apart(fleet, name):
             transaction = await begin(replica, name, **place)
             assert (transaction.is_repeated, parse_call_kind(transaction.outer.call_id)) == (is_repeated, "transaction")
             await transaction.end(None)
-    assert (replica.calls.running(), fleet.count_lines("the log forgets a key")) == ([], 0)
+    assert replica.calls.running() == []
     await around.end(None)
 
 

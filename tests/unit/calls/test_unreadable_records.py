@@ -10,6 +10,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
+from epochfence.agents import KeyConflictError
 from epochfence.calls import Key
 from epochfence.calls.monitoring.monitor import Monitor
 from epochfence.calls.open_calls import compute_target
@@ -100,13 +101,14 @@ async def test_an_undo_that_cannot_read_its_success_is_escalated(fleet, deleted)
 
 
 @scenario
-async def test_a_key_whose_arguments_are_deleted_keeps_its_answer(fleet):
+async def test_a_key_whose_arguments_are_deleted_answers_only_an_identical_request(fleet):
     replica = await fleet.replica()
-    success = await replica.book("a", identity=Key("a"))
+    success = await replica.book("a", identity=Key("a", differences=lambda _: []))
     delete_opening(replica, "a")
-    assert await replica.book("a", "other", identity=Key("a")) == success
+    with pytest.raises(KeyConflictError, match="cannot be compared"):
+        await replica.book("a", "other", identity=Key("a", differences=lambda _: []))
+    assert await replica.book("a", identity=Key("a", differences=lambda _: [])) == success
     assert fleet.seats == ["a"]
-    assert fleet.count_lines("cannot be read, or compared") == 1
 
 
 @scenario

@@ -87,6 +87,8 @@ class AdditionsBuilder:
     def _add_update(self, update: PendingUpdate) -> None:
         """Insert the call if it has now succeeded. Other updates, such as an undo, become notes."""
         possible_ids = (*restored_ids.list_restored_ids(update.call_id), update.tool_call_id)
+        if update.is_repeat:  # it is about that one tool call, and not about the earlier call that was restored
+            possible_ids = (update.tool_call_id,)
         existing_id = next((candidate for candidate in possible_ids if candidate in self.history_ids), None)
         if not self._is_relevant(update, has_call=existing_id is not None) or self._is_in_history_text(update.note):
             return

@@ -137,7 +137,7 @@ class MissedCallsReader:
         updates = await fetch_pending_updates(runtime.log, conversation, changes, tools, agent_path)
         tools_by_id = await fetch_tools_by_id(runtime.log, conversation, len(agent_path)) if calls or updates else {}
 
-        updated_ids = {update.call_id for update in updates}
+        updated_ids = {update.call_id for update in updates if not update.is_repeat}
         ended = [logged for logged in changes.ends if logged.call.call_id in updated_ids]
         ended_with_effect = [logged for logged in ended if isinstance(logged.state, Committed | Kept)]
         await runtime.record_told(conversation, [*changes.lost, *ended_with_effect])

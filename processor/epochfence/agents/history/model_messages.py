@@ -7,6 +7,7 @@ that is added to a later message to the model.
 
 from collections.abc import Sequence
 from dataclasses import replace
+from datetime import UTC, datetime
 
 from epochfence.calls.advice import texts
 from epochfence.calls.advice.rules import NOT_DONE_EFFECTS, AbortedState, Advice, AdviceInputs, classify_effect
@@ -23,6 +24,7 @@ from epochfence.clients.outcomes import (
 )
 from epochfence.clients.tool_errors.returned_errors import ToolReportedError
 from epochfence.errors import ClusterError, PortableError
+from epochfence.protocol.conventions.ledgers import Repeat
 from epochfence.stored.advice_texts import ADVICE_UNTIL_0_6
 
 _RETRY_IF_STILL_WANTED = ADVICE[Advice.RETRY_IF_STILL_WANTED]
@@ -39,10 +41,6 @@ class FenceAwayError(ClusterError):
     Do not show this to the model. Let the run fail and resume it with the same ids: the tool then runs once, or its
     stored result is returned.
     """
-
-
-class KeyConflictWarning(UserWarning):
-    """A call reused an earlier call's key with different arguments. It got that call's outcome and did not run."""
 
 
 class NotDone(PortableError):  # noqa: N818 - a call outcome, not a programming error
@@ -130,6 +128,16 @@ def describe_completion(call_text: str, outcome: object, details: AdviceInputs) 
 def describe_retried_call(call_text: str) -> str:
     return (
         f"{call_text} has ended, and no effect of it stands. It was retried since. Go by the answer of the later call."
+    )
+
+
+def describe_repeat(tool: str, repeat: Repeat) -> str:
+    when = "earlier"
+    if repeat.done_at_ms is not None:
+        when = f"at {datetime.fromtimestamp(repeat.done_at_ms / 1000, UTC):%Y-%m-%d %H:%M} UTC"
+    return (
+        f"{tool} did not run again, so nothing new was done. Its answer is that of an equal call, which was done "
+        f"{when}. Do not report it as a second one."
     )
 
 

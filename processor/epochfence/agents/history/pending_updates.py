@@ -8,7 +8,7 @@ tool calls that led to them. If the sub-agent `travel` calls `book`, that call's
 agent's own path is empty, and the sub-agent's is (travel). An agent's depth is the length of its path.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import aclosing
 from dataclasses import replace
 from functools import partial
@@ -22,7 +22,8 @@ from epochfence.agents.history.call_descriptions import (
     to_missed_call,
 )
 from epochfence.agents.history.missed_calls import Audience, CallPath, PendingUpdate
-from epochfence.agents.history.model_messages import describe_completion, describe_retried_call
+from epochfence.agents.history.model_messages import describe_completion, describe_repeat, describe_retried_call
+from epochfence.agents.scope.call_numbering import short_hash
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls.advice.texts import describe_rollback
 from epochfence.calls.call_log import CallLog
@@ -31,6 +32,7 @@ from epochfence.calls.conversations import ConversationUpdates, LoggedCall
 from epochfence.clients.outcomes import Committed
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.relations import TRANSACTION
+from epochfence.protocol.conventions.request_metadata import RequestView
 
 
 class _UpdateDraft(NamedTuple):
@@ -56,7 +58,7 @@ async def fetch_pending_updates(
         *(_draft_rollback(rolled_back, Audience.HAS_NOTE, set()) for rolled_back in changes.lost_and_undone),
     ]
     paths = await _fetch_paths(call_log, conversation, {draft.logged.call.call_id for draft in drafts})
-    updates = []
+    updates = list(_render_repeats(changes.repeats, tools, agent_path))
     for draft in drafts:
         call = draft.logged.call
         path = paths.get(call.call_id, ())
@@ -68,6 +70,25 @@ async def fetch_pending_updates(
                 draft = draft._replace(audience=Audience.HAS_CALL)
         updates.append(_render_update(draft, tools.get(call.tool), path, depth=len(agent_path)))
     return updates
+
+
+def _render_repeats(
+    repeats: list[ledgers.OutcomeReported], tools: Mapping[str, FencedTool], agent_path: CallPath
+) -> Iterator[PendingUpdate]:
+    for entry in repeats:
+        assert entry.repeat is not None
+        request = RequestView(entry.metadata or {})
+        path = request.path
+        if agent_path and not _belongs_to_sub_agent(path, agent_path):
+            continue
+        tool = tools.get(entry.tool or "")
+        name = entry.tool if tool is None else tool.name
+        tool_call_id = path[len(agent_path)].tool_call_id if path else request.step_tool_call[0]
+        # A note that the history has is not sent again, so each repeat needs a mark of its own.
+        mark = f"(repeat {short_hash(f'{entry.call_id} {entry.repeat.requester}')[:8]})"
+        note = f"{describe_repeat(str(name), entry.repeat)} {mark}"
+        audience = Audience.HAS_CALL if agent_path else Audience.EVERY
+        yield PendingUpdate(entry.call_id, tool_call_id or None, mark, note, note, audience, is_repeat=True)
 
 
 def _draft_completions(completed: list[LoggedCall], retried_ids: set[str], agent_depth: int) -> list[_UpdateDraft]:

@@ -6,7 +6,8 @@ A key spans users, so an equal request is not enough. Alice and Bob both send `{
     a logged argument that the application adds  differs               differs
     a hidden value that it adds                  equal                 differs
     the id of an object that it adds             equal                 differs
-    a value that validation generates            equal                 see `_find_generated_differences`
+    an added object without an id                equal                 may differ, so it counts
+    a value that validation generates            equal                 differs
 """
 
 from collections.abc import Iterable, Iterator
@@ -113,24 +114,15 @@ def _is_added(arguments: CallArguments, logged: StoredArguments, name: str) -> b
 
 
 def _find_generated_differences(arguments: CallArguments, logged: StoredArguments, names: list[str]) -> list[str]:
-    """Judge equal JSON with other values, from another conversation. They may be a timestamp, or the current user.
-
-    No rule serves both, so each adapter does what it has always done: it refuses if it gets validated arguments.
-    """
-    if names and arguments.has_validated_input:
-        return names
+    """Judge equal JSON from another conversation. A value may be a timestamp, but also the current user."""
     parts = arguments.request_parts
     objects = dict.fromkeys([*parts.added_opaque_names, *parts.object_ids])  # a connection, or the user
     # An id says nothing of what stands beside its object, such as a `user_id` beside the row of a tenant.
     identified = {found.path for ids in parts.object_ids.values() for found in ids} if logged.request.objects else ()
-    names = names + [name for name in objects if name not in identified]
-    if names or parts.has_generated_hidden_values:
-        arguments.tool.warn_once(
-            "a call got the result of another conversation's call with its key, although some values may differ",
-            parameters=", ".join(names) or _UNKNOWN_NAME,
-            what_to_do="if one of these parameters holds the current user, add that value to the key",
-        )
-    return []
+    uncompared = [name for name in objects if name not in identified]
+    if not uncompared and parts.has_generated_hidden_values:
+        uncompared = [_UNKNOWN_NAME]
+    return names or [f"perhaps {name}" for name in uncompared]
 
 
 def _iter_differing_names(arguments: CallArguments, logged: StoredArguments) -> Iterator[str]:

@@ -108,7 +108,7 @@ class RequestParts:
             parts["filled"] = sent._replace(json=used_defaults | self._sent)
         if self.added_hidden and self._tool.key is not None:
             parts["added"] = RequestPart(self.added_hidden, _list_hidden_texts(self.added_hidden))
-        # Calls with the same bytes are not compared, so a key's call from another conversation would get no warning.
+        # Calls with the same bytes are not compared, so a key's call from another conversation would not be refused.
         has_uncompared_values = self.added_opaque_names or self.object_ids or self.has_generated_hidden_values
         if self.has_added_logged or (has_uncompared_values and self._tool.key is not None):
             parts["within"] = RequestPart(conversation)

@@ -80,7 +80,8 @@ class KeyedCalls:
         try:
             call_result = await submit(scoped_key)
         except KeyConflictError as error:
-            await self._reuse_earlier_call(call, server, error.earlier)
+            if error.earlier is not None and error.parameters:  # otherwise its request is no longer in the log
+                await self._reuse_earlier_call(call, server, error.earlier)
             raise
         is_duplicate = call_result.run is None  # the tool did not run for this request
         if is_duplicate and isinstance(call_result.outcome, Committed):  # the earlier call succeeded

@@ -11,7 +11,7 @@ from tests.support.black_box.bystanders.store import BackendError, Request
 _HAS_DEFERRED = "deferred" in inspect.signature(agents.fenced).parameters
 _OPTIONS_OF_KINDS = {
     "idempotent": {"in_doubt": "finish", "idempotent": True, "undo": None},
-    "irreversible": {"in_doubt": "finish", "undo": None, "allow_resend": True},
+    "irreversible": {"in_doubt": "finish", "undo": None},
 }
 
 
