@@ -51,10 +51,6 @@ def fenced_tool(fence, **options):
     load("openai_agents").fenced_tool(book, fence, **options)
 
 
-def mcp_request(fence, key):
-    load("mcp").McpToolRequest(fence, "book", {"dev.epochfence/idempotency-key": key}, fence)
-
-
 @pytest.mark.parametrize(
     ("receiver", "name", "correct", "wrong", "example"),
     [
@@ -63,7 +59,6 @@ def mcp_request(fence, key):
         (call, "response_id", ["r", 1], [{"id": "r"}], "response.id"),
         (model_node, "tools", [["book"], {"book": book}], [[book]], "tool.name"),
         (fenced_tool, "scope", [None, lambda context: "trip"], ["trip", lambda: "trip"], "scope=lambda context"),
-        (mcp_request, "key", [None, "7"], [7], 'send "7"'),
     ],
 )
 def test_only_a_wrong_input_is_refused_or_warned_of(fence, receiver, name, correct, wrong, example):

@@ -71,7 +71,7 @@ def test_an_equal_key_with_other_arguments(agent: Agent) -> None:
             *_, other = await agent.conversation.turn(fence, booked("call_1", 14), "done")
             *_, equal = await agent.conversation.turn(fence, booked("call_2"), "done")
         assert ("did not run" in other, "differ: seat." in other, "12" in other) == (True, True, False)
-        assert (equal, agent.seats.starts) == ("seat 12 is yours", [12])
+        assert (equal.startswith("seat 12 is yours"), agent.seats.starts) == (True, [12])
 
     run(scene())
 

@@ -298,9 +298,10 @@ TAXED = source("a: Invoice", invoice("tax: int = 7\n    day: date | None = None"
     ],
 )
 @scene
-async def test_a_call_with_other_values_still_runs(shop, before, first, after, second):
+async def test_a_call_with_other_values_is_not_taken_for_the_first(shop, before, first, after, second):
     await call(shop, before, first)
-    assert (await call(shop, after or before, second), len(shop.started)) == ("ok", 2)
+    assert "with other arguments" in str(await call(shop, after or before, second))
+    assert len(shop.started) == 1
 
 
 @scene

@@ -4,6 +4,7 @@ import asyncio
 import hashlib
 import io
 from collections.abc import Iterable
+from contextlib import nullcontext
 from dataclasses import dataclass
 from datetime import datetime
 from decimal import Decimal
@@ -95,18 +96,18 @@ async def test_what_the_application_adds_counts_under_a_key(shop, unlogged, chat
     await on_loop(fence, partial(pay, user="alice"), TEA, "a", "1")
 
     assert ("payment 1" if joins else "differ: user") in await on_loop(fence, partial(pay, user="bob"), TEA, chat, "2")
-    assert await on_loop(fence, partial(pay, user="alice"), TEA, "c", "3") == "payment 1"
+    assert await on_loop(fence, partial(pay, user="alice"), TEA, "a", "3") == "payment 1"
     assert len(till.paid) == 1
 
 
-@pytest.mark.parametrize(("ask", "elsewhere"), [(on_loop, "payment 1"), (on_pydantic_ai, REFUSED)])
+@pytest.mark.parametrize("ask", [on_loop, on_pydantic_ai])
 @scene
-async def test_generated_values_never_join_another_conversation_in_silence(shop, ask, elsewhere):
+async def test_generated_values_never_join_another_conversation(shop, ask):
     fence = await shop.open(pay := Till().tool(key="table"))
     with capture_logs() as lines:
         assert [await ask(fence, pay, TEA, "a", reply) for reply in "12"] == ["payment 1"] * 2
         assert not any("parameters" in line for line in lines)
-        assert elsewhere in await ask(fence, pay, TEA, "b", "3")
+        assert REFUSED in await ask(fence, pay, TEA, "b", "3")
     assert [line["parameters"] for line in lines if "parameters" in line] == ["order"]
 
 
@@ -330,7 +331,7 @@ async def test_a_client_with_a_connection_or_a_cycle_is_not_compared(shop):
 
 @pytest.mark.parametrize("has_id", [False, True])
 @scene
-async def test_a_replay_on_an_object_with_only_a_secret_warns(shop, has_id):
+async def test_an_object_with_only_a_secret_needs_an_id(shop, has_id):
     class Account:
         id = 7 if has_id else None
 
@@ -342,11 +343,8 @@ async def test_a_replay_on_an_object_with_only_a_secret_warns(shop, has_id):
             pass
 
     fence = await shop.open(Account.charge)
-    with capture_logs() as lines:
+    with nullcontext() if has_id else pytest.raises(UsageError, match="`id`"):
         await shop.ask(fence, Account("alice").charge, step=1)
-        assert not lines
-        await shop.ask(fence, Account("bob").charge, step=1)
-    assert ["`id`" in line["what_to_do"] for line in lines] == ([] if has_id else [True])
 
 
 @pytest.mark.parametrize("options", [{}, {"key": "table"}, {"in_doubt": "finish"}])
@@ -389,8 +387,10 @@ async def test_an_iterable_field_keeps_its_items(shop):
 
     till = Till()
     fence = await shop.open(pay := till.tool(Seats))
-    for numbers in ([1, 2], [3], [1, 2]):
-        await shop.ask(fence, pay, 7, Seats(numbers=numbers), step=1)
+    for _ in range(2):
+        with fence.step("trip", step=1, tool_call_id="a"):
+            for numbers in ([1, 2], [3]):
+                await pay(7, Seats(numbers=numbers))
     assert [list(order.numbers) for order in till.paid] == [[1, 2], [3]]
 
 

@@ -70,7 +70,7 @@ async def test_a_conversation_that_has_waited_for_a_shared_call_is_told_its_undo
     fence = await shop.open(book := seats.booking(key=lambda args: args["seat"], in_doubt="finish"))
     first = asyncio.create_task(shop.ask(fence, book, 1, wait=45, conversation="first"))
     await asyncio.sleep(1)
-    assert (await shop.ask(fence, book, 1)).is_under_way
+    assert (await shop.ask(fence, book, 1, wait=45)).is_under_way
     await asyncio.gather(first, asyncio.sleep(60))
     bookmark = None
     if reads_the_success:

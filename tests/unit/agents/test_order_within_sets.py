@@ -48,8 +48,9 @@ def build_transfer(**options):
 @scene
 async def test_a_reversed_pair_makes_another_call(shop, seed):
     fence = await shop.open(transfer := build_transfer())
-    plans = draw_plans(seed) + draw_plans(seed)
-    assert [await shop.ask(fence, transfer, 7, plan, step=1) for plan in plans] == [1, 2, 1, 2]
+    for order, results in ((1, [1, 2]), (-1, [2, 1])):
+        with fence.step("trip", step=1, tool_call_id="a"):
+            assert [await transfer(7, plan) for plan in draw_plans(seed)[::order]] == results
 
 
 @pytest.mark.parametrize("seed", range(10))

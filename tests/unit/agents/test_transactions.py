@@ -71,20 +71,21 @@ async def test_the_undo_of_an_abandoned_call_leaves_the_effect_of_its_retry(shop
     assert shop.changed == {"a": 1}
 
 
+@pytest.mark.parametrize(("takes", "started"), [(3, ["a"]), (2, ["a", "a"])])
 @scene
-async def test_an_abandoned_keyed_call_stays_for_another_caller_that_waits_for_it(shop):
+async def test_an_abandoned_keyed_call_stays_only_for_a_waiting_caller_with_equal_arguments(shop, takes, started):
     fence = await shop.open(book := keyed(shop))
 
     async def other():
         await asyncio.sleep(0.5)
-        return await book("a")
+        return await book("a", takes=takes)
 
     waiting = asyncio.create_task(other())
     async with fence.transaction("trip"):
         with suppress(TimeoutError):
             await asyncio.wait_for(book("a", takes=3), 1)
     await asyncio.sleep(60)
-    assert (await waiting, shop.changed) == ("a", {"a": 1})
+    assert (await waiting, shop.changed, shop.started) == ("a", {"a": 1}, started)
 
 
 @scene
@@ -429,9 +430,10 @@ async def test_a_generator_stays_within_its_step_in_each_task_and_its_reader_joi
     assert [await asyncio.create_task(resume()) for _ in range(2)] == ["flight", "hotel"]
     await stream.aclose()
     assert (len(await fence.calls_of("chat")), caplog.text) == (2, "")
-    async for _ in progress():
-        await book("by the reader", takes=len(shop.changed))
-    assert len(await fence.calls_of("chat")) == 4
+    async for booked in progress():
+        if booked == "hotel":  # the step is a retry, which repeats its earlier calls first
+            await book("by the reader")
+    assert len(await fence.calls_of("chat")) == 3
 
 
 # ---- threads ---------------------------------------------------------------------------------------------------------

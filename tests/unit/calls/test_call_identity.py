@@ -268,7 +268,7 @@ async def test_a_key_whose_effect_a_person_keeps_is_not_free(shop):
     await asyncio.sleep(60)
     async with shop.cluster.connect() as connection:
         _ = [found async for found in Operator(connection, "on call").keep("key/pay/A1", "it was delivered")]
-    assert "its effect stays" in str(await shop.ask(fence, pay, "A1"))
+    assert "its effect stays" in str(await shop.ask(fence, pay, "A1", "slow"))
     assert len(keys) == 1
 
 
@@ -379,8 +379,9 @@ async def test_arguments_are_equal_by_their_values_and_classes(shop):
         return len(shop.started)
 
     fence = await shop.open(trade)
-    tries = [(Sell(count=1), 20), (Buy(count=1), 20), (Sell(count=1), 20.0)]
-    assert [await shop.ask(fence, trade, *given, step=1) for given in tries] == [1, 2, 1]
+    for limit, orders, results in ((20, [Sell, Buy], [1, 2]), (20.0, [Buy, Sell], [2, 1])):
+        with fence.step("trip", step=1, tool_call_id="a"):
+            assert [await trade(order(count=1), limit) for order in orders] == results
 
 
 class User(BaseModel):

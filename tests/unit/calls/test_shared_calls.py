@@ -252,7 +252,7 @@ async def test_a_transaction_gets_no_answer_from_a_call_that_succeeds_after_its_
     fence, add = await shop.replica(key=by_row)
     first = asyncio.create_task(shop.ask(fence, add, "a", takes=1))
     await asyncio.sleep(0.1)
-    other = asyncio.create_task(book(fence, add, ["a"], "other"))
+    other = asyncio.create_task(book(fence, partial(add, takes=1), ["a"], "other"))
     cancel = Planner.cancel
 
     async def too_late(*arguments):

@@ -42,7 +42,7 @@ async def test_a_read_has_the_answer_timeout(fleet, method, seconds, fails):
     read_now = getattr(reader, method)
     setattr(reader, method, read_slowly)
     action_that_reads = {
-        "tool_call": partial(replica.book, "a", identity=Key("a")),  # a repeat compares the logged arguments
+        "tool_call": partial(replica.book, "a", "other", identity=Key("a", differences=lambda _: [])),
         "decision": partial(replica.calls.log.fetch_state_at, "a", success.seq),
         "until_current": partial(replica.book, "b"),  # a new call waits until the replica knows all open ones
     }[method]
