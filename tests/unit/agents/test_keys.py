@@ -272,7 +272,10 @@ async def test_an_operators_word_outlasts_the_call(shop, action, is_rollback):
 async def find_nothing(_): ...
 
 
-@pytest.mark.parametrize("options", [{}, {"in_doubt": "finish", "lookup": find_nothing, "max_attempts": 1}])
+LOOKUP = {"in_doubt": "finish", "lookup": find_nothing, "max_attempts": 1, "settle": 1, "deferred": False}
+
+
+@pytest.mark.parametrize("options", [{}, LOOKUP])
 @pytest.mark.parametrize("error", [PermissionError(), ConnectionResetError()])
 @scene(retention_ms=DAY_MS)
 async def test_an_expired_key_that_has_had_no_effect_runs_as_usual(shop, error, options):

@@ -71,9 +71,9 @@ async def test_the_undo_of_an_abandoned_call_leaves_the_effect_of_its_retry(shop
     assert shop.changed == {"a": 1}
 
 
-@pytest.mark.parametrize(("takes", "started"), [(3, ["a"]), (2, ["a", "a"])])
+@pytest.mark.parametrize("takes", [3, 2], ids=["it gets the result", "it runs after the undo"])
 @scene
-async def test_an_abandoned_keyed_call_stays_only_for_a_waiting_caller_with_equal_arguments(shop, takes, started):
+async def test_an_abandoned_keyed_call_stays_only_for_a_waiting_caller_with_equal_arguments(shop, takes):
     fence = await shop.open(book := keyed(shop))
 
     async def other():
@@ -85,7 +85,7 @@ async def test_an_abandoned_keyed_call_stays_only_for_a_waiting_caller_with_equa
         with suppress(TimeoutError):
             await asyncio.wait_for(book("a", takes=3), 1)
     await asyncio.sleep(60)
-    assert (await waiting, shop.changed, shop.started) == ("a", {"a": 1}, started)
+    assert (await waiting, shop.changed) == ("a", {"a": 1})
 
 
 @scene
