@@ -68,8 +68,8 @@ def test_only_a_wrong_input_is_refused_or_warned_of(fence, receiver, name, corre
                 receiver(**{"fence": fence, name: value})
             except UsageError as error:
                 return str(error)
-        assert receiver is mcp_request or not logs
-        return "".join(entry.get("what_to_do", "") for entry in logs)
+        assert not logs
+        return ""
 
     for value in correct:
         assert not collect_advice(value)
