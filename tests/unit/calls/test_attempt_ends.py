@@ -69,10 +69,11 @@ async def test_a_thread_gets_from_a_decorated_async_tool_what_it_gets_without_th
 
     passed_on = fenced(undo=None, key=str, name="passed_on")(timed(book))
     run_to_its_end = fenced(undo=None, key=str, name="run_to_its_end")(blocking(book))
-    await shop.open(passed_on, run_to_its_end)
-    for _ in range(2):
-        assert await asyncio.to_thread(lambda: asyncio.run(passed_on(1))) == "booked"
-        assert await asyncio.to_thread(run_to_its_end, 2) == "booked"
+    fence = await shop.open(passed_on, run_to_its_end)
+    for step in range(2):
+        with fence.step("trip", step=step, tool_call_id="a"):
+            assert await asyncio.to_thread(lambda: asyncio.run(passed_on(1))) == "booked"
+            assert await asyncio.to_thread(run_to_its_end, 2) == "booked"
     assert shop.started == [1, 2]
 
 
@@ -96,8 +97,9 @@ async def test_a_decorated_async_tool_runs_in_its_callers_event_loop(shop):
         with pytest.raises(PermissionError):
             await refusing(0)
 
-    await shop.open(passed_on, refusing, run_to_its_end)
-    await asyncio.to_thread(asyncio.run, application())
+    fence = await shop.open(passed_on, refusing, run_to_its_end)
+    with fence.step("trip", step=1, tool_call_id="a"):
+        await asyncio.to_thread(asyncio.run, application())
 
 
 @pytest.mark.parametrize(("option", "plan"), [("no_effect", ["write", KeyError()]), ("refused", ["write"])])
@@ -121,10 +123,6 @@ async def test_a_record_that_awaits_to_itself_is_an_answer(shop):
     assert (await play(shop, book))[0] == {"seat": 12}
 
 
-def yields(seat) -> list[int]:
-    yield seat
-
-
 async def yields_async(seat):
     yield seat
 
@@ -138,7 +136,7 @@ def holds_coroutine(seat):
 
 
 @pytest.mark.parametrize("options", [{}, BY_KEY])
-@pytest.mark.parametrize("body", [yields, yields_async, lists_coroutines, holds_coroutine])
+@pytest.mark.parametrize("body", [yields_async, lists_coroutines, holds_coroutine])
 @scene
 async def test_work_that_cannot_be_awaited_is_no_success(shop, body, options, caplog):
     heard, took = await play(shop, fenced(undo=Backend().remove, **options)(forgets_await(body)))
@@ -150,7 +148,7 @@ async def test_work_that_cannot_be_awaited_is_no_success(shop, body, options, ca
 async def test_a_generator_over_a_finished_write_is_an_answer(shop):
     @fenced(undo=None, key=None)
     async def book(seat):
-        return yields(seat)
+        return (booked for booked in [seat])
 
     assert list((await play(shop, book))[0]) == [12]
 

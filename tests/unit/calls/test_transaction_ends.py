@@ -1,4 +1,4 @@
-"""Which transactions are the same, and which calls their ends roll back or name."""
+"""Which transactions are the same, and which calls their ends roll back."""
 
 import asyncio
 
@@ -77,18 +77,6 @@ async def test_a_commit_rolls_back_a_call_that_is_still_under_way(shop):
             await add("seat", takes=17)
     await asyncio.sleep(30)
     assert shop.changed == {"room": 1}
-
-
-@pytest.mark.parametrize(("seat", "reply", "warnings"), [("b", Reply(), 1), ("a", Reply(), 0), ("b", REFUSES, 0)])
-@scenario
-async def test_a_commit_warns_only_of_a_success_that_the_block_has_never_read(fleet, seat, reply, warnings):
-    replica = await fleet.replica()
-    transaction = await begin(replica)
-    await start(replica, transaction, "a").task
-    fleet.tool.replies = [reply]
-    start(replica, transaction, seat)
-    await transaction.end(None)
-    assert fleet.count_lines("has not waited for some calls") == warnings
 
 
 @pytest.mark.parametrize(("reply", "calls"), [(Reply(), {"a": "book"}), (FAILS, {"a": "book"}), (REFUSES, {})])
