@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 
 from epochfence.agents import Fence, FenceAwayError, NotDone, fenced, this_call
+from epochfence.agents.loop import ToolLoop
 from epochfence.calls.alert_deduplication import AlertAction, choose_alert_action
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.rollback.operator_rollback import CANNOT_UNDO, OperatorRollback
@@ -301,6 +302,23 @@ def test_a_rollback_beyond_the_memory_says_from_when_it_is_complete():
     assert report.complete_since.timestamp() == pytest.approx(resumed_ms / 1000, abs=1)
     assert [left.call_id for left in report.not_undone] == ["conversation trip"]
     assert "the log has forgotten them" in str(report)
+
+
+@pytest.mark.parametrize(("after", "gaps"), [(None, []), ("m1", ["conversation trip"])])
+def test_a_conversation_whose_first_turn_is_in_an_old_log_has_no_gap(after, gaps):
+    cluster, shop = MemoryCluster(1), Shop()
+
+    async def scene():
+        async with replicas(cluster, 1, shop.tool) as (replica,):
+            await call(replica, 1, "another")
+            await pass_time(cluster, 32 * DAY_S)
+            await ToolLoop(
+                replica[0], "trip", [{"role": "user", "content": "Go"}], [], turn="m2", after=after
+            ).restore()
+            await call(replica, 2, "trip")
+            return await replica[0].rollback("trip")
+
+    assert ([left.call_id for left in run(scene()).not_undone], shop.items) == (gaps, [1])
 
 
 @pytest.mark.parametrize(
