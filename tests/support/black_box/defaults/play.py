@@ -191,8 +191,7 @@ def _read_answer(messages, order):
     calls = [call for message in messages[start:] for call in message.get("tool_calls", ())]
     for call in reversed(calls):
         if (call["function"]["name"], json.loads(call["function"]["arguments"])) == order:
-            text = texts[call["id"]]
-            if not text.startswith('{"done"'):
+            if not texts[call["id"]].startswith('{"done"'):
                 return NOT_DONE
-            return DONE if text.endswith("}}") else NOTHING_NEW
+            return NOTHING_NEW if f"{order.tool} did not run again" in str(messages[start:]) else DONE
     return None
