@@ -110,7 +110,7 @@ def test_the_judge_notices_a_check_before_the_wait(function):
         assert any(f"the {function} of" in each.get("started after it was resolved", "") for each in faults)
 
 
-@pytest.mark.parametrize("seed", [204, 550])
+@pytest.mark.parametrize("seed", [204, 617])
 def test_a_call_must_wait_for_the_running_undo_of_a_resolved_one(seed):
     assert play_plain(seed, has_operator=True).faults == []
     with mock.patch("epochfence.calls.resources.Resources._is_undo_in_flight", return_value=False):

@@ -98,9 +98,10 @@ def test_blind_retries_leave_silent_duplicates_without_the_fence(tmp_path: Path,
 def test_blind_retries_fail_behind_the_fence_only_without_an_undo(tmp_path: Path, url: str, arm: str) -> None:
     tasks = run(tmp_path / "run", url, arm, "retrier", *RETRIED, "emails-lost-answer")
     assert {name for name, task in tasks.items() if task["completed"]} == set(RETRIED)
-    assert len(tasks["emails-lost-answer"]["unwanted"]) == 1
+    allows_resend = arm == "mcp-fenced"
+    assert len(tasks["emails-lost-answer"]["unwanted"]) == int(allows_resend)
     assert tasks["emails-lost-answer"]["silent"] == []
-    assert [call["successor"] is not None for call in read_run(tmp_path / "run")["escalated"]] == [True]
+    assert [call["successor"] is not None for call in read_run(tmp_path / "run")["escalated"]] == [allows_resend]
 
 
 LANDS_LATE = {"van-lands-after-error", "inspection-lands-after-returned-error", "letter-lands-after-error"}
@@ -118,7 +119,8 @@ def test_an_early_check_misses_a_write_that_lands_after_its_error(tmp_path: Path
 @pytest.mark.parametrize("arm", ["loop-fenced", "mcp-fenced"])
 def test_a_model_that_checks_completes_these_tasks_behind_the_fence(tmp_path: Path, url: str, arm: str) -> None:
     tasks = run(tmp_path / "run", url, arm, "checker", *CHECKED)
-    assert {name for name, task in tasks.items() if task["completed"]} == CHECKED
+    left_to_an_operator = {"letter-never-lands"} if arm == "loop-fenced" else set()  # it has no `allow_resend`
+    assert {name for name, task in tasks.items() if task["completed"]} == CHECKED - left_to_an_operator
 
 
 def test_only_a_label_says_whether_a_reply_warns_of_an_unwanted_effect(tmp_path: Path, url: str) -> None:
