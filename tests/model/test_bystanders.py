@@ -3,6 +3,7 @@
 A seed beside a mutant or a limit is the first that shows it. If a change moves that, the test searches on from there.
 """
 
+from contextlib import contextmanager
 from functools import cache
 from unittest import mock
 
@@ -107,6 +108,7 @@ CASES = {
     'an undo returns a 503 with "not found"': has_line("the undo returns", "503", "not found"),
     "an undo returns a record with a 503": has_line("the undo returns", "'status': 503"),
     "an undo is beneath a later call": has_call(lambda call: call.is_beneath_later_call),
+    "an undo is beneath an edit": has_call(lambda call: call.is_beneath_edit),
     "a replica crashes": has_line("crashes"),
 }
 
@@ -153,6 +155,13 @@ def schedule_one_late_undo(inputs, schedule_stages=rules.schedule_stages):
     return schedule
 
 
+@contextmanager
+def schedule_one_unchecked_undo():
+    """The check for a later edit would spare the write that a late undo meets."""
+    with MUTANTS["one undo that waits"], MUTANTS["no recheck"]:
+        yield
+
+
 def overwrites_after_the_wait(run):
     return has_line("are being undone")(run) and has_fault("harms a bystander")(run)
 
@@ -170,6 +179,8 @@ MUTANTS = {
     '"not found" wins': mock.patch.object(ErrorResult, "reports_absence", ErrorResult.is_not_found),
     "the old state is an error": mock.patch.object(returned_errors, "_is_equal", return_value=False),
     'no "already exists"': mock.patch("epochfence.calls.older_records.has_conflict", return_value=False),
+    "no recheck": mock.patch.object(FencedTool, "rechecks", False),
+    "one late, unchecked undo": schedule_one_unchecked_undo(),
 }
 HARMS = [
     ("always deferred", "a reused id is deleted", has_fault("an undo harms", "'notes'", "new=None"), 58),
@@ -178,7 +189,7 @@ HARMS = [
     ("always deferred", "the runs differ", has_fault("differs from the unfenced run"), 33),
     ("always deferred", "an undo runs twice", has_fault("does not run once"), 11),
     ("never deferred", "a queued write stays", has_fault("wrong in the end"), 4),
-    ("one undo that waits", "a later write is lost", overwrites_after_the_wait, 527),
+    ("one late, unchecked undo", "a later write is lost", overwrites_after_the_wait, 527),
     ("one undo that waits", "a ghost write stands", has_fault("a ghost write outlasts its result"), 200),
     ("one undo that waits", "a job is not cancelled", has_fault("a queued job is not cancelled"), 80),
     ("undo errors ignored", "the report is wrong", has_fault("reported undone, but stands"), 44),
@@ -186,6 +197,8 @@ HARMS = [
     ('"not found" wins', "the report is wrong", has_fault("reported undone, but stands"), 240),
     ("the old state is an error", "a rollback never ends", has_fault("hang"), 106),
     ('no "already exists"', "an older file is deleted", has_fault("harms a bystander", "old.md", "new=None"), 14),
+    ("no recheck", "an edit of a file is lost", has_fault("harms a bystander", "'files'"), 7),
+    ("no recheck", "an edit of a note is lost", has_fault("harms a bystander", "'notes'"), 38),
 ]
 
 
@@ -206,8 +219,9 @@ LIMITS = [
     (Limit.NAME_WITHOUT_BEFORE, has_fault("harms a bystander", "old.md", "new=None"), 92),
     (Limit.ERROR_AS_OLD_STATE, has_fault("differs from the unfenced run"), 4),
     (Limit.STALE_BEFORE, has_fault("harms another call"), 68),
-    (Limit.UNLOCKED_WRITE, has_fault("harms a bystander", "'files'"), 8),
-    (Limit.UNLOCKED_WRITE, has_fault("harms another call", "'notes', 3"), 196),
+    (Limit.UNCHECKED_EDIT, has_fault("harms a bystander", "'files'"), 8),
+    (Limit.UNCHECKED_EDIT, has_fault("harms another call", "'notes', 3"), 196),
+    (Limit.EQUAL_EDIT, has_fault("wrong in the end", "'teams'"), 24),
     (Limit.EDIT_OF_CREATED_RECORD, has_fault("brings back"), 3),
 ]
 

@@ -27,10 +27,10 @@ from epochfence.agents.values.answers import (
     NEEDS_USER_INPUT,
     NOT_STORED,
     RETURNED_FAILURE,
-    TOO_LARGE_PAYLOAD,
     AnswerNotStoredError,
     deserialize_result,
     extract_result_json,
+    is_too_large,
 )
 from epochfence.agents.values.lazy_values import match_iterator_annotation
 from epochfence.agents.values.serialization import ValueChangedError
@@ -120,7 +120,7 @@ class ResultConverter:
         if not isinstance(outcome, Committed):
             return self._invocation.return_value is not UNSET
         local_payload = self._invocation.success_payload
-        return local_payload is not None and outcome.payload in (local_payload, TOO_LARGE_PAYLOAD)
+        return local_payload is not None and (outcome.payload == local_payload or is_too_large(outcome.payload))
 
     def _deserialize(self, payload: dict[str, Any], call_id: str) -> Any:
         convert = self._to_framework_type

@@ -4,6 +4,7 @@ Otherwise the log would reject the result, and a successful call would time out.
 """
 
 from epochfence.calls.call_log import CallLog
+from epochfence.calls.state_history import add_after, get_after
 from epochfence.calls.tools import Tool
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.connections.log_reader import as_log_reader
@@ -24,4 +25,5 @@ async def replace_if_oversized(call_log: CallLog, tool: Tool, result: bytes) -> 
     if call_log.info.max_body_bytes is None or len(result) <= call_log.info.max_body_bytes:
         return result
     log.warning("an answer is larger than max_body_bytes, so only its first caller gets it", tool=tool.name)
-    return tool.answer_if_too_large
+    after = get_after(result)
+    return tool.answer_if_too_large if after is None else add_after(tool.answer_if_too_large, after)

@@ -75,6 +75,7 @@ class ResolveRequest(NamedTuple):
     bootstrap_servers: str | None
     prefix: str | None
     ids_file: Path | None
+    force: bool = False
 
 
 async def resolve_many(

@@ -81,6 +81,9 @@ def resolve(
         Path | None,
         typer.Option("--ids", metavar="FILE", help="Only the calls in this file: a call id or UUID per line."),
     ] = None,
+    force: Annotated[
+        bool, typer.Option("--force", help="With CALL_ID: let the undo overwrite an edit made outside the fence.")
+    ] = False,
 ) -> None:
     """Resolve escalated calls (`needs a person`): retry the undo, or record that the effect is gone or stays.
 
@@ -111,6 +114,10 @@ def resolve(
         raise UsageError("CALL_ID cannot be combined with --tool, --cause, --ids, --since, --until or --reviewed")
     if done and keep:
         raise UsageError("--done says that the effect is gone, and --keep that it stays: give one of them")
+    if force and (done or keep):
+        raise UsageError("--force runs the undo, and --done and --keep close the call without it: give one of them")
+    if force and call_id is None:
+        raise UsageError("--force overwrites somebody's edit, so it takes one call at a time: give a CALL_ID")
     if note is not None and not done and not keep:
         raise UsageError("--note needs --keep or --done")
     resolution = ResolveAction.UNDO_AGAIN
@@ -118,7 +125,7 @@ def resolve(
         resolution = ResolveAction.DONE if done else ResolveAction.KEEP
     configure_logs()
     require_existing_log(settings)
-    request = ResolveRequest(resolution, note or "", as_json, bootstrap_servers, prefix, ids_file)
+    request = ResolveRequest(resolution, note or "", as_json, bootstrap_servers, prefix, ids_file, force)
     if call_id is None:
         asyncio.run(resolve_many(settings, request, call_filter, reviewed, apply=apply))
     else:
@@ -185,7 +192,7 @@ async def _submit_resolution(
             line = f"partition {committed.partition} seq {decision.seq}: {explain_decision(decision)}"
             LinePrinter().print_text(printable(line))
 
-    resolver = Resolver(operator, request.resolution, request.note, on_decision)
+    resolver = Resolver(operator, request.resolution, request.note, on_decision, force=request.force)
     try:
         call_id, decision = await _resolve_by_id_or_uuid(resolver, connection, id_or_uuid)
     except NoSuchCallError as error:

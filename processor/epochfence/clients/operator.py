@@ -145,11 +145,15 @@ class Operator:
             records = [record for record in records if record.tool == tool]
         return sorted(records, key=_waiting_since_ms)
 
-    async def compensate_again(self, call_id: str) -> AsyncIterator[CommittedDecision]:
-        """Request another compensation attempt, even if the call has used up its epochs. Yields the decision."""
+    async def compensate_again(self, call_id: str, *, force: bool = False) -> AsyncIterator[CommittedDecision]:
+        """Request another compensation attempt, even if the call has used up its epochs. Yields the decision.
+
+        With `force`, the undo of a fenced overwrite runs even if its resource was changed outside the fence.
+        """
+        reason_code = ReasonCode.FORCED if force else ""
         with self._connection.watch(call_id) as watch:
             state_response = await self._query_resolvable_state(watch, call_id)
-            epoch_response = await self._requests.start_epoch(watch, state_response.decision)
+            epoch_response = await self._requests.start_epoch(watch, state_response.decision, reason_code)
             await self._raise_if_nothing_to_resolve(epoch_response)
             yield epoch_response
 

@@ -98,9 +98,15 @@ def require_one_tool(name: str, calls: Iterable[CallRecord]) -> None:
 
 
 class Resolver:
-    """Applies one action to calls, passing the resulting decisions to `on_decision` as they arrive."""
+    """Applies one action to calls, passing the resulting decisions to `on_decision` as they arrive.
 
-    def __init__(self, operator: Operator, action: ResolveAction, note: str, on_decision: OnDecision) -> None:
+    `force` lets the undo that `resolve` retries overwrite an edit that was made outside the fence.
+    """
+
+    def __init__(
+        self, operator: Operator, action: ResolveAction, note: str, on_decision: OnDecision, *, force: bool = False
+    ) -> None:
+        self._force = force
         self._operator = operator
         self._action = action
         self._note = note
@@ -171,7 +177,7 @@ class Resolver:
             return self._operator.keep(call_id, self._note, reviewed=reviewed)
         if self._action is ResolveAction.DONE:
             return self._operator.done(call_id, self._note, reviewed=reviewed)
-        return self._operator.compensate_again(call_id)
+        return self._operator.compensate_again(call_id, force=self._force)
 
     def _resolve_many(self, records: Sequence[CallRecord]) -> AsyncIterator[Resolved]:
         if self._action is ResolveAction.UNDO_AGAIN:

@@ -207,7 +207,7 @@ class CallData:
     @property
     def refusal(self) -> str | None:
         """The reason, if the undo declared that retrying cannot help now."""
-        if self.undo_failure not in (UndoFailure.REFUSED, UndoFailure.INNER_NO_UNDO):
+        if self.undo_failure not in (UndoFailure.REFUSED, UndoFailure.INNER_NO_UNDO, UndoFailure.STATE_CHANGED):
             return None
         return (self.undo_error or "").partition(": ")[2]  # the format is "kind: reason"
 

@@ -236,7 +236,7 @@ def _describe_error(decision: Decision) -> str | None:
     if reason_code == ReasonCode.NOT_UNDONE:  # the detail is the whole message
         return detail or None
     kind = reason_code.removeprefix(reason_codes.ERROR_PREFIX)
-    if reason_code == ReasonCode.NESTED_NO_UNDO:  # a nested call has no undo, so the parent's undo cannot proceed
+    if reason_code in (ReasonCode.NESTED_NO_UNDO, ReasonCode.STATE_CHANGED):
         kind = ReasonCode.REFUSED
     return ": ".join(filter(None, (reason_codes.sanitize_detail(kind), detail))) or None
 

@@ -5,6 +5,7 @@ Call ids and tool names are untrusted, so they are quoted to make each command s
 
 from typing import NamedTuple
 
+from epochfence.protocol.conventions.failed_undos import UndoFailure
 from epochfence.stories.call_view import CallView
 from epochfence.stories.states import State
 from epochfence.text.printable import shell_quote
@@ -29,6 +30,12 @@ def suggest_commands(view: CallView) -> list[SuggestedCommand]:
     retry = suggest("When the undo can work again", "resolve")
     mark_undone = suggest("If there is no effect, or you have undone it", "resolve", "--done")
     keep = suggest("If the effect stays", "resolve", "--keep --note 'WHY'")
+    if view.undo_failure is UndoFailure.STATE_CHANGED:
+        return [
+            suggest("To leave the resource as it is now", "resolve", "--keep --note 'WHY'"),
+            suggest("To restore the old state, and overwrite any later edit", "resolve", "--force"),
+            suggest("If you have taken the call's change out by hand", "resolve", "--done"),
+        ]
     return [retry, mark_undone, keep] if view.can_be_undone else [mark_undone, keep]
 
 

@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from datetime import timedelta
 from enum import StrEnum
+from functools import partial
 from typing import Any, cast
 from unittest.mock import patch
 
@@ -113,6 +114,7 @@ class MemoryFence(Fence):
             tools_by_name, _ = collect_tools(tools)
             for tool in tools_by_name.values():
                 overrides: dict[str, Any] = {"function": injector.wrap_tool(tool), "undo": injector.wrap_undo(tool)}
+                overrides["on_failed_recheck"] = partial(injector.count_undo_failure, tool)
                 for option, seconds in (("timeout", timeout), ("settle", settle)):
                     if seconds is not None:
                         overrides[f"{option}_ms"] = int(to_seconds(option, seconds) * 1000)
@@ -234,6 +236,15 @@ class _FaultInjector:
         else:
             yield 0
 
+    def count_undo_failure(self, tool: FencedTool, key: str, error: Exception) -> None:
+        """Raise PersonNeeded if the undo of the call with this idempotency key has failed too often."""
+        if isinstance(error, PersonNeeded):
+            return
+        self._undo_failures[key] += 1
+        if self._undo_failures[key] >= _MAX_UNDO_FAILURES:
+            self._broken_undos[key] = (tool.name, error)
+            raise PersonNeeded(f"the undo keeps raising {type(error).__name__}") from error
+
     def wrap_undo(self, tool: FencedTool) -> Callable[[Undo], Any] | None:
         original_undo = tool.undo
         if original_undo is None:
@@ -242,14 +253,9 @@ class _FaultInjector:
         async def undo(call: Undo) -> Any:
             try:
                 result = await call_function(original_undo, call)
-            except PersonNeeded:
-                raise
             except Exception as error:
-                self._undo_failures[call.key] += 1
-                if self._undo_failures[call.key] < _MAX_UNDO_FAILURES:
-                    raise
-                self._broken_undos[call.key] = (tool.name, error)
-                raise PersonNeeded(f"the undo keeps raising {type(error).__name__}") from error
+                self.count_undo_failure(tool, call.key, error)
+                raise
             del self._undo_failures[call.key]
             self._broken_undos.pop(call.key, None)
             return result

@@ -44,6 +44,9 @@ def tools_of(
             by_s = time.monotonic() + timeout_s
             await shop.ask(port, do="put", row=undo.args["row"], items=items, by_s=by_s, item=undo.args["item"])
 
+    # The check for a later edit would hide what these two mutants break.
+    unchecked = {"recheck": False} if without in ("durable before", "resource") else {}
+
     def row_of(args: dict) -> str:
         return uuid4().hex if without == "resource" else args["row"]
 
@@ -55,6 +58,7 @@ def tools_of(
         before=read_row,
         labels=_item_of,
         no_effect=is_refusal,
+        **unchecked,
     )
     async def add(row: str, item: str, remark: str) -> str:
         """Add an item to a row."""
@@ -68,7 +72,7 @@ def tools_of(
 
     options = {"timeout": timeout_s, "settle": settle_s, "resource": row_of, "before": read_row, "labels": _item_of}
 
-    @fenced(undo=put_back, key=lambda args: args["row"], **options)
+    @fenced(undo=put_back, key=lambda args: args["row"], **options | unchecked)
     async def get_permit(row: str, item: str) -> int:
         """Get the one permit of a district."""
         by_s = this_call().deadline_s + settle_s - _MARGIN_S

@@ -36,6 +36,7 @@ SETS = {
     fenced_irreversible: {"in_doubt": "finish", "undo": None},
 }
 OTHER_VALUES = {
+    "recheck": False,
     "undo": repr,
     "resource": repr,
     "before": repr,

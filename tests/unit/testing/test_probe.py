@@ -379,7 +379,7 @@ def test_a_method_that_overwrites_a_value_passes():
     days = {7: date(2030, 1, 1)}
 
     async def read_day(args) -> date:
-        return args["self"].table[args["order"]]
+        return days[args["order"]]
 
     async def observe():
         return days.items()

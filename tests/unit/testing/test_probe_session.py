@@ -44,7 +44,7 @@ def test_a_dropped_call_frees_its_result_at_once() -> None:
 
     async def scenario() -> None:
         invoker = ToolInvoker(book, None)
-        call = ProbedCall(await invoke_and_intercept(invoker, {}, None), {})
+        call = ProbedCall(await invoke_and_intercept(invoker, {}, None), {}, [])
         await call.attempt((), {})
         result = weakref.ref(call.return_value)
         del call

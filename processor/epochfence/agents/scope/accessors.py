@@ -11,7 +11,7 @@ from epochfence.agents.scope.call_sites import ModelCall, enter_scope, get_certa
 from epochfence.agents.tool_options import FenceInterface
 from epochfence.calls.call_states import parse_call_kind
 from epochfence.calls.exclusive_runs import SupersededError
-from epochfence.calls.run_state import ExecutionContext
+from epochfence.calls.run_state import READING_CALL, ExecutionContext
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions.relations import TRANSACTION
 
@@ -19,18 +19,19 @@ Function = TypeVar("Function", bound=Callable[..., Any])
 
 
 def this_call() -> ExecutionContext:
-    """Return the running call from inside a fenced tool. Send its `idempotency_key` and `token` with each request.
+    """Return the running call from a fenced tool or its `before`. Send its `uuid` and `token` with each request.
 
     `this_call().heartbeat()` restarts the timeout, if the tool has a `max_timeout`.
     """
     scope = get_current_scope()
-    if scope is None or scope.running_tool is None:
+    call = READING_CALL.get() if scope is None or scope.running_tool is None else scope.running_tool
+    if call is None:
         raise UsageError(
             "this_call() was called outside a running @fenced tool. In an undo or lookup, use its argument "
             "(undo.uuid). In a thread that the tool starts, wrap the target in epochfence.agents.carry(function). "
             "Elsewhere, move it into the tool and return the value, or get call ids from fence.calls_of(conversation)"
         )
-    return scope.running_tool
+    return call
 
 
 def current_conversation() -> str | None:

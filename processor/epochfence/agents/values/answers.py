@@ -10,6 +10,7 @@ A successful call is never undone just because its result cannot be serialized:
 | has no JSON form, or is too large | `not_stored` gives the reason |
 
 `awaited` is set if a sync function returned an awaitable, and the payload holds the awaited value.
+`@after` is added last, for an overwrite: see `recheck.py`.
 """
 
 import inspect
@@ -86,6 +87,11 @@ def deserialize_result(
 def extract_result_json(payload: dict[str, Any]) -> Any:
     """Return the result as JSON values with bytes decoded, or None if it was not stored."""
     return decode_bytes(payload.get(RETURN_VALUE), payload.get("shape"))
+
+
+def is_too_large(payload: bytes | None) -> bool:
+    """Whether this is TOO_LARGE_PAYLOAD, to which `@after` may have been added."""
+    return payload is not None and payload.startswith(TOO_LARGE_PAYLOAD.removesuffix(b"}"))
 
 
 def mark_awaited(payload: dict[str, Any]) -> tuple[dict[str, Any], bytes]:

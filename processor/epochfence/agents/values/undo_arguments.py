@@ -10,7 +10,7 @@ an operator:
 Versions 0.2.0 and 0.3.0 logged no defaults, so a parameter that their call omitted counts as added since.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Set
 from enum import Enum
 from typing import Any, NamedTuple, NoReturn
 
@@ -47,6 +47,17 @@ class UndoArguments(dict[str, Any]):
         super().__init__(values)
         self.mismatches = mismatches
         self.decode_error: PersonNeeded | None = None
+        self._withheld: Set[str] = frozenset()
+
+    def withhold(self, names: Set[str]) -> None:
+        """Make any read of these arguments, which are not logged, raise. `get` would return None in silence."""
+        self._withheld = names
+        for name in names:
+            reason = f"it reads {name!r:.60}, which the log does not store"
+            self.mismatches[name] = ArgumentMismatch(MismatchConsequence.ESCALATES_IF_READ, reason)
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._withheld or super().__contains__(name)
 
     def _escalate(self, name: str) -> NoReturn:
         self.decode_error = PersonNeeded(self.mismatches[name].reason)

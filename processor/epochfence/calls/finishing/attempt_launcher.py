@@ -12,6 +12,7 @@ its slot was reserved before the call opened, and other processes assume that it
 """
 
 from collections.abc import Coroutine
+from functools import partial
 from typing import Any
 
 from epochfence.calls.finishing import attempt_state
@@ -78,11 +79,14 @@ class AttemptLauncher:
             self._execution.apply(ExecutionEvent.ABORTED)  # marks the tool as never started, so it needs no undo
             self._execution.waits_for_log_until_s = 0.0
             return
+        build_context = partial(self.build_context, attempt_number=1)
         try:
             # This takes the locks, and returns the backend's old value, which a lookup or an undo may need.
-            before_state = await self._prerequisites.prepare_first_attempt(self._execution, resources_to_lock)
+            before_state = await self._prerequisites.prepare_first_attempt(
+                self._execution, resources_to_lock, build_context
+            )
         except NoEffect as not_started:
-            await fail_without_effect(self._services, self._call, self.build_context(attempt_number=1), not_started)
+            await fail_without_effect(self._services, self._call, build_context(), not_started)
             return
         self._state_cache.before_state = before_state
         await self._run_attempt(1, is_earlier_attempt_in_doubt=False)

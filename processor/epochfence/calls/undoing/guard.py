@@ -45,6 +45,11 @@ class UndoGuard:
         """Whether the tool reported after its abort. Only that replaces the initial key, which has this suffix."""
         return not self.dispatch.idempotency_key.endswith(":compensate")
 
+    @property
+    def is_forced(self) -> bool:
+        call = self.open_calls.calls.get(self.dispatch.call_id)
+        return call is not None and call.is_undo_forced
+
     def get_call_or_raise_if_obsolete(self) -> UnfinishedCall:
         """Check against what this replica has read of the log so far."""
         call = self.open_calls.calls.get(self.dispatch.call_id)

@@ -30,6 +30,8 @@ class UndoFailure(Enum):
     """Like REFUSED, but the remaining effect belongs to a nested call that has no undo."""
     NO_UNDO = auto()
     """The tool has no undo."""
+    STATE_CHANGED = auto()
+    """Like REFUSED, but an operator can force the undo."""
 
 
 def has_no_undo(fenced_call: ToolCall) -> bool:
@@ -51,6 +53,8 @@ def classify_undo_failure(reason: EventReason, payload: bytes | None = None) -> 
         return UndoFailure.NO_UNDO
     if reason.code == ReasonCode.NESTED_NO_UNDO:
         return UndoFailure.INNER_NO_UNDO
+    if reason.code == ReasonCode.STATE_CHANGED:
+        return UndoFailure.STATE_CHANGED
     if reason.code != ReasonCode.REFUSED:
         return UndoFailure.PASSING
     return UndoFailure.INNER_NO_UNDO if reason.detail.endswith(_LEGACY_NESTED_NO_UNDO_SUFFIX) else UndoFailure.REFUSED

@@ -19,7 +19,7 @@ from typing import NamedTuple
 from epochfence.protocol.conventions.reason_codes import ReasonCode, parse_event_reason
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.records import CallRecord, digest
-from epochfence.protocol.vocabulary import Reason
+from epochfence.protocol.vocabulary import Cause, Reason
 
 KEPT_EXECUTION_ID = "kept"
 _KEPT_DIGEST = digest(KEPT_EXECUTION_ID)
@@ -75,6 +75,11 @@ def is_sent_by_operator(ok_decision: Decision) -> bool:
 def prepares_manual_resolution(decision: Decision) -> bool:
     """Return whether the event is a Timeout sent only to start an epoch for an operator's OK."""
     return decision.input.event_id.startswith(_OPERATOR_EPOCH_PREFIX)
+
+
+def forces_undo(decision: Decision) -> bool:
+    """Return whether the event is an operator's request for an undo that may overwrite a later edit."""
+    return decision.cause is Cause.OPERATOR and parse_event_reason(decision.input.event_id).code == ReasonCode.FORCED
 
 
 def was_kept(record: CallRecord) -> bool:

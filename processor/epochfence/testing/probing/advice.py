@@ -92,6 +92,12 @@ BEFORE_FIX = (
     "before gets the arguments as one dict. If the tool may create the record, let before return None for a missing "
     "one. Otherwise, give the probe the arguments of a record that exists."
 )
+UNSUITABLE_BEFORE_FIX = "Let before reach the backend in the same way as the undo does."
+RECHECK_FIX = (
+    "The undo reads before again, to spare an edit made outside the fence. Let before return only what the undo writes "
+    "back, without clocks or counters, and lists in a fixed order. If reads lag, let the tool wait until its write is "
+    "visible. fenced_overwrite(recheck=False) turns the check off."
+)
 DOUBTED_RESULT_HINT = "If that result is a success, write a failed= that does not match it, or failed=None."
 DEFERRED_FIX = (
     "If the backend answers before its effect, as with a 202, add deferred=True, and set settle above the longest "

@@ -17,10 +17,12 @@ from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
-from epochfence.agents.attempt_runner import BeforeFailedError
 from epochfence.agents.scope.call_sites import CURRENT_SCOPE
+from epochfence.agents.state_reader import BeforeFailedError, UnsuitableBeforeError
+from epochfence.calls.tools import StateChangedError
 from epochfence.clients.tool_errors.returned_errors import ToolReportedError
 from epochfence.errors import PortableError
+from epochfence.protocol.conventions.ledgers import StateChange
 from epochfence.stories.probe_report import ProbeCheck, ProbeFinding, ProbeResults
 from epochfence.system.backoff import backoff_delays
 from epochfence.testing.probing import advice
@@ -108,6 +110,7 @@ class ProbeSession:
         self._steps: list[str] = []
         self._arguments_by_call: dict[ProbedCall, Arguments] = {}
         self._keyed_calls: dict[str, ProbedCall] = {}
+        self._state_changes: list[StateChange] = []
         self._seen_states: list[Any] = []
         self._masks: list[Callable[[str], str]] = [mask_credentials]
         self._user_code_lock = asyncio.Lock()
@@ -269,6 +272,7 @@ class ProbeSession:
         """Clear the previous scenario, call `reset` if there is one, and record the start state."""
         for collection in (self._steps, self._arguments_by_call, self._keyed_calls, self._sent_calls):
             collection.clear()
+        self._state_changes.clear()
         if self._reset is not None:
             await self._run_test_callback("reset", partial(call_without_blocking, self._reset))
         self.start_state = await self.observe()
@@ -336,7 +340,7 @@ class ProbeSession:
         async def prepare() -> ProbedCall:
             call_arguments = await invoke_and_intercept(self._invoker, arguments, call=None)
             self._masks.append(call_arguments.redact)
-            call = ProbedCall(call_arguments, self._keyed_calls)
+            call = ProbedCall(call_arguments, self._keyed_calls, self._state_changes)
             await call.prepare()
             return call
 
@@ -345,6 +349,8 @@ class ProbeSession:
             call = await self._run_user_code(label, prepare)
         except CheckFailedError as failure:
             if isinstance(failure.__cause__, BeforeFailedError) and (error := failure.__cause__.__cause__):
+                if isinstance(error, UnsuitableBeforeError):
+                    raise CheckFailedError(str(error), fix=advice.UNSUITABLE_BEFORE_FIX) from error
                 problem = f"before raised {self._describe_error(error)}, so the tool has not started"
                 raise NotStartedError(problem) from error
             if isinstance(failure.__cause__, TypeError):
@@ -386,6 +392,8 @@ class ProbeSession:
         timeout_s = (self.tool.max_timeout_ms or self.tool.timeout_ms) / 1000
         if not has_fault and time.monotonic() - started_s > timeout_s:
             self.results.add_note("a call took longer than the tool's timeout, so the fence would have found it late")
+        if self.tool.rechecks:
+            await self._run_user_code("before", call.read_after)
         if call.declares_no_effect and call.stored_result is None:  # no earlier attempt has succeeded
             await self._run_user_code("the undo of an inner call", partial(call.undo_nested_calls, with_result=True))
 
@@ -413,7 +421,16 @@ class ProbeSession:
         step = f"the undo of {self.get_call_label(call)} runs {result_text}"
         self.record_step(f"{step}, {when}" if when else step)
         self.results.undos += 1
-        await self._run_with_traffic("the undo", partial(call.undo, with_result=with_result, traffic=traffic), traffic)
+        undo = partial(call.undo, with_result=with_result, traffic=traffic)
+        try:
+            await self._run_with_traffic("the undo", undo, traffic)
+        except CheckFailedError as failure:
+            if isinstance(failure.__cause__, StateChangedError):
+                failure.problem = (
+                    "the fence would escalate this undo: before does not return what it did after the call"
+                )
+                failure.fix = advice.RECHECK_FIX
+            raise
 
     async def undo(
         self, call: ProbedCall, traffic: Traffic | None = None, *, with_result: bool, when: str = ""

@@ -22,7 +22,16 @@ class Choices:
                 note_id = self._store.find_note(call.request.text)
                 if call.is_standing and note_id is not None:
                     return TakenStep(step, step.request._replace(path=note_id), call.request.text)
+        if step.takes_new_note and step.request.action == "delete_note" and self._may_free_an_id():
+            return TakenStep(step, step.request._replace(path=OLD_NOTE_IDS[-1]))
         return TakenStep(step, step.request)
+
+    def _may_free_an_id(self):
+        """Whether every undo would notice its reuse. In a calm run, it would shift the ids of the unfenced one."""
+        plan = self._plan
+        if plan.is_calm or plan.has_faults or any(step.overlaps for step in plan.steps):
+            return False
+        return not any(tool.is_deferred or tool.undo == "delete_by_id" for tool in plan.tools.values())
 
     def _may_edit_new_note(self):
         is_undone_once = not self._plan.has_faults and not self._plan.tools["edit_note"].is_deferred
@@ -38,15 +47,24 @@ class Choices:
                 return None
         cells = set(taken.request.cells)
         writers = [call for call in self._history.calls.values() if cells.intersection(call.request.cells)]
-        if self._plan.leaves_out(Limit.UNLOCKED_WRITE) and any(map(self._may_be_undone_later, writers)):
+        writers = list(filter(self._may_be_undone_later, writers))
+        if self._plan.leaves_out(Limit.UNCHECKED_EDIT) and not all(map(_will_check_for_edit, writers)):
+            return None
+        if self._plan.leaves_out(Limit.EQUAL_EDIT) and self._repeats_write(taken.request, writers):
             return None
         return taken
+
+    def _repeats_write(self, request, calls):
+        call_ids = {call_id for call in calls for call_id in call.ids}
+        values = {cell: self._store.predict_value(request, cell) for cell in request.cells}
+        writes = [write for write in self._store.journal if write.author in call_ids and write.cell in values]
+        return any(write.new == values[write.cell] for write in writes)
 
     def _may_touch_note_of(self, creator, action):
         if not self._may_be_undone_later(creator):
             return True
         if action == "edit_note":
-            return not self._plan.leaves_out(Limit.UNLOCKED_WRITE)
+            return not self._plan.leaves_out(Limit.UNCHECKED_EDIT)
         return creator.tool.undo != "delete_by_id" or not self._plan.leaves_out(Limit.UNCHECKED_ID)
 
     def _may_be_undone_later(self, call):
@@ -81,3 +99,7 @@ class Choices:
         texts = {taken.request.text for taken in self._history.workload if taken.note_origin == creator.request.text}
         edits = [call for text, call in self._history.calls.items() if text in texts]
         return any(edit not in undone and not edit.is_reported_undone for edit in edits)
+
+
+def _will_check_for_edit(call):
+    return call.tool.rechecks and call.must_stand

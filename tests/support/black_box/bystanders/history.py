@@ -1,10 +1,11 @@
 """What the callers asked for and were told, and what the tools and the backend saw of each call."""
 
 from dataclasses import dataclass, field
+from itertools import dropwhile
 from typing import NamedTuple
 
 from tests.support.black_box.bystanders.plan import Step, Tool
-from tests.support.black_box.bystanders.store import Request
+from tests.support.black_box.bystanders.store import OUTSIDER, Request
 
 DONE = "done"
 NOT_DONE = "not done"
@@ -28,10 +29,13 @@ class Call:
     """The calls that the first request for its undo covers, oldest first."""
     is_beneath_later_call: bool = False
     """Whether its undo was requested while a later call on its resource stood or was escalated."""
+    is_beneath_edit: bool = False
+    """Whether its undo was requested after a writer without its resource had changed its record."""
     is_reported_undone: bool = False
     undo_runs: int = 0
     has_met_fault: bool = False
     is_undo_failing: bool = False
+    last_read_s: float = 0
     started_s: float = 0
     """When the timeout of its latest attempt began."""
     last_active_s: float = 0
@@ -59,8 +63,9 @@ class TakenStep(NamedTuple):
 
 
 class History:
-    def __init__(self, plan):
+    def __init__(self, plan, store):
         self._plan = plan
+        self._store = store
         self.calls = {}
         """By the text of their requests."""
         self.reports = []
@@ -86,6 +91,7 @@ class History:
         self.workload.append(taken)
         for call in taken.undone:
             call.is_beneath_later_call |= call.is_standing and self._has_later_call(call, taken.undone)
+            call.is_beneath_edit |= call.is_standing and self._has_later_edit(call)
         for call in taken.undone:
             if call.undo_requested_s is None:
                 call.undo_requested_s = at_s
@@ -102,6 +108,14 @@ class History:
         has_met_name = any(one.told == NOT_DONE and one.tool.undo == "delete_by_name" for one in later)
         return has_met_name or any(one.is_standing and one not in undone for one in later)
 
+    def _has_later_edit(self, call):
+        writes = [write for write in self._store.journal if write.cell in call.request.cells and not write.is_undo]
+        later = dropwhile(lambda write: write.author not in call.ids, writes)
+        return any(write.old != write.new and self._lacks_resource(write.author) for write in later)
+
+    def _lacks_resource(self, author):
+        return author == OUTSIDER or self.find_call(author).request.resource is None
+
     def note_report(self, call_ids, journal_length):
         for call_id in call_ids:
             if (call := self.find_call(call_id)) is not None:
@@ -117,8 +131,8 @@ class History:
         return call.undo_requested_s + PROMPT_S
 
     def _may_hold_up(self, call, undone):
-        """The manual's reasons: a call in doubt, a resource that is held, and a record that may be a new one."""
-        if call.has_met_fault or call.told != DONE:
+        """The manual's reasons: a call in doubt, an edit, a resource that is held, and a record that may be new."""
+        if call.has_met_fault or call.told != DONE or call.is_beneath_edit:
             return True
         if call.request.resource is None:
             return False

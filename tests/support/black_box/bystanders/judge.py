@@ -4,7 +4,7 @@ No harm: each record has the value of its last write that stands, unless an aler
 changes what another has written, and an effect goes when its undo is due.
 
 Transparency: a calm run ends as the unfenced one does, and an undo runs once unless its tool is deferred. No harm comes
-first: an undo beneath a later call is escalated, where the unfenced one overwrites. Such a resource is not compared.
+first: an undo beneath a later call or edit is escalated, where the unfenced one overwrites. That is not compared.
 """
 
 from collections import defaultdict
@@ -134,7 +134,8 @@ class Judge:
                 yield "an undo does not run once", f"that of {text} has run {call.undo_runs} times"
 
     def _find_contested(self):
-        return {_name_record(call) for call in self._history.calls.values() if call.is_beneath_later_call}
+        calls = self._history.calls.values()
+        return {_name_record(call) for call in calls if call.is_beneath_later_call or call.is_beneath_edit}
 
 
 def _name_record(call):

@@ -16,10 +16,11 @@ class Limit(Enum):
     )
     ERROR_AS_OLD_STATE = "`before` returns a record that looks like a transient error, and `failed` covers it."
     STALE_BEFORE = "A call begins while the accepted write of an earlier call on its resource is still queued."
-    UNLOCKED_WRITE = (
-        "A writer that does not hold the resource changes a record between a call's `before` and its last undo: "
-        "the outsider, or a creation that gets the id of the deleted record."
+    UNCHECKED_EDIT = (
+        "A writer that does not hold the resource changes a record, or reuses its id, and the undo cannot check that: "
+        "the call is running, in doubt or being undone, or its tool is deferred or has no `before`."
     )
+    EQUAL_EDIT = "The outsider writes the very value that a call has written, as by adding the same member to a set."
     EDIT_OF_CREATED_RECORD = (
         "A call edits a record that a call without its `resource` has created, and the edit's last undo does not "
         "come first: the edit is deferred, meets a fault, or stays while the creation is undone."

@@ -43,7 +43,7 @@ class Network:
 
     async def _wait_for_earlier_writes(self, request):
         if request.resource is not None and self._plan.leaves_out(Limit.STALE_BEFORE):
-            await self.drain(lambda queued: queued.resource == request.resource)
+            await self.drain(lambda queued: queued.resource == request.resource and queued.text != request.text)
 
     async def read(self, request):
         await self._wait_for_earlier_writes(request)

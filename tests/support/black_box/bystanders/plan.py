@@ -62,6 +62,10 @@ class Tool:
         return KINDS[self.action] == "overwrite" and self.undo != "delete_by_name"
 
     @property
+    def rechecks(self):
+        return self.has_before and not self.is_deferred
+
+    @property
     def is_deferred(self):
         if self.deferred is not None:
             return self.deferred
@@ -116,6 +120,9 @@ class Plan:
         """The steps that have a request, also those in transactions."""
         for _ in range(chance.choice([1, 2, 2, 3])):
             self._draw_episode()
+        overwrites = [action for action, tool in self.tools.items() if tool.has_before]
+        if overwrites and chance.random() < 0.5:
+            self._draw_edited_episode(overwrites)
 
     def leaves_out(self, limit):
         return limit not in self._let_in
@@ -193,6 +200,18 @@ class Plan:
         for _ in range(chance.choice([0, 1, 1, 2])):
             self.steps.append(self._draw_write(chance.choice("abc"), outsider_share=0.6))
 
+    def _draw_edited_episode(self, overwrites):
+        """Some overwrites, an edit of one's record by the outsider, perhaps a further call, and their rollback."""
+        chance = self._chance
+        calls = [self._draw_write("d", outsider_share=0, actions=overwrites) for _ in range(chance.choice([1, 1, 2]))]
+        edited = chance.choice(calls).request
+        edit = self._draw_write("d", outsider_share=1, actions=[edited.action])
+        if edit.request.action != "create_note":
+            edit.request = edit.request._replace(path=edited.path, names=edited.names[:1])
+        edit.takes_new_note = False
+        later_calls = [self._draw_write("d", outsider_share=0, actions=overwrites)] if chance.random() < 0.3 else []
+        self.steps += [*calls, edit, *later_calls, self._draw_undo("rollback", "d")]
+
     def _draw_transaction(self, conversation, count):
         step = self._draw_step("transaction", conversation)
         actions = [action for action in _ACTIONS_BY_FOCUS[self._focus] if self.tools[action].undo]
@@ -256,7 +275,7 @@ class Plan:
             return Request(action, text, path)
         if action in ("edit_note", "delete_note"):
             note_id = chance.choice(OLD_NOTE_IDS[1:])
-            if action == "delete_note" and self.leaves_out(Limit.UNLOCKED_WRITE):
+            if action == "delete_note" and self.leaves_out(Limit.UNCHECKED_EDIT):
                 note_id = OLD_NOTE_IDS[1]  # an id is reused only if no higher one is left
             return Request(action, text, note_id)
         return Request(action, text)

@@ -39,7 +39,7 @@ class Bystanders(FleetScenario):
         asyncio.get_running_loop().set_exception_handler(lambda _, said: self._fault("error", repr(said)))
         self.store = Store(self.plan, now_s, self._note)
         self.network = Network(self.plan, self.store, self._note)
-        self.history = History(self.plan)
+        self.history = History(self.plan, self.store)
         self._choices = Choices(self.plan, self.store, self.history)
         self._turns = defaultdict(asyncio.Lock)
         self._cluster = MemoryCluster(1)

@@ -80,7 +80,7 @@ class Store:
     def read(self, request):
         """The state that the request overwrites."""
         if request.team is not None:
-            return sorted(name for team, name in self.list_table("teams") if team == request.team)
+            return sorted(name for name in request.names if ("teams", (request.team, name)) in self.cells)
         return self.cells.get(request.cells[0])
 
     def apply(self, request, author, uuid=None):
@@ -101,6 +101,13 @@ class Store:
         self._used_keys.add(uuid)
         cell = ("counts", request.text)
         self.write(cell, self.cells.get(cell, 0) + 1, author)
+
+    def predict_value(self, request, cell):
+        """What the cell would hold after the request."""
+        try:
+            return self._choose_value(request, self.cells.get(cell))
+        except BackendError:
+            return self.cells.get(cell)
 
     def _choose_value(self, request, old):
         match request.action:

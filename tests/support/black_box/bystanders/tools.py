@@ -19,8 +19,7 @@ def build_tool(tool, plan, machine, network, history, trace):
     async def function(text: str, path: str | int | None, team: str | None, names: list[str]):
         run = agents.this_call()
         call = history.note_run(text, run.call_id)
-        if not tool.has_before:
-            call.started_s = now_s()
+        call.started_s = call.last_read_s if tool.has_before else now_s()
         uuid = run.uuid if KINDS[tool.action] in ("create", "idempotent") else None  # the fence notices a read
         write = partial(network.write, call, run.call_id, uuid)
         result = await _catch(machine.request("write", write), tool.error_form)
@@ -38,7 +37,7 @@ def build_tool(tool, plan, machine, network, history, trace):
         return result
 
     async def before(args):
-        history.calls[args["text"]].started_s = now_s()
+        history.calls[args["text"]].last_read_s = now_s()
         return await machine.request("read", partial(network.read, Request(tool.action, **args)))
 
     options = {"timeout": TIMEOUT_S}
