@@ -28,7 +28,7 @@ def judge_tool(tool, backend, *, declares_failed):
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("tools", nargs="*", default=list(TOOLS), help=", ".join(TOOLS))
-    parser.add_argument("--without-failed", action="store_true", help="leave out the option failed=")
+    parser.add_argument("--without-failed", action="store_true", help="declare failed=None")
     options = parser.parse_args()
     counts = Counter()
     table = sys.stdout
