@@ -181,6 +181,7 @@ explore: setup ## Model-check with larger bounds than `make test-all`: about an 
 	@$(BIN)/python -m tests.support.black_box --reused-ids
 	@$(BIN)/python -m tests.support.black_box --bystanders
 	@$(BIN)/python -m tests.support.black_box --obedient
+	@$(BIN)/python -m tests.support.black_box --defaults
 	@$(BIN)/python -m tests.support.black_box --operator --seeds 1000
 
 seeds: setup ## Simulate the processor and the publishers under faults: 7,000 seeds in ten minutes (SEEDS=100)

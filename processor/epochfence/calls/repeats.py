@@ -22,15 +22,25 @@ from epochfence.clients.outcomes import Committed
 from epochfence.errors import LogError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.json_mapping import Fields
-from epochfence.protocol.conventions.ledgers import ConversationEntry, InterimReported, OutcomeReported, Repeat
+from epochfence.protocol.conventions.ledgers import (
+    CallRequested,
+    ConversationEntry,
+    InterimReported,
+    OutcomeReported,
+    Repeat,
+)
 from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
 from epochfence.protocol.conventions.request_metadata import RequestView
 
 
 def name_requester(request: Request) -> str | None:
     """Name the step that makes the request, or else the model's tool call. None if neither has an identity."""
-    path = RequestView(request.note).path
-    return request.identity.step or (path[-1].site_id if path else "") or None
+    return _name_requester(request.identity.step, request.note)
+
+
+def _name_requester(step: str | None, metadata: Fields) -> str | None:
+    path = RequestView(metadata).path
+    return step or (path[-1].site_id if path else "") or None
 
 
 async def find_repeat(call_log: CallLog, request: Request, success: Committed) -> Repeat | None:
@@ -45,6 +55,16 @@ async def find_repeat(call_log: CallLog, request: Request, success: Committed) -
     if await _follows_own_interim_result(call_log, request, success):
         return None
     return Repeat(requester or "", done_at_ms=await call_log.fetch_commit_time_ms(success))
+
+
+async def find_lost_repeat(call_log: CallLog, request: CallRequested, success: Committed) -> OutcomeReported | None:
+    """Return the entry that a repeat would have written, had its process not died before it got the result."""
+    key_use = await used_keys.fetch_key_use(call_log, success.call_id)
+    requester = _name_requester(request.step, request.metadata)
+    if requester is None or key_use is None or key_use.requester in (None, requester):
+        return None
+    repeat = Repeat(requester, done_at_ms=await call_log.fetch_commit_time_ms(success))
+    return OutcomeReported(success.call_id, request.agent, request.metadata, repeat, request.tool)
 
 
 async def _follows_own_interim_result(call_log: CallLog, request: Request, success: Committed) -> bool:
