@@ -21,11 +21,11 @@ from tests.support.recipes.network import LATE_S, Fault, FaultyProxy, serving
 PAGE = (ROOT / "docs/guides/fence-your-tools.md").read_text("utf-8")
 OLDER = {"tickets/1": {"id": 1, "title": "Late", "call": None}, "pages/home": {"text": "old"}}
 CALLS = [
-    ("pay", {"invoice": 7, "cents": 100}),
+    ("pay", {"invoice": 7, "number": 1, "cents": 100}),
     ("open_ticket", {"title": "Late"}),
     ("write_page", {"name": "home", "text": "new"}),
     ("write_page", {"name": "about", "text": "new"}),
-    ("send_receipt", {"order": 7, "to": "ann@example.org", "text": "Thank you."}),
+    ("send_receipt", {"order": 7, "number": 1, "to": "ann@example.org", "text": "Thank you."}),
 ]
 
 
