@@ -51,7 +51,7 @@ def test_the_explorer_notices_a_check_before_the_wait(function, scene):
 
 @pytest.mark.parametrize("scene", ["double-submit", "edit-while-thinking"])
 def test_the_explorer_notices_runs_that_are_not_exclusive(scene):
-    with mock.patch("epochfence.agents.loop.create_exclusive_run", return_value=None):
+    with mock.patch("epochfence.agents.loop.create_run", return_value=None):
         assert play(scene).wrong
 
 

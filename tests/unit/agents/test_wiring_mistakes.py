@@ -53,7 +53,7 @@ def test_a_subclass_can_mix_in_a_context_manager(fence):
         def __exit__(self, *_):
             self.end_turn_blocking()
 
-    turn = Turn(fence, "trip", [], [])
+    turn = Turn(fence, "trip", [], [], turn="m1")
     with turn as entered:
         assert entered is turn
     assert Turn.__enter__ is AbstractContextManager.__enter__
