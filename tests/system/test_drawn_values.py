@@ -71,7 +71,9 @@ def test_the_order_of_a_set_changes_no_call(play, released, is_upgrade):
         seed for seed in SEEDS if not (is_upgrade and drawn[seed].has_rare_container and drawn[seed].has_joined_set)
     ]
     assert find_others(first, "step key before", ["ran", "whole"]) == {}
-    assert find_others(again, "step key before undo", ["whole"], ["altered"], seeds=seeds) == {}
+    not_whole = "altered" if is_upgrade else "AnswerNotStoredError"  # 0.8.0 did not mark a result as lossy
+    assert find_others(again, "step key before", ["whole"], [not_whole], seeds=seeds) == {}
+    assert find_others(again, "undo", ["whole"], ["altered"], seeds=seeds) == {}
     assert find_others(again, "step key before undo", ["whole"], seeds=list_restorable_seeds(draw_with_sets)) == {}
 
 

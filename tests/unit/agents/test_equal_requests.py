@@ -372,12 +372,12 @@ async def test_patches_that_clear_different_fields_differ(shop):
 
 
 @scene
-async def test_an_added_object_that_cannot_be_compared_warns(shop):
+async def test_an_added_object_that_cannot_be_compared_is_refused_in_another_chat(shop):
     fence = await shop.open(pay := Till().tool(str, key="table", unlogged="user"))
     with capture_logs() as lines:
         for chat in "ab":
             await on_loop(fence, partial(pay, user=object()), {"table": 7, "order": "tea"}, chat, "1")
-    assert [line["parameters"] for line in lines if "parameters" in line] == ["user"]
+    assert [line["parameters"] for line in lines if "parameters" in line] == ["perhaps user"]
 
 
 @scene

@@ -1,7 +1,5 @@
 """Mistakes in declaring and probing a tool are reported with their fix."""
 
-from unittest.mock import patch
-
 import pytest
 from structlog.testing import capture_logs
 
@@ -68,8 +66,8 @@ def test_observe_may_return_none_for_an_absent_effect():
     assert run_probe(observe=lambda: seats or None, reset=seats.clear).ok
 
 
-@pytest.mark.parametrize(("was", "warns"), [("a, b", True), ("a", False), (["a", "b"], False), (["a, b"], False)])
-def test_former_names_in_one_string_get_a_warning(was, warns):
-    with patch("epochfence.agents.decorator.warn_of_argument") as warn:
+def test_former_names_in_one_string_are_refused():
+    with pytest.raises(UsageError, match=r"Write was=\['a', 'b'\]"):
+        fenced(undo=None, key=None, was="a, b")
+    for was in ("a", ["a", "b"], ["a, b"]):
         fenced(undo=None, key=None, was=was)
-    assert warn.called is warns

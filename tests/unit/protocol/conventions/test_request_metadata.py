@@ -13,12 +13,10 @@ from epochfence.protocol.conventions.request_metadata import ModelCallRef, Reque
 def test_model_call_metadata_round_trips():
     path = [ModelCallRef("s", "c1", "book")]
     metadata = request_metadata.build_model_call_metadata(path, 0, is_direct=True)
-    metadata |= request_metadata.build_turn_metadata("t", is_declared=True)
-    metadata |= request_metadata.build_digest_metadata("d", "m", "")
-    entry = CallRequested("c", "book", "", metadata=request_metadata.add_run_id(metadata, "r"))
+    metadata |= request_metadata.build_turn_metadata("t")
+    entry = CallRequested("c", "book", "", metadata=request_metadata.add_run_id(metadata, "r", is_exclusive=True))
     assert json.dumps(entry.metadata) == (
-        '{"path": [["s", "c1", "book"]], "direct": true, "inside": 0, '
-        '"turn_id": "t", "declared": true, "turn": "d", "message": "m", "run": "r"}'
+        '{"path": [["s", "c1", "book"]], "direct": true, "inside": 0, "turn_id": "t", "declared": true, "run": "r"}'
     )
     assert (entry.path, entry.run_id, entry.is_model_call, entry.has_tool_depth) == (path, "r", True, True)
     assert RequestView(entry.to_request_dict(has_interim_result=True)).is_awaited
