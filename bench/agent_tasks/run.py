@@ -7,6 +7,7 @@ import time
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from uuid import uuid4
 
@@ -20,7 +21,13 @@ from bench.agent_tasks.product import identify_version, is_escalated, wait_for_r
 from bench.agent_tasks.sets import load_sets
 from bench.agent_tasks.task import Json, Task, Tool, collect_tools, list_functions
 
-ARMS = {"loop": open_loop_arm, "loop-fenced": open_loop_arm, "mcp": open_mcp_arm, "mcp-fenced": open_mcp_arm}
+ARMS = {
+    "loop": open_loop_arm,
+    "loop-fenced": open_loop_arm,
+    "loop-resend-fenced": partial(open_loop_arm, allow_resend=True),
+    "mcp": open_mcp_arm,
+    "mcp-fenced": open_mcp_arm,
+}
 _WARM_UP = Tool("warm_up", "probe", "Write a probe.", {"id": str}, recovery="undo")
 _WAIT_S = 120
 

@@ -116,7 +116,7 @@ def test_an_early_check_misses_a_write_that_lands_after_its_error(tmp_path: Path
 
 
 @pytest.mark.rotating
-@pytest.mark.parametrize("arm", ["loop-fenced", "mcp-fenced"])
+@pytest.mark.parametrize("arm", ["loop-fenced", "loop-resend-fenced", "mcp-fenced"])
 def test_a_model_that_checks_completes_these_tasks_behind_the_fence(tmp_path: Path, url: str, arm: str) -> None:
     tasks = run(tmp_path / "run", url, arm, "checker", *CHECKED)
     left_to_an_operator = {"letter-never-lands"} if arm == "loop-fenced" else set()  # it has no `allow_resend`

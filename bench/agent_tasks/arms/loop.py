@@ -89,7 +89,7 @@ async def _send(tool: Tool, request: Awaitable[Any]) -> Any:
         return describe_error(error)
 
 
-def _make_fenced(tool: Tool, timeout_s: float) -> Callable[..., Any]:
+def _make_fenced(tool: Tool, timeout_s: float, *, allow_resend: bool) -> Callable[..., Any]:
     backends: dict[str, Backend] = {}  # an undo or a lookup runs outside its caller's context
 
     async def write(**arguments: Any) -> Any:
@@ -108,7 +108,8 @@ def _make_fenced(tool: Tool, timeout_s: float) -> Callable[..., Any]:
     write.__signature__ = Signature(parameters, return_annotation=Json | str)  # type: ignore[attr-defined]
     write.__annotations__ = {**tool.parameters, "return": Json | str}
     write.__name__ = tool.name
-    return fenced(**choose_options(tool, undo, look_up, timeout_s))(write)
+    options = choose_options(tool, undo, look_up, timeout_s)
+    return fenced(**options, allow_resend=allow_resend and tool.recovery == "none")(write)
 
 
 def _make_plain(function: Function) -> Callable[..., Any]:
@@ -122,8 +123,10 @@ def _make_plain(function: Function) -> Callable[..., Any]:
 
 
 @asynccontextmanager
-async def open_loop_arm(tools: Sequence[Tool], timeout_s: float, log: str | None) -> AsyncIterator[OpenSession]:
-    """Without a `log`, the arm is unfenced."""
+async def open_loop_arm(
+    tools: Sequence[Tool], timeout_s: float, log: str | None, *, allow_resend: bool = False
+) -> AsyncIterator[OpenSession]:
+    """Without a `log`, the arm is unfenced. `allow_resend` is for the tools that the fence cannot recover."""
 
     async def open_plain(conversation: str, backend: Backend) -> Session:
         return PlainSession(backend, timeout_s)
@@ -132,7 +135,7 @@ async def open_loop_arm(tools: Sequence[Tool], timeout_s: float, log: str | None
         yield open_plain
         return
     plain = {name: _make_plain(function) for name, function in list_functions(tools, search=True).items()}
-    writes = {tool.name: _make_fenced(tool, timeout_s) for tool in tools}
+    writes = {tool.name: _make_fenced(tool, timeout_s, allow_resend=allow_resend) for tool in tools}
     async with Fence.open(writes.values(), connection=log) as fence:
 
         async def open_fenced(conversation: str, backend: Backend) -> Session:
