@@ -50,7 +50,12 @@ class Wiki:
         usual = {"resource": lambda args: "page", "before": before, "undo": restore, "timeout": 4, "settle": 5}
 
         @fenced_overwrite(**usual | options)
-        async def write(text: str | None, takes: float = 0, is_answer_lost: bool = False, answer_size: int = 2) -> str:
+        async def write(
+            text: str | None, takes: float = 0, is_answer_lost: bool = False, answer_size: int = 2, lands_s: float = 0
+        ) -> str:
+            if lands_s:
+                asyncio.get_running_loop().call_later(lands_s, self.put, text)
+                raise ConnectionResetError
             self.put(text)
             await asyncio.sleep(takes)
             if is_answer_lost:
@@ -247,6 +252,31 @@ async def test_a_call_in_doubt_is_undone_without_an_operator(shop, wiki, fault):
     assert wiki.text == "first"
 
     await fence.rollback("trip")
+    assert (wiki.text, wiki.alerts) == ("old", [])
+
+
+@pytest.mark.parametrize("options", [{}, {"read": with_version}])
+@scene
+async def test_the_last_undo_spares_an_edit_if_the_first_has_found_the_write(shop, wiki, options):
+    fence, write = await wiki.open(shop, **options)
+    assert isinstance(await shop.ask(fence, write, "new", is_answer_lost=True), NotDone)
+    await asyncio.sleep(3)
+    assert wiki.text == "old"
+
+    wiki.put(EDIT)
+    await asyncio.sleep(60)
+
+    assert wiki.text == EDIT
+    assert [CHANGED_REASON in str(alert) for alert in wiki.alerts] == [True]
+
+
+@pytest.mark.parametrize("options", [{}, {"read": with_version}])
+@pytest.mark.parametrize("lands_s", [2, 6, 8.5])
+@scene
+async def test_a_write_that_lands_after_the_first_undo_is_still_undone(shop, wiki, options, lands_s):
+    fence, write = await wiki.open(shop, **options)
+    assert isinstance(await shop.ask(fence, write, "new", lands_s=lands_s), NotDone)
+    await asyncio.sleep(60)
     assert (wiki.text, wiki.alerts) == ("old", [])
 
 
