@@ -171,7 +171,9 @@ async def use_fence(stack, connection):
         await act(name)
         raise own_errors[name]
 
-    fence = await stack.enter_async_context(agents.Fence.open([hang, step, keyed, fail], connection=connection))
+    fence = await stack.enter_async_context(
+        agents.Fence.open([hang, step, keyed, fail], connection=connection, name=None)
+    )
     answers["key"] = await keyed("key")
     with fence.step("chat", step=1, tool_call_id="a"):
         identity = await step("step", typed)

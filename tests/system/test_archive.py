@@ -8,7 +8,7 @@ from itertools import count
 
 import pytest
 
-from epochfence.agents import Fence, fenced
+from epochfence.agents import Fence, KeyConflictError, fenced
 from epochfence.audit import export_files, make_report, open_export
 from epochfence.audit.live_sources import FileSource
 from epochfence.audit.verification.verifier import prove
@@ -481,8 +481,9 @@ def test_the_use_of_a_key_outlives_its_archived_call(path, tmp_path):
         log.archive(tmp_path / "archive", 5)
         assert not any(is_remembered(log, call_id) for call_id in ["key/pay/7", *OLD])
     with Fence.start([pay], connection=f"file:{path}") as fence:
-        pay(7)
-        assert ("same key" in str(fence.undo_blocking("key/pay/7")), undone) == (True, [])
+        with pytest.raises(KeyConflictError, match="too old"):
+            pay(7)
+        assert (list(fence.undo_blocking("key/pay/7").undone), undone) == ([], [])
 
 
 def test_a_report_names_the_log_file_after_archiving(path, tmp_path):

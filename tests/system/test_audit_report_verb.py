@@ -357,7 +357,7 @@ def test_in_a_real_browser_it_fits_and_nothing_foreign_runs(tmp_path: Path, widt
 
 
 def test_the_report_of_a_file_names_it_and_no_broker(tmp_path):
-    @fenced(undo=None, key=lambda seat: seat)
+    @fenced(undo=None, key="seat")
     def book(seat: int) -> int:
         return seat
 

@@ -10,6 +10,7 @@ import epochfence
 from epochfence.clients import connect
 from epochfence.settings import load_settings
 from tests.releases.earlier_version import VERSION_0_2_0, VERSION_0_6_0, VERSION_0_7_1, unpack_commit
+from tests.support.logs.file_log import end_processors
 from tests.support.mcp_peers.mcp_client import Fence, log_in_file, words
 from tests.support.waiting import until
 
@@ -44,9 +45,10 @@ class Installation:
         self._link.symlink_to(unpack_commit(commit, directory))
         self.variables = {"PYTHONPATH": str(self._link)}
 
-    def upgrade(self) -> dict[str, str]:
+    def upgrade(self, fence: Fence) -> dict[str, str]:
         """Return the variables that start this version."""
         if self.commit == VERSION_0_2_0:
+            end_processors(Path(fence.variables["EPOCHFENCE_LOG"].removeprefix("file:")))  # it applies rules 2
             return {}
         # Later releases count PYTHONPATH as part of a client's account, so replace the package in place, as pip does.
         self._link.unlink()
@@ -107,7 +109,7 @@ def test_a_key_of_the_released_version_has_no_second_effect(fence: Fence, releas
     fence.kill_daemon()
     if released.commit == VERSION_0_2_0:  # later releases add the account to the id
         assert ids_of_keys(fence) == RELEASED_IDS
-    with fence.client(**released.upgrade(), SHOP_TOKEN="t") as client:
+    with fence.client(**released.upgrade(fence), SHOP_TOKEN="t") as client:
         keys = ("undone", "o1", {"a": 1, "b": [2]})
         repeats = [client.call("book-order", seat=seat, order=key) for seat, key in zip("122", keys, strict=True)]
         assert list(map(words, repeats)) == first
@@ -130,6 +132,6 @@ def test_the_undos_that_the_released_version_owes_are_paid(fence: Fence, release
     fence.kill_daemon()
     victim.leave()
     (fence.data / "no-undo").unlink()
-    with fence.client(**released.upgrade()):
+    with fence.client(**released.upgrade(fence)):
         until(lambda: fence.held() == ["wanted"], "the seats to be free", 60)
         until(lambda: "open calls: 0" in fence.verb("status").stdout, "the calls to be over", 60)

@@ -505,12 +505,13 @@ def test_inner_calls_are_left_to_their_own_probe(api, client):
 @pytest.mark.parametrize(
     ("caught", "returned", "options", "words", "fix"),
     [
-        (Exception, "Error: sorry", {}, ["is lost", "hides its effect"], "failed=is_error_result"),
-        (Exception, {"success": False}, {"failed": lambda _: False}, ["hides its effect"], "failed=is_error_result"),
+        (Exception, "Error: sorry", {}, [], ""),
+        (Exception, "Error: sorry", {"failed": None}, ["is lost", "hides its effect"], "failed="),
+        (Exception, {"success": False}, {"failed": lambda _: False}, ["hides its effect"], "failed="),
         (Exception, "sorry", {"failed": is_error_result}, [MISSING], "failed=lambda"),
         (Exception, None, {}, [MISSING], "failed=lambda"),
-        (httpx.ConnectError, "Error: down", {}, ["from the start", MISSING], "failed=is_error_result"),
-        (httpx.HTTPStatusError, "Error: sorry", {}, ["502", "hides its effect"], "failed=is_error_result"),
+        (httpx.ConnectError, "Error: down", {"failed": None}, ["from the start", MISSING], "failed="),
+        (httpx.HTTPStatusError, "Error: sorry", {"failed": None}, ["502", "hides its effect"], "failed="),
         (httpx.HTTPStatusError, "Error: sorry", {"refused": is_error_result}, ["502", HIDDEN], "failed="),
         (Exception, "Error: sorry", {"failed": is_error_result, "no_effect": Exception}, [], ""),
         (Exception, None, {"failed": lambda result: result is None}, [], ""),
@@ -557,7 +558,9 @@ def test_a_thread_that_the_tool_starts_is_reached(api, client):
     assert_verdict(probed(write, api.notes), MISSING)
 
 
-@pytest.mark.parametrize(("options", "words"), [({}, ["hides its effect"]), ({"failed": lambda _: False}, [])])
+@pytest.mark.parametrize(
+    ("options", "words"), [({"failed": None}, ["hides its effect"]), ({"failed": lambda _: False}, [])]
+)
 def test_the_author_can_accept_an_error_of_a_step_after_the_write(api, client, options, words):
     def write() -> dict:
         note = client.post("/notes").raise_for_status().json()
@@ -573,7 +576,7 @@ def test_a_success_that_looks_like_an_error_is_no_finding(api, client):
         client.post("/notes").raise_for_status()
         return "Error report 7 is filed"
 
-    assert_verdict(probed(write, api.notes))
+    assert_verdict(probed(write, api.notes, failed=None))
 
 
 def test_a_retry_that_returns_an_error_hides_the_first_effect():
@@ -591,7 +594,8 @@ def test_a_retry_that_returns_an_error_hides_the_first_effect():
     ("swallows", "returned", "words"),
     [
         ("DELETE", False, ["exchange 1 (DELETE", "the undo returned"]),
-        ("DELETE", "Error: sorry", ["the undo returned"]),
+        ("DELETE", "Error: sorry", []),
+        ("DELETE", "sorry", ["the undo returned"]),
         ("GET", None, ["exchange 1 (GET", "the undo returned"]),
         ("GET DELETE", "Error: connection reset", []),
         ("HEAD", None, []),
@@ -663,8 +667,8 @@ def test_a_kept_connection_of_the_undo_is_left_alone():
     ("returned", "options", "words"),
     [
         (None, {}, ["lookup reports an effect as absent"]),
-        ("Error: sorry", {}, ["lookup finds a call that never"]),
-        ("Error: sorry", {"failed": is_error_result}, []),
+        ("sorry", {}, ["lookup finds a call that never"]),
+        ("Error: sorry", {}, []),
         ("Error: connection reset", {}, []),
     ],
 )

@@ -62,7 +62,7 @@ async def main(log, run):
             if kind == "replay":  # the second request reuses the tool call id of the first
                 print(*[await on_loop(fence, tool, request(pin), chat, "1") for pin in ("7391", "2468")])
             elif kind == "key":
-                print(await on_loop(fence, partial(tool, user=User(1)), request("7391"), chat + run, run))
+                print(await on_loop(fence, partial(tool, user=User(1)), request("7391"), chat, run))
             else:
                 await on_loop(fence, tool, request("7391"), chat, run)
 

@@ -40,6 +40,8 @@ class Program(NamedTuple):
     """The faults under which its caller must get the refusal that the tool declares, and not `NotDone`."""
     alerts_on: tuple[str, ...] = ()
     """The faults under which it may need an operator, as when its tool has no undo."""
+    repeats: str | None = None
+    """The option of its step."""
 
 
 PROGRAMS: dict[str, Program] = {}

@@ -9,7 +9,7 @@ from epochfence.agents import AnswerNotStoredError, Fence, NotDone
 from epochfence.errors import UsageError
 from epochfence.testing import MemoryCluster
 from tests.support.compatibility import lockstep
-from tests.support.compatibility.app import PROGRAMS, App, Caller
+from tests.support.compatibility.app import PROGRAMS, App, Caller, Program
 from tests.support.compatibility.expectations import expect
 from tests.support.compatibility.judge import NOT_DONE, UNDER_WAY, Answer, Expected, Outcome
 from tests.support.compatibility.shop import Shop
@@ -28,9 +28,9 @@ def list_rows(*, both_styles: bool) -> Iterator[str]:
                 yield from (f"{name}/{style}/{in_doubt}/{fault}" for style in styles)
 
 
-async def deliver(fence: Fence, caller: Caller) -> Answer:
+async def deliver(fence: Fence, caller: Caller, repeats: str | None) -> Answer:
     try:
-        with fence.step("chat", step=1, tool_call_id="a"):
+        with fence.step("chat", step=1, tool_call_id="a", repeats=repeats):
             result = await caller()
     except AnswerNotStoredError:  # it reports a success
         return Answer("order")
@@ -54,21 +54,21 @@ async def _play(row: str) -> tuple[Outcome, Expected]:
     program = PROGRAMS[name]
     app = App(Shop(fault), style, in_doubt)
     try:
-        outcome = await observe(app, program.build(app), program.deliveries)
+        outcome = await observe(app, program.build(app), program)
     except UsageError:  # from `@fenced` or `Fence.open`
         outcome = Outcome(app.shop.items(), [Answer(error="UsageError")] * program.deliveries)
     return outcome, expect(program, app.options, in_doubt, fault)
 
 
-async def observe(app: App, caller: Caller, deliveries: int) -> Outcome:
+async def observe(app: App, caller: Caller, program: Program) -> Outcome:
     cluster = MemoryCluster(partitions=1)
     answers = []
     alerts = []
     waited_s = 0.0
-    for _ in range(deliveries):
+    for _ in range(program.deliveries):
         async with Fence.open(app.tools, connection=cluster.connect(), on_attention=alerts.append) as app.fence:
             began_s = app.now_s()
-            answers.append(await deliver(app.fence, caller))
+            answers.append(await deliver(app.fence, caller, program.repeats))
             waited_s += app.now_s() - began_s
             await asyncio.sleep(RECOVERY_S)
     return Outcome(app.shop.items(), answers, len(alerts), round(waited_s, 1))

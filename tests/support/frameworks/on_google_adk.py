@@ -115,7 +115,7 @@ class DrivesTwoAgents(Drives):
 
     async def quoted(self) -> list[str]:
         """The arguments and answers that ADK itself has stored, as it quotes them to the other agent."""
-        events = [event for event in await self.save() if not event.custom_metadata]
+        events = [event for event in await self.save() if set(event.custom_metadata or ()) <= {"turn", "after"}]
         calls = [call for event in events for call in event.get_function_calls() if not is_restored_id(call.id)]
         answers = [one for event in events for one in event.get_function_responses() if not is_restored_id(one.id)]
         return [str(dict(sorted(call.args.items()))) for call in calls] + [str(one.response) for one in answers]

@@ -143,6 +143,7 @@ def test_a_checkpoint_names_its_topics_under_both_rules() -> None:
         stated = versioned_topic_id("the log's id", rules_version)
         checkpoint = Checkpoint(1, (position,), stated, 1, 0, 0, 0, Chain(b"", b""))
         assert checkpoint.topic_ids("decisions") == {"epochfence.results": "an input's id", "decisions": "the log's id"}
+        assert checkpoint.rules_version == rules_version
     assert versioned_topic_id("the log's id", 2) != "the log's id", "release 0.1.0 must refuse it"
 
 

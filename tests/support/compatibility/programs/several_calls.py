@@ -98,7 +98,7 @@ def double_click(app: App) -> Caller:
     return caller
 
 
-@program()
+@program(repeats="same")
 def caller_times_out_and_repeats(app: App) -> Caller:
     order = app.simple_tool(lookup=app.find, settle=10)
 

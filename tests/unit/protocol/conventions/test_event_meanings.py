@@ -222,11 +222,21 @@ def test_a_fence_runs_its_own_calls_and_labels_them():
         (EventReason("refused: inner no undo"), None, UndoFailure.INNER_NO_UNDO),
         (EventReason("refused", "its inner call mail (m) was not undone: no undo"), None, UndoFailure.INNER_NO_UNDO),
         (EventReason("refused", "a later call has changed the resource"), None, UndoFailure.REFUSED),
+        (EventReason("refused: state changed"), None, UndoFailure.STATE_CHANGED),
         (EventReason("not undone", "503"), b"503", UndoFailure.PASSING),
     ],
 )
 def test_a_failed_undo_says_whether_another_try_can_help(remark, payload, failure):
     assert failed_undos.classify_undo_failure(remark, payload) is failure
+
+
+@pytest.mark.parametrize(
+    ("cause", "remark", "is_forced"),
+    [("OPERATOR", "forced", True), ("OPERATOR", "kept", False), ("DEADLINE", "forced", False)],
+)
+def test_only_an_operator_forces_an_undo(cause, remark, is_forced):
+    decision = SimpleNamespace(cause=Cause[cause], input=SimpleNamespace(event_id=id_with(remark)))
+    assert resolutions.forces_undo(decision) is is_forced
 
 
 @pytest.mark.parametrize(
