@@ -248,7 +248,7 @@ def test_nested_transactions_undo_their_own_calls_and_a_repaired_error_undoes_no
     play(scene)
 
 
-def test_another_conversations_bookmark_works_only_in_a_fork(play):
+def test_another_conversations_bookmark_is_refused(play):
     async def scene(shop):
         fence, add = await shop.replica()
         await shop.book(fence, add, "abc", "older")
@@ -256,10 +256,10 @@ def test_another_conversations_bookmark_works_only_in_a_fork(play):
         bookmark = (await fence.missed("parent")).bookmark
         await shop.book(fence, add, "e", "fork")
         await shop.book(fence, add, "f", "from another log")
-        with pytest.raises(UsageError, match="belongs to another conversation"):
-            await fence.rollback("older", bookmark=bookmark)
-        await fence.rollback("fork", bookmark=bookmark)
-        await fence.rollback("from another log", bookmark="1a2b3c4d-900000/1")
-        assert set(shop.changed) == set("abcd")
+        bookmarks = {"older": bookmark, "fork": bookmark, "from another log": "1a2b3c4d-900000/1"}
+        for conversation, foreign in bookmarks.items():
+            with pytest.raises(UsageError, match="belongs to another conversation"):
+                await fence.rollback(conversation, bookmark=foreign)
+        assert set(shop.changed) == set("abcdef")
 
     play(scene)

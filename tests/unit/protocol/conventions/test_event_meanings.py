@@ -23,7 +23,7 @@ from epochfence.protocol.conventions.reason_codes import EventReason, ReasonCode
 from epochfence.protocol.conventions.relations import Order
 from epochfence.protocol.conventions.resolutions import KEPT_EXECUTION_ID, Closer, Resolution
 from epochfence.protocol.conventions.state_queries import build_state_query_event
-from epochfence.protocol.vocabulary import Outcome
+from epochfence.protocol.vocabulary import Cause, Outcome
 from epochfence.text.secret_masking import mask_credentials
 from tests.support.logs.builders import CALL_ID, Log, call, compensation, result, timeout
 
