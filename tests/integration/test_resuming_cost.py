@@ -14,7 +14,7 @@ from bench.turns.counts import on_kafka
 from epochfence.settings import load_settings
 
 stage = Stage(load_settings(bootstrap_servers=sys.argv[1], topic_prefix=sys.argv[2]), sys.argv[1])
-print([list(asyncio.run(on_kafka(stage, has_ids, few=True)).values()) for has_ids in (False, True)])
+print(list(asyncio.run(on_kafka(stage, few=True)).values()))
 """
 
 
@@ -25,4 +25,4 @@ def test_the_searches_do_not_grow_with_the_calls(cluster, prefix, tmp_path):
         processor.wait_ready()
         command = [sys.executable, "-c", COUNT_SEARCHES, sandbox.bootstrap, sandbox.prefix]
         printed = subprocess.check_output(command, cwd=ROOT, text=True)
-    assert json.loads(printed.splitlines()[-1]) == [[1, 1], [2, 2]], printed
+    assert json.loads(printed.splitlines()[-1]) == [2, 2], printed

@@ -72,7 +72,7 @@ def program(parameters, fields, is_model, members=READER):
     text = f"tool({given(parameters)})".replace("Item()", f"Item({given(fields)})")
     answer = parameters[0]
     listed = ", ".join(map(str, parameters))
-    return source(f"*, {listed}", classes, answer=answer.annotation, returns=answer.name), text
+    return source(f"*, {listed}", classes, options="failed=None", answer=answer.annotation, returns=answer.name), text
 
 
 def as_plain(value, *, exact):
