@@ -172,11 +172,13 @@ def test_the_readme_quotes_both_paths_of_the_evaluation() -> None:
     arms = [[cell.strip("*") for cell in row] for row in rows(page, "| path | fence |")]
     completed, seconds, escalated = ([arm[column] for arm in arms] for column in (2, 7, 8))
     readme = (ROOT / "README.md").read_text("utf-8")
-    assert f"completed {completed[1]} of 66 tasks with fenced Python tools and {completed[0]} without" in readme
+    default, resending = ([cell.strip("*") for cell in row] for row in rows(page, "| arm | completed |"))
+    assert f"completed {default[1]} of 66 tasks with fenced Python tools" in readme
+    assert f"{resending[1]} if they allow resending, and {completed[0]} without" in readme
     assert completed[2] == completed[3]
     assert f"Through MCP it completed {completed[3]} either way" in readme
-    assert f"escalated {escalated[1]} calls (MCP: {escalated[3]})" in readme
-    assert f"{seconds[1]} seconds instead of {seconds[0]} (MCP: {seconds[3]} instead of {seconds[2]})" in readme
+    assert f"escalated {default[7]} calls (MCP: {escalated[3]})" in readme
+    assert f"{default[6]} seconds instead of {seconds[0]} (MCP: {seconds[3]} instead of {seconds[2]})" in readme
 
 
 @pytest.mark.parametrize(("log", "place"), [("file", "a file"), ("Kafka", "Kafka")])
