@@ -13,6 +13,11 @@ def test_the_backend_equals_what_each_caller_was_told(first):
     assert {seed: faults for seed in range(first, first + 20) if (faults := play_defaults(seed).faults)} == {}
 
 
+@pytest.mark.parametrize("seed", [2693, 2771], ids=["beside the first attempt", "after a lost answer"])
+def test_a_request_that_joins_a_call_and_sends_it_again_is_a_repeat(seed):
+    assert play_defaults(seed).faults == []
+
+
 def test_a_repeat_that_a_crash_has_cut_off_is_restored_with_its_note():
     assert play_defaults(119).faults == []
     with mock.patch("epochfence.calls.conversation_updates.find_lost_repeat", return_value=None):

@@ -4,8 +4,8 @@ On Monday a model refunds order 7. On Friday it asks for the same refund, and th
 keeps that result, and gets a note with it. No note is due if the result is the first one for the model's request:
 
     the request                                                           note
-    ran the tool                                                          no
-    replays the tool call that ran the tool, as after a crash             no
+    started the call                                                      no
+    replays the tool call that started it, as after a crash               no
     follows "in progress" for a call that its own conversation has made   no
     any other, in this conversation or another                            yes
 
