@@ -13,7 +13,7 @@ def test_the_backend_equals_what_each_caller_was_told(first):
     assert {seed: faults for seed in range(first, first + 20) if (faults := play_defaults(seed).faults)} == {}
 
 
-@pytest.mark.parametrize("seed", [2693, 2771], ids=["beside the first attempt", "after a lost answer"])
+@pytest.mark.parametrize("seed", [2693, 2771, 3462], ids=["beside the first attempt", "after a lost answer", "stopped"])
 def test_a_request_that_joins_a_call_and_sends_it_again_is_a_repeat(seed):
     assert play_defaults(seed).faults == []
 
