@@ -161,10 +161,10 @@ class DefaultsScenario(FleetScenario):
         loop = ToolLoop(replica.fence, chat, messages, replica.tools, turn=turn.id, after=after)
         with suppress(SupersededError):
             answers = await self._converse(loop, messages, turn)
+            await loop.end_turn()  # first, as in docs/guides/restoring.md: a superseded run must store nothing
             if turn.id not in stored:
                 stored[turn.id] = [request, {"role": "assistant", "content": "Done."}]
                 self.answers += answers
-            await loop.end_turn()
 
     async def _converse(self, loop, messages, turn):
         """The model makes each of the turn's orders that has no answer after the user's message."""
