@@ -18,7 +18,9 @@ def test_a_client_in_java_opens_commits_fences_and_compensates(fenced: Fenced) -
         ("von-java-№2", "OPEN", "NONE", 1, "INFLIGHT"),
         ("von-java-№2", "FENCE", "NONE", 2, "COMPENSATING"),
         ("von-java-№2", "COMMIT", "NONE", 2, "COMMITTED"),
+        ("von-java-№2", "REJECT", "STALE_EPOCH", 3, "COMMITTED"),  # by the schema's default, it is undone again
+        ("von-java-№2", "SETTLE", "NONE", 3, "COMMITTED"),
     ]
-    assert [one["committed_epoch"] for one in told] == [None, 1, None, None, 2]
+    assert [one["committed_epoch"] for one in told] == [None, 1, None, None, 2, 2, 2]
     # What it wrote is what we would have read: the independent check of the topics holds over it.
     fenced.sandbox.check()

@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import io
+import json
 import pickle
 import subprocess
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
+import fastavro
 import pytest
 
 from epochfence.audit.verification.verifier import prove
 from epochfence.log.interface import LogRecord
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.vocabulary import Cause
-from epochfence.wire.codec import get_frame
+from epochfence.wire.codec import SINGLE_OBJECT_MAGIC, get_frame
 from epochfence.wire.data_files import read_schema_text, schema_names
+from epochfence.wire.fingerprint import fingerprint
 from tests.releases.earlier_version import environment_of, unpack
 from tests.support.independent.checker import check_log
 from tests.support.logs.builders import call, compensation, result, timeout
@@ -89,3 +94,24 @@ def test_the_first_version_refuses_a_partition_under_newer_rules_and_its_words_n
     said = taken_over_by(first_version, archive, "7", 1, tmp_path, schemas)
     assert f"and had {archive.facts.decisions_topic_id} under rules 3;" in said
     assert len(archive.topics[DECISIONS]) == 1
+
+
+def test_a_call_whose_schema_lacks_orphans_is_decided_alike_by_both_versions(
+    first_version: Path, tmp_path: Path
+) -> None:
+    schema = json.loads(read_schema_text("tool_call"))
+    schema["fields"] = [field for field in schema["fields"] if field["name"] != "orphans"]
+    schemas = {fingerprint(schema): json.dumps(schema)}
+    archive = MemoryArchive(Parameters(rules_version=1), Mock(by_fingerprint=schemas.get))
+    value = io.BytesIO(SINGLE_OBJECT_MAGIC + fingerprint(schema))
+    value.seek(0, io.SEEK_END)
+    fields = {"event_id": "e", "call_id": "7", "tool": "book", "timeout_ms": 1000, "source": "planner"}
+    fastavro.schemaless_writer(value, schema, fields | {"occurred_at_ms": archive.now_ms})
+    archive.say(value.getvalue(), topic="tool-calls")
+    archive.say(timeout(1), compensation(2), result(1))
+    assert archive.decisions()[-1].dispatch is None  # as with REPORT
+
+    archive.topics[TABLE].clear()  # so that the next slot replays the call
+    assert taken_over_by(first_version, archive, "7", 2, tmp_path, schemas) == ""
+    archive.restart()
+    assert prove(archive).complete

@@ -118,8 +118,7 @@ class EventSerializer(Serializer):
     """Serializes an event, or a dict of its fields. `source` is the default sender name for dicts.
 
     A dict follows docs/reference/json-lines.md, except that `arguments` and `payload` may also be bytes. By default,
-    `type` is inferred from the topic, `event_id` and `execution_id` are random, `occurred_at_ms` is now, and `orphans`
-    is COMPENSATE.
+    `type` is inferred from the topic, `event_id` and `execution_id` are random, and `occurred_at_ms` is now.
     """
 
     def __init__(self, source: str = "") -> None:
@@ -156,8 +155,6 @@ class EventSerializer(Serializer):
             )
         if isinstance(fields.get("occurred_at_ms"), int):  # parsing reports any other type
             check_options(occurred_at_ms=fields["occurred_at_ms"])
-        if "tool" in fields:
-            fields.setdefault("orphans", "COMPENSATE")
         for name in ("arguments", "payload"):
             if isinstance(body := fields.get(name), bytes):
                 fields[name] = {"base64": base64.b64encode(body).decode()}

@@ -32,7 +32,15 @@ from epochfence.wire.data_files import read_schema_text, versioned_schema_name
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.fingerprint import fingerprint
 from epochfence.wire.resolve import SchemaResolver
-from epochfence.wire.schemas import CLASSES, ENUMS, EVENT_SCHEMAS, INPUT_TOPICS, TOPIC_BY_EVENT_CLASS, load_schema
+from epochfence.wire.schemas import (
+    CLASSES,
+    ENUMS,
+    EVENT_SCHEMAS,
+    INPUT_TOPICS,
+    TOPIC_BY_EVENT_CLASS,
+    load_reader_schema,
+    load_schema,
+)
 from epochfence.wire.varint import read_long, write_long
 
 SINGLE_OBJECT_MAGIC: Final = b"\xc3\x01"
@@ -172,7 +180,8 @@ class ValueDecoder:
         resolver = self._resolvers.get(text)
         if resolver is None:
             is_event = self._schema in EVENT_SCHEMAS.values()
-            resolver = SchemaResolver(text, load_schema(self._schema), CLASSES, ENUMS, reject_unrecognized=is_event)
+            reader_schema = load_reader_schema(self._schema)
+            resolver = SchemaResolver(text, reader_schema, CLASSES, ENUMS, reject_unrecognized=is_event)
             if len(self._resolvers) >= _MAX_RESOLVERS:
                 self._resolvers.clear()
             self._resolvers[text] = resolver

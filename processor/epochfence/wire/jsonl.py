@@ -26,7 +26,7 @@ from epochfence.protocol.events import MAX_MAX_EPOCHS, MAX_TIMEOUT_MS, MIN_MAX_E
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.text.formatting import ellipsize
 from epochfence.text.input import NUL_ERROR_MESSAGE, TextError
-from epochfence.wire.schemas import CLASSES, ENUMS, load_schema
+from epochfence.wire.schemas import CLASSES, ENUMS, load_reader_schema, load_schema
 
 log = Logger()
 
@@ -81,7 +81,7 @@ def parse_event_line(line: bytes, line_index: int, *, now_ms: int | None = None)
 
     Pass `now_ms` for an event that will be sent. It is the default for `occurred_at_ms` and makes parsing stricter:
     `timestamp_ms` is not allowed, results and compensations need an incarnation, and nullable fields that the processor
-    requires must be present, if only as an explicit null.
+    requires must be present, if only as an explicit null. Otherwise the line is a stored event, such as a saved trace.
     """
     values = _parse_object(line)
     event_type = _pop_event_type(values)
@@ -93,7 +93,7 @@ def parse_event_line(line: bytes, line_index: int, *, now_ms: int | None = None)
     values.setdefault("event_id", str(line_index))
     values.setdefault("source", "")
     values.setdefault("occurred_at_ms", timestamp_ms if now_ms is None else now_ms)
-    schema = load_schema(event_type)
+    schema = load_reader_schema(event_type) if is_offline else load_schema(event_type)
     field_names = [field["name"] for field in schema["fields"]]
     if "execution_id" in field_names:
         values.setdefault("execution_id", values["event_id"])

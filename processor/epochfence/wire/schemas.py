@@ -70,5 +70,20 @@ def load_schema(name: str) -> dict[str, Any]:
     return schema
 
 
+@cache
+def load_reader_schema(name: str) -> dict[str, Any]:
+    """Return the schema whose defaults fill in the fields that a writer's schema lacks.
+
+    `orphans` had the default REPORT up to 0.9. A stored event must be decided alike by every release, so only senders
+    get today's default.
+    """
+    schema = load_schema(name)
+    if name != "tool_call":
+        return schema
+    former_default = {"default": vocabulary.Orphans.REPORT.value}
+    fields = [field | former_default if field["name"] == "orphans" else field for field in schema["fields"]]
+    return schema | {"fields": fields}
+
+
 # Read the files at import time, so that first use does not block a client's event loop.
 preload_schemas()

@@ -53,11 +53,13 @@ public final class Client implements AutoCloseable {
         try (Client client = new Client(Path.of(arguments[0]), arguments[1], arguments[2])) {
             GenericRecord opened = client.call("von-java-№1");
             client.answer("results", "result", opened, "SUCCESS", "gehalten");
-            client.call("von-java-№2");
+            GenericRecord slow = client.call("von-java-№2");
             GenericRecord timeout = client.event("timeout", "von-java-№2");
             timeout.put("epoch", 1L);
             GenericRecord fenced = client.say("timeouts", "timeout", timeout);
             client.answer("compensations", "compensation", fenced, "OK", null);
+            GenericRecord late = client.answer("results", "result", slow, "SUCCESS", "zu spät");
+            client.answer("compensations", "compensation", late, "OK", null);
         }
     }
 
@@ -70,7 +72,7 @@ public final class Client implements AutoCloseable {
     }
 
     /** What became of the dispatch in a decision, under its fence token. */
-    private void answer(String topic, String schema, GenericRecord decision, String outcome, String payload)
+    private GenericRecord answer(String topic, String schema, GenericRecord decision, String outcome, String payload)
             throws Exception {
         GenericRecord dispatch = (GenericRecord) decision.get("dispatch");
         GenericRecord answer = event(schema, decision.get("call_id").toString());
@@ -82,7 +84,7 @@ public final class Client implements AutoCloseable {
         if (payload != null) {
             answer.put("payload", ByteBuffer.wrap(payload.getBytes(StandardCharsets.UTF_8)));
         }
-        say(topic, schema, answer);
+        return say(topic, schema, answer);
     }
 
     /** An event with everything that its schema gives a default, the ids and the times. */
