@@ -29,6 +29,7 @@ from epochfence.clients.option_rules import check_options
 from epochfence.clients.round_trip import new_id
 from epochfence.clients.token import FenceToken
 from epochfence.clients.tool_errors.declaration import NoEffectDeclaration, NoEffectOption, parse_error_matchers
+from epochfence.clients.tool_errors.error_results import is_doubtful_result
 from epochfence.clients.tool_errors.returned_errors import ResultDeclaration, ResultPredicate, require_predicate
 from epochfence.errors import FencedError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
@@ -47,7 +48,7 @@ JOURNAL_RETENTION_MS = 24 * 3600 * 1000
 _PRUNE_INTERVAL_MS = 3600 * 1000
 _INTERRUPTED_REASON = "never answered"
 
-ResultOption = ResultPredicate | Mapping[str, ResultPredicate] | None
+ResultOption = ResultPredicate | Mapping[str, ResultPredicate | None] | None
 
 
 class ToolGateway(DispatchLoop):
@@ -66,7 +67,8 @@ class ToolGateway(DispatchLoop):
     - `no_effect`: exception classes and predicates, such as `is_refusal`, for errors that prove that a tool changed
       nothing. These are reported as FAILURE. Pass a dict to set them per tool.
     - `refused`, `failed`: predicates for errors that a tool returns, or dicts of them by tool. A value that `refused`
-      covers is reported as FAILURE. Any other that `failed` covers, such as `is_error_result`, is reported as UNKNOWN.
+      covers is reported as FAILURE. Any other that `failed` covers is reported as UNKNOWN. A tool that a dict leaves
+      out keeps the default. With `failed=None`, every value is a success.
 
     Use it as an async context manager, or `run` it until `stop` is called. Raises UsageError for an invalid option.
 
@@ -106,7 +108,7 @@ class ToolGateway(DispatchLoop):
         compensated_elsewhere: bool = False,
         no_effect: NoEffectOption | Mapping[str, NoEffectOption] = (),
         refused: ResultOption = None,
-        failed: ResultOption = None,
+        failed: ResultOption = is_doubtful_result,
     ) -> None:
         check_options(runner=runner, idempotent=idempotent)
         validate_tool_functions(tools)
@@ -133,7 +135,8 @@ class ToolGateway(DispatchLoop):
             tool: NoEffectDeclaration(tool, parse_error_matchers(no_effect_by_tool.get(tool))) for tool in tools
         }
         self._results = {
-            tool: ResultDeclaration(tool, refused_by_tool.get(tool), failed_by_tool.get(tool)) for tool in tools
+            tool: ResultDeclaration(tool, refused_by_tool.get(tool), failed_by_tool.get(tool, is_doubtful_result))
+            for tool in tools
         }
         super().__init__(connection, name or runner, self._is_for_this_runner, concurrency, concurrency_per_tool)
         require_async_connection(connection)
@@ -349,12 +352,13 @@ class ToolGateway(DispatchLoop):
             self._settled.append(start)
 
 
-def _to_predicates_by_tool(option: str, given: ResultOption, tools: Collection[str]) -> Mapping[str, ResultPredicate]:
-    if given is None:
-        return {}
+def _to_predicates_by_tool(
+    option: str, given: ResultOption, tools: Collection[str]
+) -> Mapping[str, ResultPredicate | None]:
     predicates = given if isinstance(given, Mapping) else dict.fromkeys(tools, given)
     for predicate in predicates.values():
-        require_predicate(option, predicate)
+        if predicate is not None:
+            require_predicate(option, predicate)
     return predicates
 
 

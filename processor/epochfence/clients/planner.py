@@ -19,7 +19,7 @@ from epochfence.clients.bodies import Body, as_bytes, as_payload, validate_tool_
 from epochfence.clients.call_ids import mint
 from epochfence.clients.call_state import CallSubscription
 from epochfence.clients.connections.interface import Connection, get_owner_loop, require_write_access
-from epochfence.clients.function_runner import LoopBoundFunction, ToolFunction
+from epochfence.clients.function_runner import LoopBoundFunction, ToolFunction, with_result_check
 from epochfence.clients.misuse import (
     require_async_connection,
     require_attribute,
@@ -44,6 +44,8 @@ from epochfence.clients.planner_call import (
 )
 from epochfence.clients.round_trip import build_state_query, new_id
 from epochfence.clients.start_rights import new_opening_id
+from epochfence.clients.tool_errors.error_results import is_doubtful_result
+from epochfence.clients.tool_errors.returned_errors import ResultDeclaration, ResultPredicate, require_predicate
 from epochfence.errors import ClusterError, UsageError, require_callable, require_text, require_type
 from epochfence.protocol.events import MAX_MAX_EPOCHS, MAX_TIMEOUT_MS, MIN_MAX_EPOCHS, Event, Result, Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
@@ -332,6 +334,7 @@ class Planner:
         timeout_ms: int = DEFAULT_TIMEOUT_MS,
         idempotency_key: str = "",
         idempotent: bool = False,
+        failed: ResultPredicate | None = is_doubtful_result,
         terms: Terms | None = None,
         labels: Mapping[str, str] | None = None,
     ) -> CallOutcome:
@@ -343,6 +346,9 @@ class Planner:
         The same call_id does not run twice (see `protocol.conventions.start_election`). If another planner may have
         started the tool, even one that has since died, this method waits and requests a fence at the deadline. With
         `idempotent`, it runs the tool again instead.
+
+        A returned value that `failed` covers counts as a raised error, so the call is undone. With `failed=None`, every
+        value is a success.
 
         Raises UsageError if the function's return type cannot be serialized.
         """
@@ -356,6 +362,9 @@ class Planner:
         if not name or name == "<lambda>":
             raise UsageError("this function has no name: pass the tool's name as tool=…")
         validate_tool_functions({name: function})
+        if failed is not None:
+            require_predicate("failed", failed)
+            function = with_result_check(function, ResultDeclaration(name, failed=failed).check_tool_result)
         call = self._build_tool_call(name, arguments, call_id, timeout_ms, idempotency_key, self.name, terms, labels)
         call.event_id = new_opening_id(self._decision_timeout_ms)  # tells other planners how long this one waits
         owner_loop = get_owner_loop(self._connection)

@@ -4,14 +4,12 @@
     a tool        is covered by `refused`                           no effect
                   is covered by `failed`                            in doubt, as if the tool had raised
     an undo       is the old state that it was given                done, whatever it looks like
-                  is an error with a transient cause                a failed attempt
-                  is any other error but "not found", and the       a failed attempt
-                  tool has `failed`
+                  is an error that says only "not found"            done: a second run finds nothing
+                  is any other error                                a failed attempt
     a lookup      is covered by `failed`, or is an error with a     unknown
                   transient cause, or one that says "not found"
 
-Any other value is taken at its word: an undo's second run may well answer "Error: not found". An agent's tool always
-has `failed`. A gateway's or compensator's may lack it, and then gets a warning for a value that looks like an error.
+Any other value is taken at its word. With `failed=None`, so is every value of the tool itself.
 
 `failed` itself is not applied to an undo's value: `lambda result: result != "booked"` would fail every undo.
 """
@@ -26,7 +24,6 @@ from epochfence.clients.bodies import NoBodyError, as_bytes
 from epochfence.clients.lazy_results import to_sync_bool
 from epochfence.clients.tool_errors.error_results import (
     is_doubtful_result,
-    is_error_result,
     read_error_or_detail,
     read_error_result,
 )
@@ -89,30 +86,15 @@ class ResultDeclaration:
         """Check a result that `refused` does not cover."""
         if self.is_failed(result):
             raise build_reported_error(result)
-        if self._failed is None and is_error_result(result):
-            self._warn_once(
-                "this tool returned what looks like an error, which counts as a success",
-                "add failed=is_error_result, or failed=lambda _: False if every returned value is a success",
-            )
 
     def check_undo_result(
-        self, result: Any, arguments: bytes | None, *, call_id: str, load_old_state: Callable[[], Any] | None = None
+        self, result: Any, arguments: bytes | None, *, load_old_state: Callable[[], Any] | None = None
     ) -> None:
         """`load_old_state` decodes the value of `before` anew, since the undo may have changed its copy."""
         error = self._read_error(result)
         if error is None or (load_old_state is not None and _is_equal(result, load_old_state())):
             return
-        echoed = parse_arguments(arguments)
-        if error.is_transient(echoed):
-            raise build_reported_error(result)
-        if self._failed is None:
-            log.warning(
-                "this tool's undo returned what looks like an error, and its call counts as undone",
-                tool=self._tool,
-                call_id=call_id,
-                what_to_do="let the undo raise if the effect may remain, and return None if it is gone",
-            )
-        elif not error.reports_absence(echoed):
+        if not error.reports_absence(parse_arguments(arguments)):
             raise build_reported_error(result)
 
     def check_lookup_result(self, result: Any, arguments: bytes | None) -> None:
