@@ -1,4 +1,4 @@
-"""Explain invalid settings, and warn of valid ones that are unlikely to do what was meant.
+"""Refuse settings that would be ignored or misread in silence, and explain invalid ones.
 
 `overrides` are the keywords that the program passed. `fields` is `Settings.model_fields`, which is passed in because
 `settings.py` imports this module.
@@ -8,38 +8,26 @@ import json
 import os
 import re
 import tomllib
-from collections.abc import Iterator, Mapping
-from functools import cache
+from collections.abc import Mapping
+from difflib import get_close_matches
 from typing import Any, Literal
 
 from pydantic import ValidationError
 from pydantic.fields import FieldInfo
 from pydantic_core import ErrorDetails
 
-from epochfence.errors import SettingsError
-from epochfence.logger import Logger
+from epochfence.errors import SettingsError, UsageError
 from epochfence.protocol.vocabulary import RULES_VERSION
-from epochfence.text.setting_hints import explain_unexpanded, find_similar_name
 from epochfence.text.setting_sources import ENV_PREFIX, format_source, get_settings_path
-from epochfence.text.time_units import suspect_round_seconds
-
-log = Logger()
 
 _Fields = Mapping[str, FieldInfo]
 _Syntax = Literal["file", "variable", "keyword"]
 
 _VARIABLE_ONLY = ("config", "broker_dir", "kafka_image", "mcp_token", "webhook", "console_token", "test_cluster")
 """Documented variables that have no key in the settings file."""
-_NON_SETTING_VARIABLES = (
-    "|".join(_VARIABLE_ONLY).upper()
-    # For builds and tests.
-    + r"|BASE_IMAGE|COMPILE|TEST_.*|REQUIRE_ALL_RINGS|RING_CLUSTER|KILL_(EVERY|ROUNDS)|JAVA21_HOME"
-    # Kubernetes sets these for a service with a name like `epochfence…`.
-    r"|(.*_)?SERVICE_(HOST|PORT.*)|(.*_)?PORT(_[0-9]+_.*)?"
-)
-"""Known `EPOCHFENCE_*` variables that are not settings, and so cause no warning."""
-_LONG_DURATIONS = ("retention_ms", "outcomes_retention_ms", "watchdog_grace_ms", "max_timeout_wait_ms")
-"""Checked for a wrong unit. The other times are short, or have a minimum that rejects seconds."""
+_DEVELOPMENT_VARIABLES = r"base_image|compile|kafka_port|test_.*|require_all_rings|ring_cluster|kill_.*|java21_home"
+_KUBERNETES_VARIABLES = r"(.*_)?(service_host=|service_port(_.*)?=|port=(tcp|udp|sctp)://|port_\d+_(tcp|udp|sctp)).*"
+"""Matches `name=value`. Kubernetes sets these for each Service whose name begins with `epochfence`."""
 _EXAMPLES = {
     "bootstrap_servers": '"kafka-1:9092,kafka-2:9092"',
     "log": '"file:agent.epochfence"',
@@ -65,56 +53,54 @@ _FORMAT_ADVICE = {
     "rules_version": f"write an integer from 1 to {RULES_VERSION}, or remove the setting to use the newest rules",
 }
 _KAFKA_LOGIN_NAMES = r"(kafka_+)?((sasl|ssl|tls|security)(_.*)?|user(name)?|password|api_(key|secret))"
-"""As variables these are ignored, so clients would connect without a login or TLS."""
 
 
-def warn_of_unknown_variables(fields: _Fields) -> None:
+def refuse_unknown_variables(fields: _Fields) -> None:
+    """An empty variable counts as unset, whatever its name."""
+    problems = []
     for variable in os.environ:
-        if variable.upper().startswith(ENV_PREFIX):
+        if variable.upper().startswith(ENV_PREFIX) and (value := os.environ.get(variable)):
             name = variable[len(ENV_PREFIX) :].lower()
-            if name not in fields and not re.fullmatch(_NON_SETTING_VARIABLES, name.upper()):
-                _warn_once(f"{variable} is ignored: {_format_unknown_setting(name, 'variable', fields)}")
+            if name not in fields and not _has_other_use(name, value):
+                problems.append((name, f"variable {variable}", _format_unknown_setting(name, "variable", fields)))
+    if problems:
+        raise SettingsError(problems)
 
 
-def warn_of_suspect_values(values: Mapping[str, Any], overrides: dict[str, Any]) -> None:
-    """`values` has the settings that the user set, after validation."""
-    for name in _LONG_DURATIONS:
-        if values.get(name) is not None and (warning := suspect_round_seconds(name, values[name])):
-            _warn_once(warning, source=format_source(name, overrides))
-    for name, problem in _find_suspect_values(values):
-        _warn_once(f"{format_source(name, overrides)} {problem}")
-    if not values.get("token_provider"):  # a provider implies SASL_SSL
-        _warn_of_missing_protocol(values.get("kafka", {}))
+def _has_other_use(name: str, value: str) -> bool:
+    if name in _VARIABLE_ONLY or re.fullmatch(_DEVELOPMENT_VARIABLES, name):
+        return True
+    return re.fullmatch(_KUBERNETES_VARIABLES, f"{name}={value}") is not None
 
 
-def _find_suspect_values(values: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    """Yield (setting, problem)."""
-    if (size := values.get("max_body_bytes")) and size < 1_000:
-        yield "max_body_bytes", f"is in bytes, so bodies over {size} bytes are rejected. For {size} kB, write {size}000"
-    if str(values.get("store_directory")).startswith("$"):
-        yield "store_directory", "is used as a literal path: write a local directory, without a variable"
-    for name, value in values.get("kafka", {}).items():
-        if re.fullmatch(r"\$\{.+\}|\$[A-Z]+_[A-Z_]+", str(value)):
-            yield "kafka", f'has an unexpanded variable in {name}: set EPOCHFENCE_KAFKA to {{"{name}": "VALUE"}}'
-        if name.endswith(".ms") and re.fullmatch(r"[\d.]+ ?(?!ms|milli)[a-z]+", str(value).lower()):
-            yield "kafka", f"has a unit in {name}, which is ignored: write a number of milliseconds, as 5000 for 5 s"
-
-
-def _warn_of_missing_protocol(properties: Mapping[str, Any]) -> None:
-    if "security.protocol" in properties:  # even PLAINTEXT, which may turn a shared file's login off on purpose
+def refuse_missing_protocol(properties: Mapping[str, Any]) -> None:
+    """Without `security.protocol`, librdkafka connects in plain text. PLAINTEXT may turn a shared file's login off."""
+    if properties.get("security.protocol"):
         return
-    for family, protocol in (("sasl", "SASL_SSL (or SASL_PLAINTEXT without TLS)"), ("ssl", "SSL")):
-        if any(name.partition(".")[0] == family for name in properties):
-            _warn_once(
-                f"{family}.* under [kafka] is ignored, so clients connect without a login or TLS: "
-                f"set security.protocol to {protocol}"
+    for family, protocol in (("sasl", "SASL_SSL"), ("ssl", "SSL")):
+        if any(family in name.split(".") for name in properties):
+            raise UsageError(
+                f"[kafka] has {family}.* but no security.protocol, so clients would connect without a login or TLS: "
+                f'add "security.protocol" = "{protocol}", or the protocol of your brokers\' listener'
             )
-            return
 
 
-@cache
-def _warn_once(warning: str, **details: str) -> None:
-    log.warning(warning, **details)
+def refuse_units(properties: Mapping[str, Any]) -> None:
+    """librdkafka reads "5s" as 5 ms."""
+    for name, value in properties.items():
+        if name.endswith(".ms") and re.fullmatch(r"[\d.]+ ?(?!ms|milli)[a-z]+", str(value).lower()):
+            raise UsageError(f"{name} under [kafka] takes no unit: write a number of milliseconds, as 5000 for 5 s")
+
+
+def refuse_retention_in_seconds(name: str, value_ms: int) -> None:
+    """Refuse a retention that is round only in seconds, such as 86400. Calls would expire 1,000 times too early."""
+    is_days = value_ms % 86_400 == 0 and value_ms % 60_000 != 0
+    is_hours = value_ms % 3_600 == 0 and value_ms % 1_000 != 0
+    if is_days or is_hours:
+        raise UsageError(
+            f"{name} is in milliseconds, so {value_ms} is only {value_ms / 1000:g} s. For {value_ms // 3_600} h, write "
+            f"{name} = {value_ms * 1000}. If you mean the short time, add 1"
+        )
 
 
 def explain_errors(error: ValidationError, overrides: dict[str, Any], fields: _Fields) -> SettingsError:
@@ -149,7 +135,6 @@ def _explain_error(detail: ErrorDetails, overrides: dict[str, Any], fields: _Fie
         advice += " (in bytes)"
     elif detail["type"].startswith("bool"):
         advice = "write true or false"
-    advice += explain_unexpanded(name, detail["input"])
     return name, source, f"{advice}. {_format_example(name, syntax, fields)}"
 
 
@@ -165,9 +150,11 @@ def _format_unknown_setting(name: str, syntax: _Syntax, fields: _Fields) -> str:
     problem = f"there is no setting `{name}`"
     if re.fullmatch(_KAFKA_LOGIN_NAMES, name.replace(".", "_")):
         return f"{problem}; put Kafka client properties under [kafka], or in EPOCHFENCE_KAFKA as JSON"
-    setting = find_similar_name(name.lower().removeprefix(ENV_PREFIX.lower()), [*fields, *_VARIABLE_ONLY])
-    if not setting:
+    typed = name.lower().removeprefix(ENV_PREFIX.lower())
+    matches = get_close_matches(typed, [*fields, *_VARIABLE_ONLY], n=1, cutoff=0.75)
+    if not matches:
         return f"{problem}; remove it, or use one of {', '.join(fields)} (for Kafka client properties)"
+    (setting,) = matches
     variable = ENV_PREFIX + setting.upper()
     if setting in _VARIABLE_ONLY:
         return f"{problem}; did you mean the environment variable {variable}?"

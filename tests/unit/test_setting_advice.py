@@ -54,33 +54,11 @@ def test_text_that_belongs_elsewhere(text, fix):
 
 
 @pytest.mark.parametrize(
-    ("key", "correct", "suspect", "warning"),
-    [
-        ("max_body_bytes", 1024, 256, "write 256000"),
-        ("store_directory", "C:/store", "$STORE", "literal path"),
-        ("kafka.client.id", "$ConnectionString", "${NAME}", "unexpanded variable in client.id"),
-    ],
+    "name", ["security_protocol", "ssl.ca.location", "ssl.certificate.location", "ssl.key.location", "ssl.key.pem"]
 )
-def test_only_a_suspect_value_gets_a_warning(key, correct, suspect, warning, caplog):
-    load(f"{key} = {correct!r}")
-    assert caplog.messages == []
-    load(f"{key} = {suspect!r}")
-    assert warning in caplog.text
-
-
-@pytest.mark.parametrize("kind", ["ca", "certificate", "key"])
-@pytest.mark.parametrize(
-    ("form", "value", "fix"),
-    [
-        ("location", "-----BEGIN " + "hidden" * 99, "goes in ssl.{}.pem"),
-        ("location", "hidden.pem", "not found"),
-        ("pem", "hidden.pem", "goes in ssl.{}.location"),
-    ],
-    ids=["text for a path", "missing file", "path for a text"],
-)
-def test_tls_files(kind, form, value, fix):
-    with pytest.raises(UsageError, match=fix.format(kind)) as raised:
-        open_client(Producer, {"security.protocol": "SSL", f"ssl.{kind}.{form}": value})
+def test_a_property_that_librdkafka_rejects_is_named_without_its_value(name):
+    with pytest.raises(UsageError, match=rf"{name}.*CONFIGURATION\.md") as raised:
+        open_client(Producer, {"security.protocol": "SSL", name: "hidden"})
     assert "hidden" not in str(raised.value)
 
 

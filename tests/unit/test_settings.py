@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from epochfence import settings_advice
 from epochfence.errors import UsageError
+from epochfence.log.discovery import find_log
 from epochfence.settings import Settings, load_settings
 from epochfence.testing.brokers import skip_or_fail
 from tests.support.processes.verbs import command_line, environment
@@ -36,7 +36,7 @@ def test_a_key_that_there_is_not(tmp_path: Path, monkeypatch: pytest.MonkeyPatch
     )
 
 
-def test_a_variable_that_there_is_not_is_told_in_one_line(tmp_path: Path) -> None:
+def test_a_variable_that_there_is_not_is_refused_in_one_line(tmp_path: Path) -> None:
     ran = subprocess.run(
         command_line("doctor", "--log", "file:none.epochfence"),
         env={**environment(), "EPOCHFENCE_TOPIC_PREFIXX": "secret", "EPOCHFENCE_BROKER_DIR": str(tmp_path)},
@@ -45,15 +45,13 @@ def test_a_variable_that_there_is_not_is_told_in_one_line(tmp_path: Path) -> Non
         text=True,
         check=False,
     )
-    first, *others = ran.stderr.splitlines()
-    assert "EPOCHFENCE_TOPIC_PREFIXX is ignored: there is no setting `topic_prefixx`; did you mean" in first
-    assert not [line for line in others if "PREFIXX" in line or "BROKER_DIR" in line]
+    (line,) = ran.stderr.splitlines()
+    assert ran.returncode == 2
+    assert "variable EPOCHFENCE_TOPIC_PREFIXX: there is no setting `topic_prefixx`; did you mean" in line
     assert "secret" not in ran.stderr
 
 
-def test_every_variable_of_this_repository_and_of_a_container_cluster_is_known(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_every_variable_of_this_repository_is_known(monkeypatch: pytest.MonkeyPatch) -> None:
     if not (ROOT / ".git").exists():
         skip_or_fail("not a git checkout")
     tracked = subprocess.run(["git", "ls-files", "-z"], cwd=ROOT, capture_output=True, text=True, check=True).stdout
@@ -61,15 +59,13 @@ def test_every_variable_of_this_repository_and_of_a_container_cluster_is_known(
     named = {name.decode() for text in texts for name in re.findall(rb"\bEPOCHFENCE_[A-Z0-9_]*[A-Z0-9]\b", text)}
     named -= {"EPOCHFENCE_TOPIC_PREFIXX", "EPOCHFENCE_BOOTSTRAP_SERVER"}
     assert len(named) > 10
-    for name in (*named, "EPOCHFENCE_SERVICE_HOST", "EPOCHFENCE_PORT_9464_TCP_ADDR", "EPOCHFENCE_KAFKA_PORT"):
+    for name in named:
         monkeypatch.delenv(name, raising=False)
         if name.removeprefix("EPOCHFENCE_") not in ("CONFIG", "KAFKA", "LOG", "REFUSE_COPIED_EVENTS", "WATCHDOG"):
             monkeypatch.setenv(name, "10000")
     for name in ("METRICS_ADDRESS", "COMMIT_INTERVAL_MS", "STANDBY"):
         monkeypatch.delenv(f"EPOCHFENCE_{name}", raising=False)
-    settings_advice._warn_once.cache_clear()
     load_settings()
-    assert caplog.messages == []
 
 
 # ---- what a file may look like -----------------------------------------------------------------------------------
@@ -177,17 +173,95 @@ def test_another_file(saved: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_secrets_are_not_shown_with_the_settings() -> None:
-    settings = load_settings(kafka={"sasl.password": "hidden"})
+    settings = load_settings(kafka={"security.protocol": "SASL_SSL", "sasl.password": "hidden"})
     assert settings.kafka["sasl.password"] == "hidden"
     assert "hidden" not in f"{settings!r} {settings}"
 
 
-@pytest.mark.parametrize(("name", "fix"), [("sasl.password", "SASL_SSL"), ("ssl.key.password", "SSL")])
-def test_security_properties_without_a_protocol(name: str, fix: str, caplog: pytest.LogCaptureFixture) -> None:
-    settings_advice._warn_once.cache_clear()
-    load_settings(kafka={name: "hidden", "security.protocol": "PLAINTEXT"})
-    load_settings(kafka={name: "hidden"}, token_provider="auth:token")
-    assert caplog.messages == []
-    load_settings(kafka={name: "hidden"})
-    assert f"security.protocol to {fix}" in caplog.text
-    assert "hidden" not in caplog.text
+# ---- what would be ignored or misread ------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("load", [load_settings, Settings])
+@pytest.mark.parametrize(
+    ("name", "fix"),
+    [("sasl.password", "SASL_SSL"), ("ssl.key.password", "SSL"), ("enable.ssl.certificate.verification", "SSL")],
+)
+def test_security_properties_need_a_protocol(load, name: str, fix: str) -> None:
+    load(kafka={name: "hidden", "security.protocol": "PLAINTEXT"})
+    load(kafka={name: "hidden"}, token_provider="auth:token")
+    with pytest.raises(UsageError, match=f'add "security.protocol" = "{fix}"') as raised:
+        load(kafka={name: "hidden"})
+    assert "hidden" not in str(raised.value)
+
+
+def test_the_protocol_and_the_login_may_have_different_sources(saved: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("EPOCHFENCE_KAFKA", '{"sasl.username": "shop"}')
+    saved.write_text('[kafka]\n"security.protocol" = "SASL_SSL"')
+    assert load_settings().kafka == {"sasl.username": "shop", "security.protocol": "SASL_SSL"}
+
+
+@pytest.mark.parametrize("load", [load_settings, Settings])
+@pytest.mark.parametrize("name", ["SECURITY_PROTOCOL", "KAFKA__SASL_PASSWORD", "RETENTION", "METRICS_PORT", "slots"])
+def test_an_unknown_variable_is_refused_unless_it_is_empty(load, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(f"EPOCHFENCE_{name}", "")
+    load()
+    monkeypatch.setenv(f"EPOCHFENCE_{name}", "4711")
+    with pytest.raises(UsageError, match=f"EPOCHFENCE_{name}: there is no setting") as raised:
+        load()
+    assert "4711" not in str(raised.value)
+
+
+@pytest.mark.parametrize("service", ["", "PUBLISHER_", "KAFKA_", "LOG_", "KAFKA_BOOTSTRAP_0_"])
+def test_the_variables_of_a_kubernetes_service_are_ignored(service: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    expected = load_settings()
+    variables = {
+        "SERVICE_HOST": "10.0.0.11",
+        "SERVICE_PORT": "9464",
+        "SERVICE_PORT_HTTP_METRICS": "9464",
+        "PORT": "tcp://10.0.0.11:9464",
+        "PORT_9464_TCP": "tcp://10.0.0.11:9464",
+        "PORT_9464_TCP_PROTO": "tcp",
+        "PORT_9464_TCP_PORT": "9464",
+        "PORT_53_UDP_ADDR": "10.0.0.11",
+    }
+    for name, value in variables.items():
+        monkeypatch.setenv(f"EPOCHFENCE_{service}{name}", value)
+    assert load_settings() == expected
+
+
+def test_a_value_without_its_name_is_refused() -> None:
+    with pytest.raises(UsageError, match="only by name"):
+        Settings("kafka:9092")
+
+
+def test_a_unit_that_librdkafka_would_ignore_is_refused() -> None:
+    load_settings(kafka={"linger.ms": "5ms", "fetch.wait.max.ms": 5})
+    with pytest.raises(UsageError, match=r"linger\.ms under \[kafka] takes no unit"):
+        load_settings(kafka={"linger.ms": "5s"})
+
+
+@pytest.mark.parametrize("name", ["retention_ms", "outcomes_retention_ms"])
+@pytest.mark.parametrize("seconds", [43_200, 86_400, 604_800, 2_592_000, 31_536_000])
+def test_a_retention_in_seconds_is_refused(name: str, seconds: int) -> None:
+    with pytest.raises(UsageError, match=f"write {name} = {seconds}000"):
+        load_settings(**{name: seconds})
+    for value in (seconds * 1000, seconds + 1, 90_000, 3_600_000):
+        assert getattr(load_settings(**{name: value}), name) == value
+
+
+@pytest.mark.parametrize(
+    ("name", "unrelated", "text"),
+    [
+        (".env", "# EPOCHFENCE_LOG=file:a\nEPOCHFENCE_LOG=\nA=1", "export EPOCHFENCE_BOOTSTRAP_SERVERS=kafka:9092"),
+        ("pyproject.toml", "[tool.ruff]", '[tool.epochfence]\nlog = "file:a"'),
+    ],
+)
+def test_no_default_log_replaces_one_that_an_unread_file_names(saved, monkeypatch, name, unrelated, text) -> None:
+    monkeypatch.setenv("XDG_DATA_HOME", str(saved.parent))
+    monkeypatch.setenv("EPOCHFENCE_BROKER_DIR", str(saved.parent / "broker"))
+    Path(name).write_text(unrelated)
+    assert find_log(load_settings()).startswith("file:")
+    Path(name).write_text(text)
+    with pytest.raises(UsageError, match=f"does not read its settings in {name}: export"):
+        find_log(load_settings())
+    assert find_log(load_settings(log="file:named")).endswith("/named")

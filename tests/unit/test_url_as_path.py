@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 import typer
-from confluent_kafka import Producer
 from typer.main import get_command
 from typer.testing import CliRunner
 
@@ -20,7 +19,6 @@ from epochfence.cli.main import app
 from epochfence.clients import FileJournal
 from epochfence.errors import UsageError
 from epochfence.log.file.paths import default_log_path, resolve_log_path
-from epochfence.log.kafka.first_connection import open_client
 from epochfence.mcp_proxy.state_directory import get_logins_directory
 from epochfence.public import PUBLIC_API
 from epochfence.settings import Settings, load_settings
@@ -163,11 +161,6 @@ def test_a_variable_refuses_a_url(variable, use, monkeypatch):
     monkeypatch.setenv(variable, "s3://bucket/a")
     with pytest.raises(UsageError, match=f"{variable} takes a local path, not a URL"):
         use()
-
-
-def test_a_certificate_behind_a_url_is_not_reported_as_missing():
-    with pytest.raises(UsageError, match="local path, not a URL"):
-        open_client(Producer, {"security.protocol": "SSL", "ssl.ca.location": "s3://bucket/ca.pem"})
 
 
 async def open_fence(journal):

@@ -20,10 +20,6 @@ def explain_file(word: str) -> str:
     """Return a sentence on where this kind of file belongs, or ""."""
     if word.startswith("file:") or word.endswith((".epochfence", ".db", ".sqlite")):
         return "To read a log file, use --log file:PATH"
-    return explain_non_log(word)
-
-
-def explain_non_log(word: str) -> str:
     if word and os.path.lexists(Path(word, "manifest.json")):
         return "To read an export, pass --from DIR to an `audit` command"
     return _USAGE_BY_SUFFIX.get(Path(word).suffix, "") if os.path.lexists(word) else ""

@@ -10,7 +10,7 @@ from typing import Annotated
 
 import typer
 
-from epochfence.cli._streams import notify, print_json_line, read_stdin_lines
+from epochfence.cli._streams import print_json_line, read_stdin_lines
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.vocabulary import RULES_VERSION, Reason
@@ -18,7 +18,6 @@ from epochfence.simulation.jsonl_fold import LineFold
 from epochfence.text.formatting import pluralize
 from epochfence.text.input import TextError
 from epochfence.text.printable import printable
-from epochfence.text.time_units import suspect_round_seconds
 from epochfence.wire.jsonl import encode_decision_line
 
 RetentionMs = Annotated[
@@ -59,9 +58,6 @@ def fold(
     and events rejected for an invalid value.
     """
     options = {"retention_ms": retention_ms, "max_body_bytes": max_body_bytes, "rules_version": rules_version}
-    # Hand-written traces have tiny timestamps, so a retention below a second is deliberate here.
-    if retention_ms and retention_ms >= 1_000 and (warning := suspect_round_seconds("--retention-ms", retention_ms)):
-        notify(warning)
     line_fold = LineFold(resolve_parameters(options))
     line_count = 0
     undecodable_count = 0

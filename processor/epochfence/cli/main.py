@@ -21,7 +21,7 @@ import typer
 from typer.core import TyperCommand, TyperGroup
 from typer.main import get_group
 
-from epochfence.cli._location_hints import explain_location
+from epochfence.cli._missing_log import explain_location
 from epochfence.cli._options import COMPLETION_VARIABLE, ConfigFile, LogFile
 from epochfence.cli._parser_errors import CheckedCommand, describe_unknown_command, report_parser_errors
 from epochfence.cli._shared_options import HELP_OPTIONS, move_shared_options

@@ -21,9 +21,7 @@ from confluent_kafka.serialization import Deserializer, SerializationContext, Se
 from epochfence.clients.misuse import (
     require_attribute,
     require_settings,
-    warn_if_seconds,
     warn_of_argument,
-    warn_of_unit,
 )
 from epochfence.clients.option_rules import check_options
 from epochfence.errors import LogError, UsageError
@@ -49,7 +47,6 @@ from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.protocol.vocabulary import Reason
 from epochfence.settings import Settings, load_settings
 from epochfence.system.clock import wall_clock_ms
-from epochfence.text.time_units import suspect_milliseconds
 from epochfence.wire.codec import OutputDecoder, ValueDecoder, encode_event
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.jsonl import LineError, parse_event_line
@@ -142,7 +139,6 @@ class EventSerializer(Serializer):
         # Size and age limits depend on the processor's settings, so they are not enforced here.
         if violation is not None and violation.reason is Reason.MALFORMED:
             raise SerializationError(violation.message)
-        warn_if_seconds("timeout_ms", getattr(event, "timeout_ms", None))
         return value
 
     def _from_fields(self, values: Mapping[str, Any], topic: str | None) -> Event:
@@ -319,7 +315,6 @@ class SealedConsumer:
         Raises KafkaException for a consumer error, LogError if decisions are missing or unreadable, and ClusterError if
         a schema lookup fails. An error never skips a decision: the next call reads it again.
         """
-        warn_of_unit("timeout", suspect_milliseconds("timeout", timeout))
         try:
             return self._poll(timeout)
         except BaseException:

@@ -9,12 +9,8 @@ from functools import lru_cache
 
 from epochfence.errors import UsageError
 from epochfence.logger import Logger
-from epochfence.text.time_units import suspect_seconds
 
 log = Logger()
-
-
-_warned_durations: set[str] = set()
 
 
 class WrongArgumentError(UsageError, AttributeError):
@@ -35,18 +31,6 @@ def require_async_connection(connection: object) -> None:
 def require_settings(settings: object) -> None:
     expected = "epochfence.settings.load_settings(bootstrap_servers=..., kafka={...}), or None for the defaults"
     require_attribute(settings, "topic_prefix", "settings", expected)
-
-
-def warn_if_seconds(name: str, value_ms: object) -> None:
-    if isinstance(value_ms, int | float) and name not in _warned_durations:
-        warn_of_unit(name, suspect_seconds(name, value_ms))
-
-
-def warn_of_unit(name: str, suspicion: str | None) -> None:
-    """Log a result of `text.time_units`, once per parameter name and process."""
-    if suspicion is not None and name not in _warned_durations:
-        _warned_durations.add(name)
-        log.warning("a duration may be in the wrong unit", what_to_do=suspicion)
 
 
 @lru_cache(maxsize=256)

@@ -22,7 +22,6 @@ from typing import NamedTuple
 from epochfence.clients.closing_search import find_last_transition
 from epochfence.clients.connections.interface import Connection, Watch
 from epochfence.clients.connections.log_reader import as_log_reader
-from epochfence.clients.misuse import warn_if_seconds
 from epochfence.clients.operator_watches import ChangeTrackingWatch, IdleTimer
 from epochfence.clients.option_rules import check_options
 from epochfence.clients.round_trip import NoSuchCallError, build_state_query, cancel_and_wait, new_id, submit_event
@@ -114,7 +113,6 @@ class Operator:
     def __init__(self, connection: Connection, name: str, *, answer_timeout_ms: int = 30_000) -> None:
         require_text(name=name)
         self._connection = connection
-        warn_if_seconds("answer_timeout_ms", answer_timeout_ms)
         self._requests = _OperatorRequests(connection, name, answer_timeout_ms)
 
     async def standing(

@@ -23,7 +23,6 @@ from epochfence.clients.function_runner import LoopBoundFunction, ToolFunction, 
 from epochfence.clients.misuse import (
     require_async_connection,
     require_attribute,
-    warn_if_seconds,
 )
 from epochfence.clients.outcomes import (
     CallOutcome,
@@ -175,7 +174,6 @@ class Planner:
             raise UsageError(f"a planner's name may not be empty or {GATEWAY!r}, which is reserved. Choose another")
         require_text(name=name)
         require_async_connection(connection)
-        warn_if_seconds("answer_timeout_ms", answer_timeout_ms)
         self.name = name
         self._connection = connection
         self._terms = terms
@@ -284,7 +282,6 @@ class Planner:
 
         Returns the current state if `within_ms` elapses first.
         """
-        warn_if_seconds("within_ms", within_ms)
         loop = asyncio.get_running_loop()
         deadline_s = loop.time() + within_ms / 1000
         query = self._build_state_query(call_id)
@@ -446,7 +443,6 @@ class Planner:
             for name, value in labels.items():
                 require_text(**{"a label's name": name, "a label's value": value})
         _validate_call_options(tool, timeout_ms, runner, idempotency_key, terms)
-        warn_if_seconds("timeout_ms", timeout_ms)
         return ToolCall(
             event_id=new_id(),
             call_id=call_id,

@@ -8,7 +8,7 @@ from epochfence.log.local_broker import BrokerDirectory, RunningBroker
 from epochfence.logger import Logger
 from epochfence.settings import Settings
 from epochfence.text.printable import shell_quote
-from epochfence.text.setting_hints import explain_unread_files
+from epochfence.text.setting_sources import refuse_unread_settings
 
 log = Logger()
 
@@ -48,13 +48,15 @@ def find_log(settings: Settings) -> str:
     Using the default file, in the user's data directory, logs a warning. If that file exists, it wins over a local
     broker without the topics, since another program, such as the demo, may have started that broker.
 
-    Raises UsageError if the file path is unusable, or the settings lack the SASL user that the local broker requires.
+    Raises UsageError if the file path is unusable, only an unread file names the log, or the settings lack the SASL
+    user that the local broker requires.
     """
     if settings.log is not None:
         return to_file_address(resolve_log_path(settings.log))
     path = default_log_path()
     if settings.bootstrap_servers is not None:
         return find_cluster(settings)
+    refuse_unread_settings()
     reason = "no local broker runs"
     if BrokerDirectory().status() is not None:
         if not path.exists() or _local_broker_has_topics(settings):
@@ -84,8 +86,7 @@ def _local_broker_has_topics(settings: Settings) -> bool:
 
 @cache  # logged once for each process
 def _warn_about_default_log(reason: str, address: str) -> None:
-    fields = {"what_to_do": hint} if (hint := explain_unread_files()) else {}
-    log.warning(f"no cluster is named and {reason}: the log is {address}. EPOCHFENCE_LOG names another one", **fields)
+    log.warning(f"no cluster is named and {reason}: the log is {address}. EPOCHFENCE_LOG names another one")
 
 
 def require_sasl_user(settings: Settings, broker: RunningBroker) -> None:

@@ -9,7 +9,6 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from epochfence.errors import UsageError
 from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES, RECORD_OVERHEAD_BYTES, max_decision_bytes
-from epochfence.text.setting_hints import explain_unexpanded
 from epochfence.wire import data_files
 from epochfence.wire.schemas import INPUT_TOPICS as INPUT_TOPICS
 
@@ -107,10 +106,7 @@ def load_published_decisions_spec() -> TopicSpec:
 def topic_name(prefix: str, name: str) -> str:
     """Return the full topic name. Raises UsageError if Kafka does not allow the prefix."""
     if not re.fullmatch(r"[A-Za-z0-9._-]{0,200}", prefix):
-        raise UsageError(
-            f"the topic prefix {prefix!r} must be at most 200 letters, digits, dots, dashes, underscores"
-            + explain_unexpanded("topic_prefix", prefix)
-        )
+        raise UsageError(f"the topic prefix {prefix!r} must be at most 200 letters, digits, dots, dashes, underscores")
     return prefix + name
 
 

@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any, cast
 from unittest.mock import patch
 
-from epochfence.agents.durations import to_seconds, warn_if_wrong_unit
+from epochfence.agents.durations import to_seconds
 from epochfence.agents.fence import Fence
 from epochfence.agents.scope.accessors import this_call
 from epochfence.agents.tool_collection import collect_tools, list_tools
@@ -98,7 +98,6 @@ class MemoryFence(Fence):
             if (meant := name.partition("_")[0]) in ("timeout", "settle"):
                 raise TypeError(f"MemoryFence: unexpected keyword argument {name!r}. Write {meant}=SECONDS")
         tools = list_tools(tools)
-        warn_if_wrong_unit("MemoryFence", timeout=timeout, settle=settle)
         cluster = MemoryCluster()
         injector = _FaultInjector()
         alerts: list[CallSummary] = []

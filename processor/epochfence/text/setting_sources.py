@@ -1,6 +1,7 @@
 """Find where a setting comes from: the settings file, an environment variable or a keyword."""
 
 import os
+import re
 import tomllib
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,10 @@ from epochfence.text.toml_text import explain_toml_error
 
 SETTINGS_FILE = Path("epochfence.toml")
 ENV_PREFIX = "EPOCHFENCE_"
+_PATTERN_BY_UNREAD_FILE = {
+    ".env": r"(?m)^(export )?EPOCHFENCE_(LOG|BOOTSTRAP_SERVERS) *= *[^\s#]",
+    "pyproject.toml": r"(?m)^\[tool\.epochfence]",
+}
 
 
 def read_settings_file() -> dict[str, Any]:
@@ -56,3 +61,14 @@ def describe_origin(setting: str) -> str:
     if is_in_file or source in os.environ:
         return f"from {source}"
     return "the default" if path.exists() else f"the default; the working directory has no {path}"
+
+
+def refuse_unread_settings() -> None:
+    """Call this if no log is named. Its calls would go to a default log, which the other replicas do not share."""
+    for name, pattern in _PATTERN_BY_UNREAD_FILE.items():
+        is_readable = os.access(name, os.R_OK) and Path(name).is_file()  # a named pipe would block
+        if is_readable and re.search(pattern, Path(name).read_text("utf-8", "replace")):
+            raise UsageError(
+                f"no log is named, because epochfence does not read its settings in {name}: export EPOCHFENCE_LOG or "
+                f"EPOCHFENCE_BOOTSTRAP_SERVERS, or move the settings to {SETTINGS_FILE}"
+            )

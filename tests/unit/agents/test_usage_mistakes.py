@@ -11,7 +11,6 @@ from structlog.testing import capture_logs
 
 from epochfence.agents import Fence, NotDone, fenced, this_call
 from epochfence.agents.loop import ToolLoop
-from epochfence.clients import misuse
 from epochfence.clients.misuse import warn_of_argument
 from epochfence.errors import UsageError
 from epochfence.testing import MemoryCluster, MemoryFence, run
@@ -92,33 +91,6 @@ def test_an_injector_detects_only_the_supported_protocols():
                     pass
 
     run(main())
-
-
-@pytest.mark.filterwarnings("error")
-@pytest.mark.parametrize("option", ["timeout", "settle", "max_timeout"])
-@pytest.mark.parametrize(("value", "warning_count"), [(30_000, 1), (timedelta(seconds=30_000), 0)])
-def test_a_suspect_time_warns_once_and_is_used_as_written(option, value, warning_count):
-    misuse._warned_durations.clear()
-    with capture_logs() as logs:
-        for _ in range(2):
-            tool = fenced(undo=None, key=None, **{option: value})(reserve)
-    assert getattr(tool.__fenced__, f"{option}_ms") == 30_000_000
-    assert [f"write {option}=30." in line["what_to_do"] for line in logs] == [True] * warning_count
-
-
-@pytest.mark.parametrize(
-    ("long", "short", "warning_count"), [(5000, 60, 4), (timedelta(seconds=5000), timedelta(milliseconds=60), 0)]
-)
-def test_each_time_option_of_a_fence_is_checked(long, short, warning_count):
-    async def main():
-        options = {"timeout": long, "close_timeout": long, "answer_timeout_ms": long, "wait_timeout_ms": short}
-        async with MemoryFence.open([book], **options) as fence, fence.transaction("trip", timeout=long):
-            pass
-
-    misuse._warned_durations.clear()
-    with capture_logs() as logs:
-        run(main())
-    assert sum("unit" in line["event"] for line in logs) == warning_count
 
 
 @pytest.mark.parametrize(
@@ -252,3 +224,10 @@ def test_a_loop_fails_if_its_list_of_messages_was_abandoned(habit, options, fail
             messages[-1] = reply
         with pytest.raises(UsageError, match=r"messages\.append") if fails else nullcontext():
             loop.end_turn_blocking()
+
+
+@pytest.mark.parametrize("option", ["timeout", "settle", "max_timeout"])
+@pytest.mark.parametrize("value", [30_000, timedelta(seconds=30_000)])
+def test_a_time_is_in_seconds(option, value):
+    tool = fenced(undo=None, key=None, **{option: value})(reserve)
+    assert getattr(tool.__fenced__, f"{option}_ms") == 30_000_000

@@ -11,7 +11,6 @@ from epochfence.cli._shared_options import move_shared_options
 from epochfence.cli.main import app, main
 from epochfence.errors import UsageError, format_install_command
 from epochfence.settings import load_settings
-from epochfence.text.time_units import suspect_round_seconds
 
 
 @pytest.fixture(autouse=True)
@@ -116,20 +115,6 @@ def test_an_invalid_log_names_its_source(value: str, monkeypatch: pytest.MonkeyP
     monkeypatch.setenv("EPOCHFENCE_BOOTSTRAP_SERVERS", "kafka:9092")
     with pytest.raises(UsageError, match="unset EPOCHFENCE_LOG"):
         load_settings()
-
-
-def test_seconds_in_place_of_milliseconds_get_one_warning(caplog: pytest.LogCaptureFixture) -> None:
-    for _ in range(2):
-        assert load_settings(retention_ms=172_800).retention_ms == 172_800
-    (warning,) = caplog.messages
-    assert "For 2 days, write retention_ms=172800000" in warning
-    assert "write --retention-ms=86400000" in run("fold --retention-ms 86400")
-    assert all(suspect_round_seconds("x", value) for value in (7, 300, 3_600, 604_800, 2_592_000, 31_536_000))
-
-
-@pytest.mark.parametrize("value", [100, 500, 1_000, 1_500, 90_000, 120_000, 3_600_000, 86_400_000, 2**63 - 1])
-def test_a_deliberate_time_gets_no_warning(value: int) -> None:
-    assert suspect_round_seconds("x", value) is None
 
 
 def test_explore_ignores_the_case_of_choices() -> None:

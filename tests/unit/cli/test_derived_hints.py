@@ -1,22 +1,10 @@
 """Hints about settings and config values that are valid but probably unintended."""
 
-from pathlib import Path
-
 import pytest
 
-from epochfence.cli._location_hints import explain_location
 from epochfence.mcp_proxy.authoring import drafts, suspect_arguments
 from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
-
-
-def test_dotenv_is_named_until_it_is_exported(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.delenv("EPOCHFENCE_LOG", raising=False)
-    Path(".env").write_text("EPOCHFENCE_LOG=file:a\n")
-    assert ".env" in explain_location("log_file", {"bootstrap_servers": None})
-    monkeypatch.setenv("EPOCHFENCE_LOG", "file:a")
-    assert ".env" not in explain_location("log_file", {"bootstrap_servers": None})
 
 
 @pytest.mark.parametrize(("path", "count"), [("$.before", 1), ("$.result", 1), ("$.before.text", 0)])

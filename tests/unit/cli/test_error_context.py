@@ -9,18 +9,14 @@ from typing import get_args
 from unittest.mock import MagicMock
 
 import pytest
-from structlog.testing import capture_logs
 from typer.testing import CliRunner
 
 from epochfence.agents.tool_errors.stored_errors import serialize_error
 from epochfence.cli._line_printer import fix_plurals
-from epochfence.cli._location_hints import explain_location
+from epochfence.cli._missing_log import explain_location
 from epochfence.cli.main import app
 from epochfence.errors import Missing, UsageError, get_missing, tag_not_found
-from epochfence.log.discovery import _warn_about_default_log
 from epochfence.log.kafka.admin_requests import no_response_error
-from epochfence.log.kafka.config_hints import add_config_hint
-from epochfence.log.topics import topic_name
 from epochfence.operations import watch_receivers
 from epochfence.stories.states import State, parse_state
 
@@ -37,8 +33,8 @@ def no_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("line", "hint"),
     [
-        ("table", "(from log in epochfence.toml). It contains an unexpanded variable"),
-        ("table --log file:a", "'file:a' (from --log). A relative path"),
+        ("table", "(from log in epochfence.toml)"),
+        ("table --log file:a", "'file:a' (from --log)"),
         ("table --since", "Example: `epochfence table"),
         ("audit find --since 2026-01-02 10:00", "2026-01-02T10:00Z"),
     ],
@@ -49,14 +45,9 @@ def test_a_mistake_gets_its_fix(line: str, hint: str) -> None:
     assert hint in f"{result.output}{result.exception}"
 
 
-@pytest.mark.parametrize(
-    ("address", "hint"),
-    [("http://me:secret@a:1", "without a scheme"), ("a:1,b", "no port"), ("a:1;b:1", "commas"), ("file:a", "--log")],
-)
-def test_a_malformed_address_is_pointed_out(address: str, hint: str) -> None:
-    text = explain_location(get_missing(no_response_error("connect", "timeout")), {"bootstrap_servers": address})
-    assert hint in text
-    assert "secret" not in text
+def test_a_password_in_an_address_is_not_repeated() -> None:
+    missing = get_missing(no_response_error("connect", "timeout"))
+    assert "'***@a:1'" in explain_location(missing, {"bootstrap_servers": "http://me:secret@a:1"})
 
 
 def test_a_variable_that_overrides_the_file_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -85,10 +76,6 @@ def test_the_text_of_an_error_does_not_choose_a_hint() -> None:
     assert "setting is" not in text
 
 
-def test_misplaced_settings() -> None:
-    assert "above" in add_config_hint('No such configuration property: "topic_prefix"', {})
-
-
 def test_escalated_is_an_outcome() -> None:
     assert parse_state("Escalated") is State.NEEDS_A_PERSON
 
@@ -103,9 +90,6 @@ def test_one_call_is_singular_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> 
     [
         ("a", "", "resolve --ids step/a/0 --done --log file:b", "--ids takes a file"),
         ("a", "", "table --config .", "EPOCHFENCE_CONFIG must name a settings file"),
-        ("epochfence.toml", 'slot = "${HOST}"', "table", "export the value as EPOCHFENCE_SLOT"),
-        ("pyproject.toml", "[tool.epochfence]", "table --log file:b", "pyproject.toml are not read"),
-        ("epochfence.yaml", "", "table --log file:b", "epochfence.yaml are not read"),
         ("m.toml", MCP_CONFIG, "mcp probe m.toml notes/add {}", "write 'add'"),
         ("m.toml", MCP_CONFIG, "mcp probe m.toml a.b {}", 'Add [tools."a.b"]'),
     ],
@@ -114,19 +98,6 @@ def test_a_mistake_with_a_file_gets_its_fix(file: str, text: str, line: str, hin
     Path(file).write_text(text)
     result = CliRunner().invoke(app, line.split())
     assert hint in f"{result.output}{result.exception}"
-
-
-def test_a_variable_in_the_topic_prefix_is_pointed_out() -> None:
-    with pytest.raises(UsageError, match=r"unexpanded variable.*EPOCHFENCE_TOPIC_PREFIX"):
-        topic_name("${STAGE}.", "decisions")
-
-
-def test_the_warning_about_the_default_log_names_unread_settings() -> None:
-    with capture_logs() as lines:
-        for table in ("[tool.ruff]", "[tool.epochfence]"):
-            Path("pyproject.toml").write_text(table)
-            _warn_about_default_log.__wrapped__("no local broker runs", "file:a")
-    assert ["what_to_do" in line for line in lines] == [False, True]
 
 
 def test_a_variable_before_the_server_command_belongs_in_env() -> None:

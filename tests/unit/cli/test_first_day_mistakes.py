@@ -21,7 +21,6 @@ SERVER = '[server]\nname = "kv"\ncommand = ["sh", "-c", "$SERVER"]\n'
     [
         ("mcp probe kv.toml set key=a value=b", "one JSON object"),
         ("topics apply 4", "--partitions 12"),
-        ("audit what-if --retention-ms 3600 --from missing", "--retention-ms=3600000"),
     ],
 )
 def test_command_line(line, fix):

@@ -6,13 +6,11 @@ import pytest
 from structlog.testing import capture_logs
 from typer.testing import CliRunner
 
-from epochfence import settings_advice
 from epochfence.agents import Fence, fenced
 from epochfence.cli.main import app
 from epochfence.clients import confluent, misuse
 from epochfence.mcp_proxy.authoring.suspect_values import find_suspect_values
 from epochfence.mcp_proxy.config import parse_config
-from epochfence.settings import load_settings
 
 
 @pytest.mark.parametrize(
@@ -46,14 +44,6 @@ def test_stopping_no_broker_names_the_directory(tmp_path):
     result = CliRunner().invoke(app, ["broker", "stop", "--directory", str(tmp_path)])
     assert (result.exit_code, result.stdout) == (0, "it did not run\n")
     assert str(tmp_path) in result.stderr
-
-
-@pytest.mark.parametrize(("value", "warns"), [("5s", True), ("1 min", True), ("5ms", False), (5, False)])
-def test_a_unit_in_a_kafka_property(value, warns):
-    settings_advice._warn_once.cache_clear()
-    with capture_logs() as logs:
-        load_settings(kafka={"linger.ms": value})
-    assert ("milliseconds" in str(logs)) == warns
 
 
 @pytest.mark.parametrize(

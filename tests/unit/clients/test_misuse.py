@@ -49,19 +49,6 @@ def test_the_error_names_the_fix(mistake, error_class, fix):
     assert "secret" not in str(raised.value)
 
 
-def test_a_timeout_in_seconds_is_accepted_with_one_warning(monkeypatch):
-    monkeypatch.setattr(misuse, "_warned_durations", set())
-
-    async def open_calls(connection):
-        for timeout_ms in (30_000, 30, 30, 20):
-            await Planner(connection).open("ship", timeout_ms=timeout_ms)
-
-    with capture_logs() as lines:
-        play(open_calls)
-    (line,) = [line for line in lines if line["log_level"] == "warning"]
-    assert line["what_to_do"].endswith("write timeout_ms=30000")
-
-
 @pytest.mark.parametrize(
     ("tools", "options", "count"),
     [

@@ -12,7 +12,6 @@ from epochfence import clients
 from epochfence.clients import confluent, misuse, token
 from epochfence.clients.connections.interface import ConnectionClosedError
 from epochfence.errors import FencedError, UsageError
-from epochfence.settings import Settings
 from epochfence.testing import MemoryCluster, run
 
 
@@ -93,8 +92,6 @@ async def serve(*, enter, call_run):
 @pytest.mark.parametrize(
     ("action", "fix"),
     [
-        (lambda: Settings({"topic_prefix": "a."}), "by name"),
-        (lambda: Settings(False, topic_prefix="a."), None),
         (lambda: clients.FenceGuard(create_engine("sqlite://")), "guard.create(engine)"),
         (lambda: clients.FenceGuard("tokens"), None),
         (lambda: run(serve(enter=True, call_run=True)), "already runs"),

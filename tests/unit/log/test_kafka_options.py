@@ -184,8 +184,8 @@ def test_the_address_may_stand_under_kafka_where_it_is_the_same() -> None:
         {"security.protocol": "carrier pigeon"},
         {"socket.timeout.ms": -1},
         {"socket.timeout.ms": "soon"},
-        {"ssl.endpoint.identification.algorithm": ["a", "list"]},
-        {"enable.ssl.certificate.verification": {"a": "table"}},
+        {"security.protocol": "SSL", "ssl.endpoint.identification.algorithm": ["a", "list"]},
+        {"security.protocol": "SSL", "enable.ssl.certificate.verification": {"a": "table"}},
     ],
 )
 def test_a_property_that_librdkafka_refuses_is_the_callers_mistake_in_one_line(kafka: dict[str, Any]) -> None:
@@ -201,7 +201,12 @@ def test_a_boolean_of_toml_or_json_is_one(value: object) -> None:
 
 def test_a_secret_is_not_repeated_in_an_error() -> None:
     with pytest.raises(UsageError) as raised:
-        close(open_client(Consumer, config("reader", kafka={"sasl.password": "hunter2", "no.such": "hunter2"})))
+        close(
+            open_client(
+                Consumer,
+                config("reader", kafka={"security.protocol": "SSL", "sasl.password": "hunter2", "no.such": "hunter2"}),
+            )
+        )
     assert "hunter2" not in str(raised.value)
 
 

@@ -9,10 +9,7 @@ from typer.testing import CliRunner
 from epochfence.calls.call_log import CallLog
 from epochfence.cli.main import app
 from epochfence.clients.ledgers import LedgerEntry
-from epochfence.mcp_proxy.authoring.config_warnings import ConfigWarnings
-from epochfence.mcp_proxy.config import parse_config
 from epochfence.mcp_proxy.fence.ledger_warnings import warn_on_malformed_entries
-from epochfence.mcp_proxy.state_directory import DaemonFiles
 from epochfence.protocol.conventions.proxy_entries import AccountEntry, accounts_ledger
 
 
@@ -44,15 +41,6 @@ def test_check_warns_when_a_program_takes_the_place_of_the_file(tmp_path, monkey
 
 def test_help_shows_the_main_use():
     assert "mcp -- COMMAND" in CliRunner().invoke(app, ["mcp", "--help"]).output
-
-
-def test_time_in_milliseconds_is_accepted_with_a_warning(tmp_path):
-    text = '[server]\nname = "a"\ncommand = ["a"]\nlinger_s = 5000\n[tools.book]\ntimeout_s = 30000\nsettle_s = 3600'
-    path, lines = tmp_path / "fence.toml", []
-    ConfigWarnings(path, parse_config(text, path), DaemonFiles(tmp_path), lines.append).report_static_mistakes()
-    server_warning, tool_warning = lines
-    assert "fence.toml [server]: linger_s=5000" in server_warning
-    assert "fence.toml [tools.book]: timeout_s=30000" in tool_warning
 
 
 def test_malformed_ledger_entry_is_logged_without_its_content():

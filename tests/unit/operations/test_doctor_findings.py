@@ -10,12 +10,11 @@ from unittest import mock
 import pytest
 from confluent_kafka.admin import BrokerMetadata, ClusterMetadata, PartitionMetadata, TopicMetadata
 
-from epochfence.log.file.database import LogFile
 from epochfence.log.kafka.kafka_python_security import translate_security_config
 from epochfence.log.kafka.open_transactions import CannotAskError, OpenTransaction, _build_open_transaction
 from epochfence.operations.consumer_group_lag import InputOffsets
 from epochfence.operations.diagnostics.cluster_health import _check_internal_topics, _check_replicas
-from epochfence.operations.diagnostics.doctor import _check_readiness, _check_schema_registry, run_checks
+from epochfence.operations.diagnostics.doctor import _check_readiness, _check_schema_registry
 from epochfence.operations.diagnostics.findings import Diagnosis, DiagnosisKind, DoctorReport, Severity
 from epochfence.operations.diagnostics.open_transactions import check_transactions
 from epochfence.settings import Settings
@@ -219,18 +218,6 @@ def test_registries_are_named_alike_if_a_space_follows_the_comma(monkeypatch):
     monkeypatch.setattr("epochfence.operations.diagnostics.doctor._probe_url", lambda url: "HTTP 503")
     settings = Settings(schema_registry_url="http://a.invalid:8081, http://b.invalid:8081")
     assert [finding.subject for finding in _check_schema_registry(settings)] == ["a.invalid:8081", "b.invalid:8081"]
-
-
-@pytest.mark.parametrize(
-    ("retention_ms", "is_suspect"), [(86_400, True), (2_592_000, True), (600_000, False), (86_400_000, False)]
-)
-def test_a_retention_that_looks_like_seconds_is_noted_and_does_not_fail_the_check(tmp_path, retention_ms, is_suspect):
-    LogFile(tmp_path / "log", writable=True, prefix=Settings().topic_prefix).close()
-    with mock.patch("epochfence.operations.diagnostics.doctor._check_file"):
-        report = run_checks(Settings(retention_ms=retention_ms), f"file:{tmp_path}/log")
-    advice = f"write retention_ms={retention_ms}000"
-    assert [advice in finding.message for finding in report.findings] == ([True] if is_suspect else [])
-    assert report.is_healthy
 
 
 @pytest.mark.parametrize(

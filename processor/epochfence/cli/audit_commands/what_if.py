@@ -15,10 +15,8 @@ from epochfence.cli import _log_options
 from epochfence.cli._log_options import FromDir
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._print_what_if import print_what_if
-from epochfence.cli._streams import notify
 from epochfence.errors import EpochfenceError, UsageError, tag_not_found
 from epochfence.protocol.vocabulary import Orphans, Policy
-from epochfence.text.time_units import suspect_round_seconds
 from epochfence.wire.routing import key_of
 
 
@@ -74,9 +72,6 @@ def what_if_command(
         )
     if call is not None:
         key_of(call)  # raises UsageError if the id is not UTF-8
-    # Warn if the value looks like seconds. One below 60 is taken as a deliberate way to make every call expire.
-    if retention_ms and retention_ms >= 60 and (warning := suspect_round_seconds("--retention-ms", retention_ms)):
-        notify(warning)
     new_policy = _parse_enum_option(Policy, "--policy", policy)
     new_orphans = _parse_enum_option(Orphans, "--orphans", orphans)
     log = _log_options.open_log(bootstrap_servers, prefix, from_dir)

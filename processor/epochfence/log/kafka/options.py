@@ -17,7 +17,6 @@ from confluent_kafka import KafkaError, KafkaException
 
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES, RECORD_OVERHEAD_BYTES
-from epochfence.log.kafka.config_hints import add_config_hint
 from epochfence.log.kafka.exit_guard import guard_client, guard_token_callback
 from epochfence.log.kafka.oauth_tokens import get_token_cache
 from epochfence.log.topics import required_message_bytes
@@ -42,6 +41,7 @@ REQUEST_TIMEOUT_MS = 10_000
 STANDBY_HEARTBEAT_MS = 90
 RACK = "client.rack"
 
+_PROPERTIES_URL = "https://github.com/confluentinc/librdkafka/blob/master/CONFIGURATION.md"
 _USE_SETTING_HINT = "remove it, and set {} above [kafka]"
 _CORRECTNESS_HINT = "remove it. epochfence sets it, because exactly-once and the fence depend on it"
 PROTECTED: Mapping[str, str] = {
@@ -335,7 +335,7 @@ def open_client(client_class: Callable[[dict[str, Any]], Client], config: dict[s
         is_out_of_resources = reason.code() == KafkaError._CRIT_SYS_RESOURCE or "Failed to create thread" in message
         if is_out_of_resources or config_hash in _working_config_hashes:
             raise ClusterError(f"a Kafka client could not be opened on this machine: {message}") from None
-        raise UsageError(f"invalid setting under [kafka]: {add_config_hint(message, config)}") from None
+        raise UsageError(f"invalid setting under [kafka]: {message.rstrip('.')}. See {_PROPERTIES_URL}") from None
     except (TypeError, ValueError) as error:  # a value of a wrong type, such as a list
         raise UsageError(f"invalid setting under [kafka]: {error}") from None
     _working_config_hashes.add(config_hash)

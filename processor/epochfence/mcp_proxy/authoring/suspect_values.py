@@ -16,7 +16,6 @@ from epochfence.mcp_proxy.config import Config, OAuth, ServerConfig, ToolConfig
 from epochfence.mcp_proxy.config_keys import KEYS_BY_TABLE, format_example
 from epochfence.mcp_proxy.json_paths import EACH, IN, MAKE, MATCH, is_path
 from epochfence.text.alert_hints import suspect_variable
-from epochfence.text.time_units import suspect_milliseconds
 
 _MALFORMED_VARIABLE = re.compile(
     r"(\w+ )?(\$[A-Z_][A-Z\d_]+|%[A-Z_]{3,}%|\$\{\w+[:.][^}]*\}"
@@ -67,8 +66,6 @@ def _find_suspect_times_and_patterns(
 ) -> Iterator[str]:
     """The syntax of a pattern that is `inherited` from [server] has already been checked there."""
     for key, value in section:
-        if key.endswith("_s") and value and (warning := suspect_milliseconds(key, value)):
-            yield warning
         if key in PATTERN_KEYS and value and value != inherited.get(key):
             fixes = (fix for mistake, fix in _FIX_BY_SUSPECT_PATTERN.items() if re.search(mistake, value))
             yield from (f"`{key}` {fix}" for fix in fixes)

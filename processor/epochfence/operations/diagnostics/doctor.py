@@ -49,7 +49,6 @@ from epochfence.operations.diagnostics.rejected_inputs import check_rejected_inp
 from epochfence.operations.diagnostics.waiting_calls import check_waiting_calls
 from epochfence.settings import Settings
 from epochfence.system.clock import wall_clock_ms
-from epochfence.text.time_units import suspect_round_seconds
 
 SAMPLE_INTERVAL_S = 3.0  # longer than a commit takes
 _HTTP_TIMEOUT_S = 5.0
@@ -65,8 +64,6 @@ def run_checks(settings: Settings, bootstrap: str, *, whole_file: bool = False) 
     file cannot be opened. A missing ACL raises AccessError, because partial checks could overlook a problem.
     """
     report = DoctorReport(bootstrap, {"hot_path": get_hot_path_mode()})  # whether the engine is compiled
-    if message := suspect_round_seconds("retention_ms", settings.retention_ms):  # only a note: it may be intended
-        report.add([Diagnosis(Severity.NOTE, DiagnosisKind.SETTING, "settings", message)])
     if is_file_address(bootstrap):
         path = resolve_log_path(bootstrap)
         with LogFile(path, prefix=settings.topic_prefix) as log:

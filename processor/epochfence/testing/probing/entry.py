@@ -11,7 +11,7 @@ from datetime import timedelta
 from types import SimpleNamespace
 from typing import Any, cast
 
-from epochfence.agents.durations import to_seconds, warn_if_wrong_unit
+from epochfence.agents.durations import to_seconds
 from epochfence.agents.runtime_tools import build_runtime_tools
 from epochfence.agents.tool_collection import collect_tools
 from epochfence.agents.tool_options import FencedTool
@@ -168,7 +168,6 @@ def _resolve_hang_timeout_s(invoker: ToolInvoker, limit: float | timedelta | Non
     if limit is None:
         tool = invoker.tool
         return max(((tool.max_timeout_ms or tool.timeout_ms) + tool.settle_ms) / 1000, _MIN_HANG_TIMEOUT_S)
-    warn_if_wrong_unit("probe", limit=limit)
     limit = to_seconds("limit", limit)
     if not 0 < limit < math.inf:
         raise UsageError(f"limit is {limit}: it must be a number of seconds above 0")
