@@ -14,11 +14,12 @@ import subprocess
 import sys
 import tempfile
 import time
-import urllib.request
 from collections.abc import Iterator
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
+
+import httpx
 
 from bench.harness.report import positive
 from epochfence.clients.round_trip import new_id
@@ -103,11 +104,11 @@ def _console(path: Path) -> dict[str, float]:
     process = _start(path, "console", "--listen", "127.0.0.1:0", "--last", "30d")
     try:
         assert process.stdout is not None
-        address, opener = process.stdout.readline().decode().strip(), urllib.request.build_opener()
+        address = process.stdout.readline().decode().strip()
         ready_s = time.perf_counter()
         while True:
             began_s = time.perf_counter()
-            page = opener.open(address).read()
+            page = httpx.get(address, timeout=None, trust_env=False).content
             pages_s.append(time.perf_counter() - began_s)
             if b"still counting" not in page:
                 break

@@ -5,6 +5,7 @@ import json
 import re
 import shlex
 import shutil
+import signal
 import subprocess
 import threading
 from contextlib import contextmanager
@@ -273,6 +274,39 @@ def test_a_files_processor_serves_every_metric_that_the_alert_rules_ask_for(fold
             assert [one for one in fitting if one.labels.get(label, "") == value], rule["alert"]
 
 
+@pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGINT])
+def test_a_watcher_that_is_stopped_with_alerts_left_exits_with_the_signal(folder, signum):
+    done = run_verb("watch", "--once", "--exec", f"kill -{signum.value} $PPID", "--log", address(folder))
+    assert done.returncode == 128 + signum, done.stderr
+
+
+# ---- files --------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "audit export out/export",
+        "audit export out",
+        "audit report --html out/report.html",
+        "audit report --html old.html",
+        f"audit timeline {shlex.quote(shop.EVIL_ID)} --html old.html",
+        "backup out",
+        "watch --once --state out/watch.json",
+    ],
+    ids=lambda line: " ".join(line.split()[:2]),
+)
+def test_what_a_command_writes_is_for_its_owner(staged, tmp_path, line):
+    (tmp_path / "out").mkdir()
+    if "old.html" in line:
+        (tmp_path / "old.html").touch()
+        (tmp_path / "old.html").chmod(0o644)
+    command = command_line(*shlex.split(line), "--log", address(staged))
+    subprocess.run(command, cwd=tmp_path, env=environment(), umask=0, check=True, capture_output=True)
+    modes = {path.stat().st_mode & 0o777 for path in tmp_path.rglob("*") if path != tmp_path / "out"}
+    assert {0o600} <= modes <= {0o600, 0o700}
+
+
 # ---- the console --------------------------------------------------------------------------------------------------
 
 
@@ -337,18 +371,27 @@ def test_a_wrong_request_gets_a_page_that_says_why(console, link, status, words)
 @pytest.mark.parametrize(
     ("headers", "status"),
     [
-        ({"Host": "localhost:1234"}, 200),
-        ({"Host": "[::1]:1234"}, 200),
         ({"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Dest": "document"}, 200),
-        ({"Host": "shop.example"}, 403),
-        ({"Host": "localhost.example"}, 403),
         ({"Origin": "http://shop.example"}, 403),
         ({"Origin": "null"}, 403),
         ({"Sec-Fetch-Site": "cross-site", "Sec-Fetch-Dest": "image"}, 403),
     ],
 )
-def test_without_a_token_only_this_machines_own_pages_are_answered(console, headers, status):
+def test_only_the_consoles_own_pages_are_answered(console, headers, status):
     assert console.get("/", headers=headers).status_code == status
+
+
+@pytest.mark.parametrize("path", ["/", "/waiting", "/find?text=4711", "/nothing"])
+def test_only_the_printed_link_opens_the_console(console, path):
+    bare = console.base_url.copy_with(userinfo=b"").join(path)
+    for auth in (None, ("epochfence", ""), ("epochfence", "0" * 32)):
+        response = httpx.get(bare, auth=auth, trust_env=False)
+        assert response.status_code == 401
+        assert "4711" not in response.text
+
+
+def test_each_console_makes_its_own_password():
+    assert AccessRules("localhost", None).url_credentials != AccessRules("localhost", "").url_credentials
 
 
 def test_the_console_only_reads(console):
@@ -366,6 +409,7 @@ def test_another_address_demands_a_long_token(host, token):
 def test_with_a_token_each_request_needs_it_and_the_first_page_follows_the_log(folder):
     token = "t" * 16
     with console_of(folder, **{TOKEN_VARIABLE: token}) as client:
+        assert token not in str(client.base_url)
         for wrong in ("", "Bearer x", "Basic !", f"Basic {base64.b64encode(token.encode()).decode()}"):
             assert client.get("find?text=4711", headers={"Authorization": wrong}).status_code == 401
         assert client.get("/", auth=("ada", token), headers={"Host": "console.example"}).status_code == 200
@@ -409,3 +453,6 @@ def test_in_a_browser_a_selected_command_stays_selected_when_the_first_page_chan
         shown.route("**/*", lambda request: request.fulfill(body=changed, content_type="text/html"))
         shown.get_by_text("Changed").wait_for()
         assert shown.evaluate("getSelection().toString().trim()") == command.text_content()
+        shown.locator("a[href^='call?']").first.click()
+        shown.wait_for_url("**/call?*")
+        assert "The password is" not in shown.content()

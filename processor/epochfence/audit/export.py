@@ -39,7 +39,7 @@ from epochfence.log.topics import DECISIONS, EPOCH_TABLE, INPUT_TOPICS, SCHEMAS,
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.seal import SealHead
 from epochfence.protocol.vocabulary import RULES_VERSION
-from epochfence.system.files import sync_to_disk
+from epochfence.system.files import open_private, sync_to_disk
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder, SchemaLookup
 from epochfence.wire.errors import DecodeError
 
@@ -101,7 +101,7 @@ def export(
 def _create_empty_directory(directory: Path) -> None:
     if directory.is_file():
         raise UsageError(f"{directory} is not a directory: specify a new or empty directory")
-    directory.mkdir(parents=True, exist_ok=True)
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     if any(directory.iterdir()):
         raise UsageError(f"{directory} is not empty: specify a new or empty directory")
 
@@ -139,10 +139,10 @@ class _ExportFileWriter:
     def write(self, topic: str, partition: int, bounds: Bounds, records: Iterable[LogRecord]) -> None:
         """Write one file. `topic` has no prefix. `records` may run past `bounds` to complete a transaction."""
         path = self._directory / get_file_path(topic, partition)
-        path.parent.mkdir(exist_ok=True)
+        path.parent.mkdir(mode=0o700, exist_ok=True)
         encoder = RecordEncoder(topic, self._lookup)
         next_offset = bounds.high_watermark
-        with path.open("xb") as file:
+        with open_private(path, exclusive=True) as file:
             container = ContainerWriter(file, build_record_schema(topic))
             for count, record in enumerate(records):
                 if count % _PROGRESS_INTERVAL_RECORDS == 0:

@@ -5,6 +5,7 @@ from pathlib import Path
 
 from epochfence.cli._streams import notify
 from epochfence.errors import UsageError, build_write_error
+from epochfence.system.files import write_private
 from epochfence.text.input import PACKED_SUFFIXES, is_database
 
 SEND_ADVICE = "use `epochfence send < FILE`"
@@ -39,6 +40,6 @@ def check_output_file(option: str, path: Path | None) -> None:
 
 def write_output_file(path: Path, content: bytes) -> None:
     try:
-        path.write_bytes(content)
+        write_private(path, content)
     except OSError as error:
         raise build_write_error(path, error) from None

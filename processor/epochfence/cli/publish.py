@@ -111,10 +111,13 @@ def publish(
         archive=archive,
         republish=republish,
     )
-    counts_by_topic = publisher.publish_topics(settings, find_cluster(settings), options, StopFlag())
+    should_stop = StopFlag()
+    counts_by_topic = publisher.publish_topics(settings, find_cluster(settings), options, should_stop)
     has_several_topics = len(counts_by_topic) > 1
     parts = [
         pluralize(count, "record") + (f" to {topic}" if has_several_topics else "")
         for topic, count in counts_by_topic.items()
     ]
     typer.echo(f"published {' and '.join(parts)}")
+    if once and should_stop():
+        raise typer.Exit(should_stop.exit_code)

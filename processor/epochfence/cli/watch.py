@@ -112,9 +112,7 @@ def watch(
         escalated_calls, [print_alert, *receivers], state, notify, all_clear=all_clear, rejections=RejectionWatcher(log)
     )
     if once:
-        undelivered = alerter.poll(options, should_stop)
-        if undelivered:
-            raise EpochfenceError(f"undelivered alerts: {undelivered:,}. Check --exec or --webhook, and run it again")
+        _require_delivery(alerter.poll(options, should_stop), should_stop)
         return
     notify("watching for calls that need a person")
     while not should_stop():
@@ -125,6 +123,13 @@ def watch(
         if stdout_only:
             raise_if_pipe_closed()
         time.sleep(_POLL_INTERVAL_S)
+
+
+def _require_delivery(undelivered: int, should_stop: StopFlag) -> None:
+    if undelivered and should_stop():
+        raise typer.Exit(should_stop.exit_code)
+    if undelivered:
+        raise EpochfenceError(f"undelivered alerts: {undelivered:,}. Check --exec or --webhook, and run it again")
 
 
 def _warn_if_status(state: Path | None) -> None:

@@ -23,6 +23,7 @@ from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
 from epochfence.simulation.controls import Control, parse_control
 from epochfence.simulation.simulate import TraceResult, format_report, simulate
 from epochfence.simulation.traces import NamedTrace, from_chunks
+from epochfence.system.files import write_private
 from epochfence.text.local_paths import to_local_path
 from epochfence.wire.jsonl import LineError, parse_event_line, to_json
 
@@ -177,7 +178,7 @@ class Trace:
 
     def write(self, path: Path) -> None:
         """Write the trace to a file as JSON Lines. Raises UsageError for a URL, and may raise OSError."""
-        to_local_path("path", path).write_bytes(self.to_jsonl())
+        write_private(to_local_path("path", path), self.to_jsonl())
 
     def _with_outcome(
         self,

@@ -1,6 +1,7 @@
 """The options, the refusals and the output of `epochfence publish`."""
 
 import json
+import signal
 import sqlite3
 from contextlib import closing
 
@@ -10,6 +11,7 @@ from typer import Typer
 from typer.testing import CliRunner
 
 from epochfence.cli import publish as command
+from epochfence.engine.process.supervisor import StopFlag
 from epochfence.errors import AccessError, ClusterError, UsageError
 from epochfence.log.kafka.topic_metadata import NO_TOPIC_ID
 from epochfence.log.topics import OUTCOMES, PUBLISHED_DECISIONS
@@ -250,3 +252,17 @@ def test_each_topic_has_bodies_only_with_its_own_option(kafka, option):
     kafka.publish(**{option: True})
     assert ("seat 12" in json.dumps(kafka.values(OUTCOMES))) == (option == "with_answers")
     assert ("seat 12" in json.dumps(kafka.values())) == (option == "with_bodies")
+
+
+@pytest.mark.parametrize("signum", [signal.SIGTERM, signal.SIGINT])
+@pytest.mark.parametrize("once", [["--once"], []])
+def test_a_signal_is_a_success_only_without_once(kafka, run, monkeypatch, signum, once):
+    monkeypatch.setattr("signal.signal", lambda *_: None)  # keep pytest's handlers
+    stop = StopFlag()
+    monkeypatch.setattr(command, "StopFlag", lambda: stop)
+    kafka.cancel("a")
+    kafka.before("fetch decisions", lambda: stop._on_signal(signum, None))
+    app = Typer()
+    command.register(app)
+    words = ["--bootstrap-servers", BOOTSTRAP, "--prefix", kafka.prefix, "--metrics-address", "", *once]
+    assert (CliRunner().invoke(app, words).exit_code, kafka.keys(OUTCOMES)) == (128 + signum if once else 0, [])

@@ -7,7 +7,7 @@ import subprocess
 import pytest
 
 from epochfence.system.detached import read_startup_report, start_module
-from epochfence.system.files import replace_file
+from epochfence.system.files import replace_file, write_private
 from epochfence.system.locks import lock_directory, try_lock
 
 
@@ -54,3 +54,12 @@ def test_a_report_ends_when_its_last_writer_has_closed_the_pipe(tmp_path):
     assert read_startup_report(reader, 60).startswith("The Zen of Python")
     assert process.wait() == 0
     os.close(reader)
+
+
+def test_a_private_write_leaves_the_mode_of_a_pipe_alone(tmp_path):
+    pipe = tmp_path / "pipe"
+    os.mkfifo(pipe)
+    pipe.chmod(0o666)
+    with os.fdopen(os.open(pipe, os.O_RDONLY | os.O_NONBLOCK), "rb") as reader:
+        write_private(pipe, b"page")
+        assert (reader.read(), pipe.stat().st_mode & 0o777) == (b"page", 0o666)

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Protocol
 
 from epochfence.errors import AccessError, ClusterError, UsageError, extra
-from epochfence.system.files import sync_to_disk
+from epochfence.system.files import sync_to_disk, write_private
 from epochfence.text.input import expand_home
 from epochfence.text.local_paths import is_url
 
@@ -99,7 +99,7 @@ class FolderStore:
                     (self._path / directory).mkdir(mode=0o700)
                     sync_to_disk((self._path / directory).parent)
             try:
-                temp_path.write_bytes(data)
+                write_private(temp_path, data)
                 sync_to_disk(temp_path)
                 os.link(temp_path, path)  # unlike a rename, this fails if the name is taken
             except FileExistsError:

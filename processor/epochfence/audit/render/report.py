@@ -20,6 +20,7 @@ from epochfence.audit.report import Report
 from epochfence.audit.time_ranges import TimeRange
 from epochfence.audit.timeline import read_timelines
 from epochfence.errors import build_write_error
+from epochfence.system.files import write_private
 from epochfence.text.local_paths import to_local_path
 from epochfence.wire.routing import partition_for_key
 
@@ -69,15 +70,15 @@ def write_pages(
     directory = to_local_path("timelines", timelines or file.with_name(f"{file.stem}-timelines"))
     links = dict[str, str]()
     try:
-        directory.mkdir(parents=True, exist_ok=True)
+        directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         for partition, call_ids in _group_listed_calls(report, archive.facts.partition_count).items():
             within = TimeRange(None if report.opened_before else report.asked.since_ms, report.asked.until_ms)
             for call_id, timeline in read_timelines(archive, partition, call_ids, within).items():
                 name = to_timeline_file_name(call_id)
                 timeline_html = page(timeline.shown(log_options, bodies=bodies))
-                (directory / name).write_text(timeline_html, "utf-8")
+                write_private(directory / name, timeline_html.encode())
                 links[call_id] = quote(os.path.relpath(directory / name, file.parent).replace(os.sep, "/"))
-        file.write_text(render_report_page(report, links, log_options, warnings), "utf-8")
+        write_private(file, render_report_page(report, links, log_options, warnings).encode())
     except OSError as error:
         raise build_write_error(error.filename or file, error) from None
     return len(links)

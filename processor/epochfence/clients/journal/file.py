@@ -41,6 +41,7 @@ from epochfence.log.file.sqlite_side_files import (
     is_deleted_wal_in_use,
 )
 from epochfence.logger import Logger
+from epochfence.system.files import create_private
 from epochfence.system.locks import lock_directory
 from epochfence.text.local_paths import explain_url, is_url
 
@@ -266,7 +267,8 @@ class _JournalConnection:
     def _connect(self) -> None:
         with ExitStack() as cleanup_on_error:
             if self._path != ":memory:":
-                _create_private_file(self._path)
+                with suppress(OSError):  # SQLite reports the cause
+                    create_private(Path(self._path))
             # isolation_level=None disables sqlite3's implicit transactions.
             self._connection = sqlite3.connect(
                 self._path, isolation_level=None, check_same_thread=False, timeout=BUSY_TIMEOUT_S
@@ -436,12 +438,6 @@ def _resolve_path(path: str) -> str:
         return str(Path(path).resolve())
     except (OSError, RuntimeError) as error:
         raise UsageError(f"the journal {path} cannot be opened: {error}") from None
-
-
-def _create_private_file(path: str) -> None:
-    """Create the file with mode 0600 if it is missing. SQLite copies the mode to the side files."""
-    with suppress(OSError):  # it exists, or SQLite reports the cause
-        os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
 
 
 def _revoke_read_access(path: str) -> None:

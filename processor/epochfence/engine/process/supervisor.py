@@ -89,6 +89,8 @@ class StopFlag:
     def __init__(self, *, is_child: bool = False) -> None:
         self._set_at: float | None = None
         self._is_child = is_child
+        self.exit_code = 0
+        """128 plus the first signal, for a command that it has kept from finishing."""
         for signum in (signal.SIGTERM, signal.SIGINT):
             signal.signal(signum, self._on_signal)
         if is_child:
@@ -97,6 +99,7 @@ class StopFlag:
     def _on_signal(self, signum: int, frame: FrameType | None) -> None:
         now = time.monotonic()
         if self._set_at is None:
+            self.exit_code = 128 + signum
             self._set_at = now
         elif not self._is_child and now - self._set_at > _SIGNAL_DEBOUNCE_S:
             os._exit(128 + signum)

@@ -36,7 +36,7 @@ from epochfence.log.file.sqlite_fork_lock import sqlite_fork_guard
 from epochfence.log.file.sqlite_side_files import SideFiles, is_deleted_wal_in_use
 from epochfence.log.interface import TopicLayout
 from epochfence.system.clock import wall_clock_ms
-from epochfence.system.files import sync_to_disk
+from epochfence.system.files import create_private, sync_to_disk
 from epochfence.wire.data_files import legacy_schema_names, read_schema_text, schema_names
 from epochfence.wire.fingerprint import schema_key
 from epochfence.wire.schemas import INPUT_TOPICS
@@ -95,7 +95,8 @@ class LogFile:
         self.path = path
         with sqlite_fork_guard, translate_file_errors(path):  # the guard delays fork() while SQLite is in use
             if writable:
-                _create_private_file(path)
+                if create_private(path):
+                    sync_to_disk(path.parent)
                 _wait_for_deleted_wal(path)
             elif not path.exists():
                 message = (
@@ -630,14 +631,6 @@ def _connect(path: Path, writable: bool) -> sqlite3.Connection:
 def _has_wal_data(path: Path) -> bool:
     wal = path.with_name(f"{path.name}-wal")
     return wal.exists() and wal.stat().st_size > 0
-
-
-def _create_private_file(path: Path) -> None:
-    try:
-        os.close(os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
-    except FileExistsError:
-        return
-    sync_to_disk(path.parent)
 
 
 def _wait_for_deleted_wal(path: Path) -> None:

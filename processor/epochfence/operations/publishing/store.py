@@ -5,7 +5,6 @@ outbox has two parts. A call is *due* if it has changed, and a standby drops it 
 change. A *repeat* is a record that no other publisher is known to write, so it stays until this one has written it.
 """
 
-import os
 import sqlite3
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
@@ -27,6 +26,7 @@ from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event
 from epochfence.stories import State
 from epochfence.stories.story import CallSummary
+from epochfence.system.files import create_private
 
 log = Logger()
 
@@ -96,10 +96,7 @@ class OutcomeStore:
         self.stores_results = stores_results
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
-            # Create it with private permissions. Skip an existing file: closing any descriptor would release this
-            # process's POSIX locks on it.
-            if not path.exists():
-                os.close(os.open(path, os.O_CREAT | os.O_WRONLY, 0o600))
+            create_private(path)
             self._database = sqlite3.connect(path, timeout=0)
         except (OSError, sqlite3.Error) as error:
             raise UsageError(f"cannot open {path}: {error}. Name another file with --state") from None
