@@ -228,7 +228,7 @@ def test_programs_go_on_with_their_log_journals_stores_and_copies(site, version,
     if has_proxy:
         assert_the_proxy_resumes(proxy, site.package, booked)
     if has_watch:
-        assert list_alerts() == ["new stuck"]
+        assert list_alerts() == ["old stuck", "new stuck"]  # the file does not say which channels have heard
     if has_publisher:
         site.command(*publish)
         outcomes = [json.loads(record.value) for partition in site.sandbox.read("outcomes") for record in partition]

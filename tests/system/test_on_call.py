@@ -210,12 +210,12 @@ def test_a_webhook_gets_old_and_new_calls_also_after_failures(folder):
 
 def test_a_state_file_repeats_only_the_calls_that_a_command_has_not_taken(staged, tmp_path):
     told, state = tmp_path / "told", ("--once", "--state", str(tmp_path / "state"))
-    append = f"cat >> {shlex.quote(str(told))}"
-    assert "undelivered alerts: 1" in verb(
-        staged, "watch", *state, "--exec", f'[ "$CALL_TOOL" != shop/mail ] && {append}', code=1
-    )
+    mended = tmp_path / "mended"
+    command = f'[ "$CALL_TOOL" != shop/mail -o -e {shlex.quote(str(mended))} ] && cat >> {shlex.quote(str(told))}'
+    assert "undelivered alerts: 1" in verb(staged, "watch", *state, "--exec", command, code=1)
+    mended.touch()
     for _ in range(2):
-        verb(staged, "watch", *state, "--exec", append)
+        verb(staged, "watch", *state, "--exec", command)
     assert sorted(one["call_id"] for one in objects(told.read_text("utf-8"))) == sorted(shop.NEEDING_A_PERSON)
 
 

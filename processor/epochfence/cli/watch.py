@@ -26,11 +26,11 @@ from epochfence.operations.watch_receivers import (
     Receiver,
     WebhookReceiver,
     encode_alert_json,
+    find_command_fault,
     format_alert_text,
 )
 from epochfence.operations.watch_rejections import RejectionWatcher
 from epochfence.protocol.vocabulary import Status
-from epochfence.text.alert_hints import suspect_address, suspect_script, suspect_variable
 
 _POLL_INTERVAL_S = 0.5
 
@@ -54,7 +54,8 @@ def watch(
         ),
     ] = None,
     state: Annotated[
-        Path | None, typer.Option(metavar="FILE", help="State file, so that a restart repeats no alerts.")
+        Path | None,
+        typer.Option(metavar="FILE", help="State file, so that a restart repeats no alerts."),
     ] = None,
     once: Annotated[bool, typer.Option("--once", help="Alert on the currently escalated calls, then exit.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print each call as one line of JSON.")] = False,
@@ -87,10 +88,9 @@ def watch(
     _warn_if_status(state)
     receivers: list[Receiver] = []
     if command is not None:
+        if fault := find_command_fault(command):
+            raise UsageError(f"--exec {fault}")
         receivers.append(CommandReceiver(command))
-        warning = suspect_address(command, url_fix="Use --webhook URL") or suspect_script(command)
-        if warning := warning or suspect_variable(command):
-            notify(f"--exec {warning}")
     if webhook is not None:
         receivers.append(WebhookReceiver(webhook))
     stdout_only = not receivers
@@ -109,7 +109,13 @@ def watch(
     log = open_live_log(bootstrap_servers, prefix)
     escalated_calls = EscalatedCalls(log)
     alerter = AlertDispatcher(
-        escalated_calls, [print_alert, *receivers], state, notify, all_clear=all_clear, rejections=RejectionWatcher(log)
+        escalated_calls,
+        [print_alert, *receivers],
+        state,
+        notify,
+        destinations=[command or "", webhook or ""],
+        all_clear=all_clear,
+        rejections=RejectionWatcher(log),
     )
     if once:
         _require_delivery(alerter.poll(options, should_stop), should_stop)

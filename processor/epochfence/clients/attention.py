@@ -1,33 +1,32 @@
 """Alert the application when a call is *escalated*: left to an operator, for example because its undo keeps failing.
 
 The alert goes to the application log and to the user's `on_attention` callback, which receives the call's summary.
-It must arrive at least once, even across a crash. The compensator, which consumes the processor's decisions,
-drives `AlertNotifier`:
+Nobody can know what a callback has heard in another process. So every process alerts of every open escalation, also of
+those before its start, and the receiver deduplicates. The compensator, which consumes the processor's decisions, drives
+`AlertNotifier`:
 
-1. `resume_from` at startup.
+1. `resume_from` at startup, and `limit_skip` when it jumps over finished calls.
 2. `apply` for each decision. One that escalates a call stays queued until the callback has returned.
 3. `start_delivery` whenever it has caught up. Until then, an unread decision may have closed the call.
-4. `hold_back_positions` before it saves its offsets, so that a restart reads the queued decisions again.
+4. `hold_back_positions` before it saves its offsets.
 
-An *all-clear* reports that an escalated call has closed (its effect was undone or kept), with the same guarantee. It is
-opt-in (`with_all_clear`), because a callback written for an earlier release would mistake it for an alert. Sent alerts
-are not stored, so a closing call gets an all-clear in three cases:
+An *all-clear* reports that an escalated call has closed (its effect was undone or kept). It is opt-in
+(`with_all_clear`), because a plain callback would mistake it for an alert. Sent alerts are not stored, so a call that
+closes after the saved offsets gets an all-clear in three cases:
 
 1. This process tried to deliver its alert.
 2. This process read its escalation while catching up after a restart. The previous process may have sent the alert.
-3. It was escalated before the offset at which this process resumed. Only the call's history can show that.
+3. This process has skipped its escalation. Only the call's history can show that.
 """
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 
 from epochfence.clients.alert_queue import AlertOutcome, AlertQueue
 from epochfence.clients.connections.interface import Connection
-from epochfence.clients.connections.log_reader import as_log_reader
+from epochfence.clients.connections.log_reader import Batch, as_log_reader
 from epochfence.clients.function_runner import call_function
-from epochfence.clients.recovery_policy import RecoveryPolicy
 from epochfence.errors import EpochfenceError, require_callable
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Logger
@@ -83,10 +82,9 @@ def with_all_clear(on_attention: AttentionFunction, on_all_clear: AttentionFunct
 
 
 class AlertNotifier:
-    """Tracks escalated calls of the tools that match `handles_tool`, and delivers their alerts.
+    """Tracks escalated calls, and delivers the alerts of the tools that match `handles_tool`.
 
     `callback` is the user's `on_attention`. `on_delivered` signals that the saved read positions may advance.
-    `policy` wraps each delivery, so that replicas can agree on which of them sends it.
     """
 
     def __init__(
@@ -95,29 +93,41 @@ class AlertNotifier:
         callback: AttentionFunction | None,
         handles_tool: Callable[[str], bool],
         on_delivered: Callable[[], None],
-        policy: RecoveryPolicy,
     ) -> None:
-        self._policy = policy
         self._connection = connection
         self._callback = callback
         self._handles_tool = handles_tool
         self._queue = AlertQueue(self._deliver, on_done=on_delivered)
         self._view_by_call_id: dict[str, CallView] = {}  # each call from its escalation until it closes
+        self._escalations: dict[str, CommittedDecision] = {}  # of the calls that need an operator now
+        self._unannounced: set[str] = set()  # those of them whose tool was not handled
         self._pending_error_logs: dict[str, str] = {}  # call_id -> tool, for `start_delivery` to log
         self._sends_all_clears = isinstance(callback, _WithAllClear)
-        self._is_restart = False
+        self._saved_positions: Mapping[int, int] = {}  # at startup
         self._has_caught_up = False
         self._alerted_calls: set[str] = set()  # cases 1 and 2 of the module's docstring
         self._fully_observed_calls: set[str] = set()
         """Calls seen since their first undo attempt. No escalation precedes that, so case 3 cannot apply."""
 
-    def resume_from(self, positions: Mapping[int, int]) -> None:
-        self._is_restart = bool(positions)
+    def resume_from(self, saved_positions: Mapping[int, int]) -> Mapping[int, int]:
+        """Note the journal's offsets, and return those to start from. A callback needs the earlier escalations too."""
+        self._saved_positions = dict(saved_positions)
+        return saved_positions if self._callback is None else {}
 
     @property
-    def needs_closed_calls(self) -> bool:
-        """Whether closed calls must be read too, to clear alerts sent before a restart."""
-        return self._sends_all_clears and self._is_restart
+    def _may_owe_all_clears(self) -> bool:
+        """Whether calls may have closed since a previous process sent their alerts."""
+        return self._sends_all_clears and bool(self._saved_positions)
+
+    def limit_skip(self, skip: Batch) -> Batch:
+        """Shorten a jump over finished calls, so that it passes none that may be owed an all-clear."""
+        if not self._may_owe_all_clears:
+            return skip
+        ends = {
+            partition: min(end, self._saved_positions.get(partition, 0)) for partition, end in skip.next_offsets.items()
+        }
+        decisions = [committed for committed in skip.decisions if committed.offset < ends[committed.partition]]
+        return Batch(decisions, ends, caught_up=False)
 
     def apply(self, committed: CommittedDecision) -> None:
         decision = committed.decision
@@ -130,37 +140,56 @@ class AlertNotifier:
     def _apply_untracked(self, committed: CommittedDecision) -> None:
         decision = committed.decision
         state = state_after(decision)  # None if the decision changes nothing
-        if state is State.NEEDS_A_PERSON and self._handles_tool(decision.tool or ""):
+        if state is State.NEEDS_A_PERSON:
             view = self._view_by_call_id[decision.call_id] = CallView.of(decision.call_id, [decision])
             self._on_state_change(view, committed)
-        elif state is not None and self.needs_closed_calls and self._handles_tool(decision.tool or ""):
+        elif state is not None and self._may_owe_all_clears and self._handles_tool(decision.tool or ""):
             if _dispatches_first_undo(decision):
                 self._fully_observed_calls.add(decision.call_id)
             elif decision.event is EventType.COMPENSATION and not state.is_open:  # an undo's outcome closes the call
                 if decision.call_id not in self._fully_observed_calls:
-                    self._enqueue(committed)  # `_deliver_all_clear` checks for case 3
+                    self._enqueue_all_clear(committed)  # `_deliver_all_clear` checks for case 3
                 self._fully_observed_calls.discard(decision.call_id)
 
     def _on_state_change(self, view: CallView, committed: CommittedDecision) -> None:
         call_id = view.call_id
         if view.state is State.NEEDS_A_PERSON:
-            self._pending_error_logs[call_id] = view.tool
-            if self.needs_closed_calls and not self._has_caught_up:
-                self._alerted_calls.add(call_id)  # case 2
-            self._enqueue(committed)
+            self._escalations[call_id] = committed
+            self._announce(call_id)
             return
         # The call has closed, or its undo is being retried, so an undelivered alert is obsolete.
+        self._escalations.pop(call_id, None)
+        self._unannounced.discard(call_id)
         self._pending_error_logs.pop(call_id, None)
         self._queue.discard(call_id)
         if not view.state.is_open:
             del self._view_by_call_id[call_id]
             self._fully_observed_calls.discard(call_id)
             if call_id in self._alerted_calls:
-                self._enqueue(committed)
+                self._enqueue_all_clear(committed)
 
-    def _enqueue(self, committed: CommittedDecision) -> None:
+    def announce_open(self, *, again: bool) -> None:
+        """Queue the alerts that waited for their tool to be handled. With `again`, queue all open ones."""
+        for call_id in list(self._escalations if again else self._unannounced):
+            self._announce(call_id)
+
+    def _announce(self, call_id: str) -> None:
+        tool = self._view_by_call_id[call_id].tool
+        if not self._handles_tool(tool):
+            self._unannounced.add(call_id)
+            return
+        self._unannounced.discard(call_id)
+        self._pending_error_logs[call_id] = tool
+        if self._may_owe_all_clears and not self._has_caught_up:
+            self._alerted_calls.add(call_id)  # case 2
         if self._callback is not None:
-            self._queue.put(committed)
+            self._queue.put(self._escalations[call_id])
+
+    def _enqueue_all_clear(self, closing: CommittedDecision) -> None:
+        if closing.offset >= self._saved_positions.get(closing.partition, 0):
+            self._queue.put(closing)
+        else:  # a previous process has delivered it
+            self._alerted_calls.discard(closing.decision.call_id)
 
     def start_delivery(self) -> None:
         self._has_caught_up = True
@@ -172,10 +201,16 @@ class AlertNotifier:
         self._queue.start()
 
     def hold_back_positions(self, positions: Mapping[int, int]) -> dict[int, int]:
-        earliest = dict(positions)
+        """Return the offsets to save: before every undelivered all-clear, and after those of previous processes."""
+        safe_positions = dict(positions)
         for committed in self._queue:
-            earliest[committed.partition] = min(committed.offset, earliest.get(committed.partition, committed.offset))
-        return earliest
+            if committed.decision.call_id not in self._escalations:
+                partition = committed.partition
+                safe_positions[partition] = min(committed.offset, safe_positions.get(partition, committed.offset))
+        return {
+            partition: max(offset, self._saved_positions.get(partition, 0))
+            for partition, offset in safe_positions.items()
+        }
 
     async def flush(self) -> None:
         """Wait until every pending notification has had one delivery attempt."""
@@ -197,8 +232,7 @@ class AlertNotifier:
     async def _deliver_alert(self, committed: CommittedDecision) -> AlertOutcome:
         if self._sends_all_clears:
             self._alerted_calls.add(committed.decision.call_id)  # case 1
-        if not await self._policy.deliver_alert(committed, partial(self._invoke_callback, committed, summary=None)):
-            return AlertOutcome.RETRY
+        await self._invoke_callback(await fetch_summary(self._connection, committed))
         return AlertOutcome.DELIVERED
 
     async def _deliver_all_clear(self, committed: CommittedDecision) -> AlertOutcome:
@@ -207,16 +241,14 @@ class AlertNotifier:
         was_escalated = call_id in self._alerted_calls or summary.has_needed_a_person
         if summary.state.is_open or not was_escalated:
             return AlertOutcome.UNNECESSARY
-        if not await self._policy.deliver_alert(committed, partial(self._invoke_callback, committed, summary)):
-            return AlertOutcome.RETRY
+        await self._invoke_callback(summary)
         is_escalated_again = call_id in self._view_by_call_id
         if not is_escalated_again:
             self._alerted_calls.discard(call_id)
         return AlertOutcome.DELIVERED
 
-    async def _invoke_callback(self, committed: CommittedDecision, summary: CallSummary | None) -> None:
+    async def _invoke_callback(self, summary: CallSummary) -> None:
         assert self._callback is not None
-        summary = summary or await fetch_summary(self._connection, committed)
         async with timeout(_CALLBACK_TIMEOUT_S):
             await call_function(self._callback, summary)
 
@@ -233,7 +265,8 @@ def log_options(connection: Connection) -> str:
 
 async def fetch_summary(connection: Connection, committed: CommittedDecision) -> CallSummary:
     """Summarize a call up to this decision. The summary is partial if earlier records cannot be read in time."""
-    summary = CallSummary(committed.decision.call_id, log_options=log_options(connection))
+    call_id = committed.decision.call_id
+    summary = CallSummary(call_id, log_options=log_options(connection), log_id=connection.decisions_topic_id)
     tool_call_offset = committed.decision.incarnation
     with suppress(EpochfenceError, TimeoutError):
         async with timeout(_HISTORY_TIMEOUT_S):

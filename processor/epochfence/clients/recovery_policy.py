@@ -1,10 +1,10 @@
-"""Hooks that customize a `Compensator`: retry delays, alert delivery and shutdown.
+"""Hooks that customize a `Compensator`: retry delays, alerts and shutdown.
 
 This base class is the default: it adds no work and leaves escalated calls to an operator. A `Fence` uses the subclass
 `calls.recovery.CallRecovery`, which also recovers calls abandoned by other processes.
 """
 
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Mapping
 
 from epochfence.clients.open_dispatches import OpenDispatch
 from epochfence.log.committed_decision import CommittedDecision
@@ -42,11 +42,6 @@ class RecoveryPolicy:
     def also_alerts_for(self, tool: str) -> bool:
         """Whether to send the alerts of a tool for which the compensator has no function."""
         return False
-
-    async def deliver_alert(self, cause: CommittedDecision, send: Callable[[], Awaitable[None]]) -> bool:
-        """Deliver the alert or all-clear triggered by `cause`. Return False if it must be retried later."""
-        await send()
-        return True
 
     def hold_back_positions(self, positions: Mapping[int, int]) -> Mapping[int, int]:
         """Return the read positions to save, rewound to any decision that a restart must read again."""

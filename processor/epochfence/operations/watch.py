@@ -3,12 +3,13 @@
 A call is escalated when it needs an operator. A receiver prints the alert, runs a command or calls a webhook.
 
 On startup, all currently escalated calls are alerted, so nothing is lost while no watcher runs. The optional state file
-suppresses duplicates of the alerts that all receivers have accepted.
+suppresses duplicates of the alerts that all receivers have accepted, for as long as the receivers stay the same.
 
 An *all-clear* reports that an alerted call has been closed. It is opt-in, because older receivers would mistake it for
 an alert. The state file also tracks the alerts that still await their all-clear.
 """
 
+import hashlib
 import json
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -98,7 +99,7 @@ class _ReceiverQueue:
 class AlertDispatcher:
     """Delivers alerts, and optionally all-clears, to all receivers. Delivery problems are reported to `notify`.
 
-    Raises UsageError if the state file cannot be read or written.
+    `destinations` are the receivers' commands and URLs. Raises UsageError if the state file cannot be read or written.
     """
 
     def __init__(
@@ -108,6 +109,7 @@ class AlertDispatcher:
         state_file: Path | None,
         notify: Callable[[str], None],
         *,
+        destinations: Sequence[str] = (),
         all_clear: bool = False,
         rejections: RejectionWatcher | None = None,
     ) -> None:
@@ -116,7 +118,10 @@ class AlertDispatcher:
         self._state_file = state_file
         self._notify = notify
         self._sends_all_clear = all_clear
-        self._saved_state = _AlertState(set(), set()) if state_file is None else _load_state(state_file)
+        self._receivers_id = _digest_destinations(destinations)
+        self._saved_state = _AlertState(set(), set())
+        if state_file is not None:
+            self._saved_state = _load_state(state_file, self._receivers_id)
         self._queues = [_ReceiverQueue(receiver, self._saved_state) for receiver in receivers]
         self._closed: dict[_AlertId, CallSummary] = {}
         self._still_open: set[_AlertId] = set()
@@ -138,6 +143,7 @@ class AlertDispatcher:
             self._refresh_closed(active)
         for subject in (*active.values(), *self._closed.values()):
             subject.log_options = log_options
+            subject.log_id = self._escalated.log_id
         for queue in self._queues:
             queue.delivered &= active.keys()
             if time.monotonic() >= queue.next_attempt_at_s:
@@ -218,11 +224,17 @@ class AlertDispatcher:
 
     def _save_state(self, state: _AlertState) -> None:
         if self._state_file is not None:
+            content = {"receivers": self._receivers_id, **_state_to_json(state)}
             try:
-                replace_file(self._state_file, json.dumps(_state_to_json(state)), durable=True)
+                replace_file(self._state_file, json.dumps(content), durable=True)
             except OSError as error:
                 raise UsageError(f"cannot write {self._state_file}: {error.strerror}") from None
         self._saved_state = state
+
+
+def _digest_destinations(destinations: Sequence[str]) -> str:
+    """Hash with scrypt, because a command or a URL may hold a password."""
+    return hashlib.scrypt(ascii(list(destinations)).encode(), salt=b"alerts", n=4096, r=8, p=1, dklen=8).hex()
 
 
 def _state_to_json(state: _AlertState) -> dict[str, list[str]]:
@@ -232,14 +244,17 @@ def _state_to_json(state: _AlertState) -> dict[str, list[str]]:
     return content
 
 
-def _load_state(path: Path) -> _AlertState:
+def _load_state(path: Path, receivers_id: str) -> _AlertState:
     """Load the state file, treating a missing one as empty. Raises UsageError if it is unreadable or invalid."""
     if path.exists() and not path.is_file():
         raise UsageError(f"{path} is not a regular file: specify another file with --state")
     try:
         content = json.loads(path.read_bytes() or b'{"told": []}')
         delivered = set(map(_AlertId.parse, content["told"]))
-        return _AlertState(delivered, uncleared=set(map(_AlertId.parse, content.get("uncleared", ()))))
+        uncleared = set(map(_AlertId.parse, content.get("uncleared", ())))
+        if content.get("receivers") != receivers_id:  # a new one may have heard nothing
+            return _AlertState(set(), uncleared | delivered)
+        return _AlertState(delivered, uncleared)
     except FileNotFoundError:
         return _AlertState(set(), set())
     except OSError as error:

@@ -5,6 +5,7 @@ An alert is about an escalated call or rejected input events. An all-clear follo
 
 import json
 import os
+import re
 import signal
 import subprocess
 import urllib.error
@@ -55,6 +56,32 @@ def encode_alert_json(subject: AlertSubject) -> bytes:
     return json.dumps(fields, ensure_ascii=False).encode() + b"\n"
 
 
+def _build_variables(subject: AlertSubject) -> dict[str, str]:
+    return {
+        "CALL_TYPE": get_alert_type(subject),
+        "CALL_ID": subject.call_id,
+        "CALL_DEDUP_KEY": subject.dedup_key,
+        "CALL_TOOL": subject.tool,
+        "CALL_CONVERSATION": subject.conversation or "",
+        "CALL_CAUSE": subject.cause,
+        "CALL_COMMAND": subject.command or "",
+        "CALL_TEXT": format_alert_text(subject),
+    }
+
+
+def find_command_fault(command: str) -> str | None:
+    """Say why a shell command cannot pass an alert on, or return None. Never quotes it: it may hold a secret."""
+    if command.startswith(("http://", "https://")):
+        return "takes a shell command, not a URL. Write: curl -fsS -H 'Content-Type: application/json' -d @- URL"
+    provided = _build_variables(CallSummary(""))
+    assigned = re.findall(r"(\w+)=", command)
+    for bare, braced in re.findall(r"\$(CALL_\w+)|\$\{(CALL_\w+)\}", command, re.IGNORECASE):
+        name = bare or braced
+        if name not in (*provided, *assigned, *os.environ):  # the shell would put in an empty text, and succeed
+            return f"uses ${name}, which is not set. Use one of ${', $'.join(provided)}"
+    return None
+
+
 class CommandReceiver:
     """Runs a shell command per alert. Alert data goes only to stdin and the environment, to prevent injection."""
 
@@ -64,17 +91,8 @@ class CommandReceiver:
         self._command = command
 
     def __call__(self, subject: AlertSubject) -> None:
-        fields = {
-            "TYPE": get_alert_type(subject),
-            "ID": subject.call_id,
-            "DEDUP_KEY": subject.dedup_key,
-            "TOOL": subject.tool,
-            "CONVERSATION": subject.conversation or "",
-            "CAUSE": subject.cause,
-            "COMMAND": subject.command or "",
-            "TEXT": format_alert_text(subject),
-        }
-        env = os.environ | {f"CALL_{name}": printable(text)[:_MAX_ENV_VALUE_LENGTH] for name, text in fields.items()}
+        variables = _build_variables(subject)
+        env = os.environ | {name: printable(text)[:_MAX_ENV_VALUE_LENGTH] for name, text in variables.items()}
         try:
             process = subprocess.Popen(
                 self._command, shell=True, env=env, stdin=subprocess.PIPE, stdout=_STDERR_FD, start_new_session=True

@@ -6,7 +6,6 @@ each (kind, `hour_ms`) only once, so a kind raises one alert per hour for as lon
 
 import time
 from dataclasses import dataclass
-from hashlib import sha256
 from typing import Any
 
 from epochfence.audit.archive import LogSource
@@ -14,7 +13,7 @@ from epochfence.audit.rejected_inputs import RejectionGroup, add_to_groups, fetc
 from epochfence.log.interface import Bounds
 from epochfence.log.rejections import RejectionKind
 from epochfence.stories import State
-from epochfence.stories.story import CallSummary
+from epochfence.stories.story import CallSummary, derive_dedup_key
 from epochfence.system.clock import wall_clock_ms
 
 _HOUR_MS = 3_600_000
@@ -29,6 +28,7 @@ class RejectionAlert:
 
     group: RejectionGroup
     log_options: str = ""  # the CLI options that select this log
+    log_id: str = ""
     tool: str = ""  # this and `conversation` exist only to match `CallSummary`
     conversation: None = None
 
@@ -38,7 +38,7 @@ class RejectionAlert:
 
     @property
     def dedup_key(self) -> str:
-        return sha256("\0".join(self.group.kind).encode()).hexdigest()[:32]
+        return derive_dedup_key(self.log_id, *self.group.kind)
 
     @property
     def call_id(self) -> str:

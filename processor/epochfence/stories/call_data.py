@@ -28,6 +28,7 @@ from epochfence.protocol.conventions.finishing import ResultSource
 from epochfence.protocol.conventions.resolutions import Closer
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Outcome, Status
+from epochfence.stored.pickles import unpickle_with_defaults
 from epochfence.stories.states import State, state_after_rollback
 
 
@@ -40,6 +41,7 @@ class GiveUpCause(StrEnum):
     ROLLBACK = "request"  # the call succeeded, and its undo was requested later
 
 
+@unpickle_with_defaults()
 @dataclass(slots=True)
 class CallData:
     """The state of one call. Times are broker timestamps in ms."""
@@ -144,6 +146,8 @@ class CallData:
 
     successor: str | None = field(default=None, metadata={"exclude": True})
     """For an escalated call, the id of a later equal call that succeeded. Only the audit searches for one."""
+    log_id: str = field(default="", metadata={"exclude": True})
+    """In an alert, the id of the log's topic `decisions`."""
 
     @property
     def conversation(self) -> str | None:

@@ -56,8 +56,8 @@ class Story(CallView):
 
     @property
     def dedup_key(self) -> str:
-        """A 32-digit hex key shared by this call's firing and resolved alerts, whichever process sends them."""
-        return sha256(f"{self.tool}\0{self.undo_call_id or self.call_id}".encode()).hexdigest()[:32]
+        """A 32-digit hex key shared by this call's alerts and its all-clear, whichever process sends them."""
+        return derive_dedup_key(self.log_id, self.tool, self.undo_call_id or self.call_id)
 
     def to_json(self, *, bodies: bool = False) -> dict[str, Any]:
         """Return a flat dict. `bodies` adds the sensitive fields. docs/reference/audit-formats.md lists all keys."""
@@ -104,6 +104,11 @@ class Story(CallView):
 
 CallSummary = Story
 """The same class as `Story`. Both names are public, and new code uses this one."""
+
+
+def derive_dedup_key(log_id: str, *names: str) -> str:
+    """Return the key of an incident that these names identify within their log."""
+    return sha256("\0".join((log_id, *names)).encode()).hexdigest()[:32]
 
 
 def get_backend_uuid(view: CallView) -> str | None:

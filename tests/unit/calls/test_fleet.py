@@ -2,16 +2,13 @@
 
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from functools import partial
 
 import pytest
 
 from epochfence.agents import Fence, FenceAwayError, NotDone, fenced, this_call
 from epochfence.agents.loop import ToolLoop
-from epochfence.calls.alert_deduplication import AlertAction, choose_alert_action
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.rollback.operator_rollback import CANNOT_UNDO, OperatorRollback
-from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.attention import with_all_clear
 from epochfence.clients.ledgers import Ledgers
 from epochfence.protocol.conventions import replica_coordination
@@ -129,13 +126,11 @@ def test_a_late_answer_does_not_undo_an_equal_call_that_the_snapshot_has_skipped
 # ---- an outage ------------------------------------------------------------------------------------------------------
 
 
-def outage(count, seconds=100, on_alert=None):
+def outage(count, seconds=100):
     """Returns the shop after the outage, and the dedup_key of each alert and all-clear."""
     cluster, shop, alerts, all_clears = MemoryCluster(1, snapshot_interval=20), Shop(down_until_s=seconds), [], []
 
     async def alert(story):
-        if on_alert:
-            await on_alert()
         alerts.append(story.dedup_key)
 
     async def all_clear(story):
@@ -153,61 +148,32 @@ def outage(count, seconds=100, on_alert=None):
     return shop, sorted(alerts), sorted(all_clears)
 
 
-def test_replicas_with_different_functions_each_get_the_alert():
-    async def alert(channel, story):
-        channels.append(channel)
+def test_replicas_with_the_same_code_and_different_channels_each_get_the_alert():
+    class Channel(list):
+        async def alert(self, story):
+            self.append(story.dedup_key)
 
     async def scene():
         async with (
-            replicas(cluster, 2, shop.tool, on_attention=partial(alert, "pager")) as opened,
-            replicas(cluster, 2, shop.tool, on_attention=partial(alert, "mail")),
+            replicas(cluster, 1, shop.tool, on_attention=pager.alert) as opened,
+            replicas(cluster, 1, shop.tool, on_attention=mail.alert),
         ):
             await call(opened[0], 1)
             await asyncio.sleep(500)
 
-    cluster, shop, channels = MemoryCluster(1), Shop(down_until_s=100), []
+    cluster, shop, pager, mail = MemoryCluster(1), Shop(down_until_s=100), Channel(), Channel()
     run(scene())
-    assert sorted(channels) == ["mail", "pager"]
+    assert len(pager) == 1
+    assert mail == pager
 
 
-def test_four_replicas_retry_and_alert_like_one():
+def test_four_replicas_retry_like_one_and_alert_under_the_same_keys():
     alone, keys, _ = outage(1)
     together, alerts, all_clears = outage(4)
-    assert len(set(keys)) == 2
-    assert alerts == all_clears == keys
+    assert len(keys) == len(set(alerts)) == 2
+    assert alerts == all_clears
     assert len(together.undos) == len(alone.undos)
     assert together.undos[-1] == pytest.approx(alone.undos[-1], abs=1)
-
-
-def test_an_alert_that_fails_or_is_slow_is_sent_once():
-    moods = ["fails", "slow", "fails"]
-
-    async def receiver():
-        mood = moods.pop() if moods else "quick"
-        if mood == "fails":
-            raise OSError
-        await asyncio.sleep(40 if mood == "slow" else 0)
-
-    _, alerts, all_clears = outage(3, 200, receiver)
-    assert len(alerts) == 2
-    assert alerts == all_clears
-
-
-@pytest.mark.parametrize(
-    ("newest", "began_ms", "step"),
-    [
-        (replica_coordination.AlertDelivery(9, is_sent=True), 0, AlertAction.SKIP),
-        (replica_coordination.AlertDelivery(3, is_sent=True), 0, AlertAction.SEND),
-        (replica_coordination.AlertDelivery(5, is_sent=True), 150, AlertAction.SEND),
-        (replica_coordination.AlertDelivery(5, lease_ms=101), 0, AlertAction.WAIT),
-        (replica_coordination.AlertDelivery(5, lease_ms=100), 0, AlertAction.SEND),
-    ],
-    ids=["its all-clear is sent", "an earlier alert", "a new replica", "another is sending", "the sender has died"],
-)
-def test_which_replica_sends_an_alert(newest, began_ms, step):
-    assert (
-        choose_alert_action(replica_coordination.AlertDelivery(5), LedgerRecord(1, 100, newest), began_ms, 200) is step
-    )
 
 
 def test_snapshots_keep_the_backoff_of_an_undo_that_fails_for_an_hour():

@@ -5,9 +5,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from typer.testing import CliRunner
 
-from epochfence.cli.main import app
 from epochfence.errors import UsageError
 from epochfence.mcp_proxy.authoring import config_mistakes, suspect_arguments, suspect_values
 from epochfence.mcp_proxy.config import ToolConfig, parse_config
@@ -59,21 +57,6 @@ def test_a_url_as_on_attention():
     [warning] = suspect_values.find_suspect_values(config)
     assert "curl" in warning
     assert "secret" not in warning
-
-
-def test_watch_checks_its_command_before_the_first_alert(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("EPOCHFENCE_LOG", "file:missing")
-    Path("alert.sh").touch(0o700)
-
-    def watch(command):
-        return CliRunner().invoke(app, ["watch", "--once", "--exec", command]).output
-
-    assert "--webhook" in watch("http://127.0.0.1/hook")
-    assert "| mail" in watch("me@example.com")
-    assert "./alert.sh" in watch("alert.sh now")
-    for command in ("./alert.sh now", "cd a && ./b.sh", "A=b.sh env", "curl http://127.0.0.1/hook", "exit 1"):
-        assert "--exec" not in watch(command)
 
 
 def test_a_log_as_a_text_file(tmp_path):

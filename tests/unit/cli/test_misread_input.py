@@ -49,7 +49,6 @@ def test_stopping_no_broker_names_the_directory(tmp_path):
 @pytest.mark.parametrize(
     ("lines", "fix"),
     [
-        ('on_attention = "echo {call_id}"', "$CALL_ID"),
         ('on_attention = "echo $CALL_NAME"', "$CALL_TOOL"),
         ('on_attention = "echo $CALL_ID $SET_BY_THE_CLIENT"', None),
         ('[tools.a]\nundo = "b"\nneeds_answer = "true"', "not a switch"),

@@ -7,7 +7,7 @@ import pytest
 from typer.testing import CliRunner
 
 from epochfence.cli.main import app
-from epochfence.text.alert_hints import suspect_variable
+from epochfence.operations.watch_receivers import find_command_fault
 
 
 @pytest.fixture(autouse=True)
@@ -34,7 +34,8 @@ def run(line):
         ("simulate --seed 3", "without --policies"),
         ("simulate --inject no-fence", "--control"),
         ("watch --once --exec 'echo $CALL_NAME'", "$CALL_NAME, which is not set"),
-        ("watch --once --exec 'echo {call_id}'", "$CALL_ID"),
+        ("watch --once --exec 'echo ${call_id}'", "$CALL_ID"),
+        ("watch --once --exec https://127.0.0.1/hook", "curl"),
     ],
 )
 def test_a_mistake_gets_its_fix(line, fix):
@@ -49,18 +50,12 @@ def test_a_correct_line_gets_no_hint(line):
 @pytest.mark.parametrize(
     "command",
     [
-        'echo "${CALL_TEXT}" $PATH $$ $1 ${OPTIONAL:-a} \\$LATER',
-        "read line; A=1; echo $line $A",
+        'echo "${CALL_TEXT}" $PATH $$ $1 ${CALL_OPTIONAL:-a} \\$LATER',
+        "read line; CALL_A=1; echo $line $CALL_A",
         """echo "it's $CALL_ID" | awk '{print $NF}'""",
         ". ./secrets; notify $TOKEN",
         "jq {text} | awk '{print $NF}'",
     ],
 )
-def test_a_correct_alert_command_gets_no_warning(command):
-    assert suspect_variable(command) is None
-
-
-def test_part_of_a_password_is_not_quoted_as_a_variable():
-    warning = suspect_variable('notify --password "p@$sw0rd"')
-    assert "single quotes" in warning
-    assert "sw0rd" not in warning
+def test_a_correct_alert_command_is_accepted(command):
+    assert find_command_fault(command) is None

@@ -2,6 +2,7 @@
 
 import asyncio
 import logging
+import random
 from contextlib import asynccontextmanager
 
 import pytest
@@ -20,8 +21,8 @@ from tests.support.waiting import eventually
 
 
 @asynccontextmanager
-async def shop():
-    cluster = MemoryCluster()
+async def shop(**options):
+    cluster = MemoryCluster(**options)
     async with cluster.connect() as connection, Planner(connection, compensated_elsewhere=True) as planner:
         yield cluster, connection, planner
     assert cluster.prove().holds
@@ -90,7 +91,7 @@ def test_an_undo_that_keeps_failing_is_logged_once_although_a_late_answer_has_re
     assert caplog.text.count("an undo keeps failing") == 1
 
 
-def test_a_call_is_told_after_a_restart_until_the_function_has_returned():
+def test_an_open_call_is_told_at_every_start():
     tries, told, journal = [], [], MemoryJournal()
 
     async def away(story):
@@ -113,7 +114,23 @@ def test_a_call_is_told_after_a_restart_until_the_function_has_returned():
                     await asyncio.sleep(5)
 
     run(scene())
-    assert told == ["7"]
+    assert told == ["7", "7"]
+
+
+def test_a_tool_that_is_registered_later_gets_the_alerts_of_its_open_calls_once():
+    pager = Pager()
+
+    async def scene():
+        async with shop() as (_, connection, planner):
+            async with compensator(connection, "mail", refused):
+                await give_up(planner, tool="mail")
+            async with pager.on(connection) as running:
+                for _ in range(2):
+                    await asyncio.sleep(60)
+                    running.register("mail", refused)
+
+    run(scene())
+    assert pager.got == [("alarm", "7")]
 
 
 def test_a_call_that_escalates_while_the_compensator_closes_is_told():
@@ -299,3 +316,40 @@ def test_an_all_clear_is_tried_again_also_after_a_restart():
     run(scene())
     assert len(tries) > 2
     assert pager.got == [("alarm", "7"), ("undone", "7")]
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_across_restarts_each_start_hears_of_the_open_calls_and_each_alarm_is_cleared_once(seed):
+    choose, journal, open_ids, closed_ids, cleared = random.Random(seed), MemoryJournal(), set(), [], []
+
+    async def change_the_log(connection, planner):
+        async with compensator(connection, "charge", refused, name="another"):
+            for _ in range(choose.randrange(3)):
+                open_ids.add(call_id := str(len(open_ids) + len(closed_ids)))
+                await give_up(planner, call_id)
+        await asyncio.sleep(60)
+
+    async def close_some(connection):
+        for call_id in choose.sample(sorted(open_ids), choose.randint(0, len(open_ids))):
+            await said(Operator(connection, "ada").keep(call_id))
+            open_ids.remove(call_id)
+            closed_ids.append(call_id)
+
+    async def scene():
+        async with shop(snapshot_interval=choose.choice([1, 7, 1_000])) as (_, connection, planner):
+            await change_the_log(connection, planner)
+            async with compensator(connection, "charge", refused, journal=journal):  # it has no channel yet
+                await planner.cancel("moves the positions")
+                await asyncio.sleep(60)
+            for _ in range(4):
+                await close_some(connection)
+                await change_the_log(connection, planner)
+                pager = Pager()
+                async with pager.on(connection, journal=journal):
+                    await asyncio.sleep(60)
+                    assert sorted(call_id for kind, call_id in pager.got if kind == "alarm") == sorted(open_ids)
+                    await close_some(connection)
+                cleared.extend(call_id for kind, call_id in pager.got if kind != "alarm")
+
+    run(scene())
+    assert sorted(cleared) == sorted(closed_ids)

@@ -31,8 +31,29 @@ class Pager:
 ALARM = ("attention", "7", "needs a person")
 
 
-def watcher(log, *pagers, state=None, all_clear=True):
-    return AlertDispatcher(EscalatedCalls(log), pagers, state, lambda line: None, all_clear=all_clear)
+def watcher(log, *pagers, state=None, all_clear=True, **options):
+    return AlertDispatcher(EscalatedCalls(log), pagers, state, lambda line: None, all_clear=all_clear, **options)
+
+
+def test_a_channel_that_is_added_hears_of_an_open_call_once_and_gets_its_all_clear(tmp_path):
+    log, mail, pager, state = MemoryArchive(), Pager(), Pager(), tmp_path / "state"
+    call = escalated(log, "7")
+    watcher(log, mail, state=state, destinations=["mail"]).poll()
+    for step in (str, lambda: call.person_keeps(2), str):
+        watcher(log, mail, pager, state=state, destinations=["mail", "https://pager/secret"]).poll()
+        step()
+    assert pager.got == [ALARM, ("all_clear", "7", "kept")]
+    assert "secret" not in state.read_text()
+
+
+def test_the_alerts_of_two_logs_have_different_keys():
+    keys = []
+    for log_id in ("staging", "production", "production"):
+        log = MemoryArchive()
+        log.facts = log.facts._replace(decisions_topic_id=log_id)
+        escalated(log, "7")
+        watcher(log, lambda story: keys.append(story.dedup_key)).poll()
+    assert keys[0] != keys[1] == keys[2]
 
 
 @pytest.mark.parametrize("all_clear", [True, False])
@@ -57,7 +78,7 @@ def test_two_alarms_of_a_call_that_is_taken_back_get_one_all_clear_across_restar
         watcher(log, pager, state=tmp_path / "state").poll()
         step()
     assert pager.got == [ALARM, ALARM, ("all_clear", "7", "undone")]
-    assert json.loads((tmp_path / "state").read_text()) == {"told": []}
+    assert json.loads((tmp_path / "state").read_text())["told"] == []
 
 
 def test_a_receiver_that_is_away_gets_its_all_clear_later_and_the_other_gets_it_once(monkeypatch):

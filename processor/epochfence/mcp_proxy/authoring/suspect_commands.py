@@ -11,8 +11,6 @@ from collections.abc import Iterator
 from itertools import pairwise
 from pathlib import Path
 
-from epochfence.text.alert_hints import suspect_address
-
 _FIX_BY_SHELL_SYNTAX = {
     # As in: 2>&1
     r"^(&&?|\|\|?|;|<|[12&]?>>?(&\d|[a-z./~]\S*)?)$": 'the server gets >, | or && as text. Write ["sh", "-c", "..."]',
@@ -44,7 +42,7 @@ def check_alert_command(command: str, directory: Path) -> str | None:
         return 'takes a shell command, not a Python function. Write a command such as "python3 alert.py"'
     match = re.match(r"((?:python[\d.]*|node|bash|sh) +)?([\w.~/][\w./-]*)( |$)", command)
     if match is None or "||" in command:  # shell syntax, or a script with a fallback
-        return suspect_address(command)
+        return None
     interpreter, script = match[1], match[2]
     has_suffix = script.endswith((".sh", ".py", ".js", ".rb"))
     if not has_suffix and (interpreter or "/" not in script):  # may be a builtin, or on the client's PATH

@@ -15,7 +15,7 @@ from epochfence.mcp_proxy.authoring.suspect_commands import check_alert_command,
 from epochfence.mcp_proxy.config import Config, OAuth, ServerConfig, ToolConfig
 from epochfence.mcp_proxy.config_keys import KEYS_BY_TABLE, format_example
 from epochfence.mcp_proxy.json_paths import EACH, IN, MAKE, MATCH, is_path
-from epochfence.text.alert_hints import suspect_variable
+from epochfence.operations.watch_receivers import find_command_fault
 
 _MALFORMED_VARIABLE = re.compile(
     r"(\w+ )?(\$[A-Z_][A-Z\d_]+|%[A-Z_]{3,}%|\$\{\w+[:.][^}]*\}"
@@ -49,7 +49,7 @@ def find_suspect_values(config: Config, config_directory: Path = Path()) -> Iter
     for fix in dict.fromkeys(find_shell_syntax(config.server.command or [])):
         yield f"[server]: `command` runs without a shell, so {fix}"
     alert = config.server.on_attention or ""
-    if warning := check_alert_command(alert, config_directory) or suspect_variable(alert, runs_here=False):
+    if warning := check_alert_command(alert, config_directory) or find_command_fault(alert):
         yield f"[server]: `on_attention` {warning}"
     for name, tool in config.tools.items():
         yield from (f"[tools.{name}]: {warning}" for warning in _find_overbroad_settings(tool))

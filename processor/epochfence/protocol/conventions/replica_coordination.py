@@ -1,27 +1,13 @@
-"""Ledgers (shared append-only lists) through which replicas deduplicate alerts and queue for resources.
+"""The ledger (a shared append-only list) through which replicas queue for a resource.
 
-Both only avoid wasted work. No guarantee depends on them, so older replicas may ignore them.
+It only avoids wasted work. No guarantee depends on it, so older replicas may ignore it.
 """
 
 from dataclasses import dataclass
 from typing import Annotated
 
 from epochfence.protocol.conventions.json_mapping import Fields, JsonKey, MappedEntry
-from epochfence.protocol.conventions.ledgers import CallRef, Ledger
-
-
-@dataclass(frozen=True, slots=True)
-class AlertDelivery(MappedEntry):
-    """The delivery state of the alert or all-clear triggered by decision `seq`."""
-
-    seq: Annotated[int, JsonKey(parse=int)]
-    lease_ms: Annotated[int, JsonKey(parse=int, required=True)] = 0
-    """How long the writer has to send the alert, counted from this entry's timestamp."""
-    is_sent: Annotated[bool, JsonKey("sent", required=True)] = False
-
-
-def alert_ledger(call_ref: CallRef) -> Ledger[AlertDelivery]:
-    return Ledger(f"alerts/{call_ref}", AlertDelivery.from_fields)
+from epochfence.protocol.conventions.ledgers import Ledger
 
 
 @dataclass(frozen=True, slots=True)

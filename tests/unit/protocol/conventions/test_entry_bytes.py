@@ -10,10 +10,9 @@ from pathlib import Path
 
 from epochfence.protocol.conventions import ledgers, replica_coordination
 from epochfence.protocol.conventions.attempts import Attempts
-from epochfence.protocol.conventions.replica_coordination import AlertDelivery, QueueJoined, QueueLeft
+from epochfence.protocol.conventions.replica_coordination import QueueJoined, QueueLeft
 from tests.unit.protocol.conventions.test_ledger_entries import (
     ADDED,
-    CALL,
     CONVERSATION,
     HEARTBEATS,
     STORED,
@@ -43,7 +42,6 @@ SAMPLES = [
     (HEARTBEATS, ledgers.Heartbeat(5)),
     (ledgers.key_use("c"), ledgers.KeyUse(None)),
     (ledgers.key_use("c"), ledgers.KeyUse(7, "k")),
-    (replica_coordination.alert_ledger(CALL), AlertDelivery(1)),
     (replica_coordination.queue_ledger("seat"), QueueJoined("c", "p")),
     (replica_coordination.queue_ledger("seat"), QueueLeft(1, had_turn=False)),
 ]

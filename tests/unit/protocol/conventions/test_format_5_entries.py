@@ -4,18 +4,17 @@ import pytest
 
 from epochfence.protocol.conventions import ledgers, replica_coordination
 
-ALERTS, QUEUE = replica_coordination.alert_ledger(ledgers.CallRef("7", 3)), replica_coordination.queue_ledger("seat")
+QUEUE = replica_coordination.queue_ledger("seat")
 RECEIPTS = ledgers.receipts("shop/", "chat")
 
 
 def test_the_names_never_change():
-    assert [ledger.name for ledger in (ALERTS, QUEUE, RECEIPTS)] == ["alerts/7@3", "queue/seat", "receipts/shop/chat"]
+    assert [ledger.name for ledger in (QUEUE, RECEIPTS)] == ["queue/seat", "receipts/shop/chat"]
 
 
 @pytest.mark.parametrize(
     ("ledger", "entry", "fields"),
     [
-        (ALERTS, replica_coordination.AlertDelivery(4, 500), {"seq": 4, "lease_ms": 500, "sent": False}),
         (QUEUE, replica_coordination.QueueJoined("7", "w"), {"joins": "7", "waiter": "w"}),
         (QUEUE, replica_coordination.QueueLeft(2, had_turn=True), {"leaves": 2, "had_turn": True}),
         (
