@@ -16,6 +16,7 @@ import pytest
 
 from bench.harness.registry import RegistryLookup, encode_with_id
 from epochfence.audit import open_export
+from epochfence.audit.backups import buckets
 from epochfence.audit.backups.points import format_point_name, iter_point_numbers
 from epochfence.audit.backups.stores import FolderStore, open_store
 from epochfence.broker.local import free_port
@@ -293,6 +294,7 @@ def test_wrong_locations_and_options_are_refused(log, tmp_path, monkeypatch):
     ],
 )
 def test_a_store_that_fails_is_never_an_empty_location(server, log, monkeypatch, variables, bucket, error, words):
+    monkeypatch.setitem(buckets._RETRIES, "max_retries", 0)
     for name, value in variables.items():
         monkeypatch.setenv(name, value.format(port=free_port()))
     for action in (lambda url: run(log.path, url), open_export):
