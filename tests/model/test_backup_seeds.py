@@ -1,4 +1,4 @@
-"""Calls, backups, kills, rivals, archives and pruning in a seeded order. Each restore equals the log at its point."""
+"""Backups, kills, rivals, losses, archives and pruning in seeded order. A restore equals the log at its point."""
 
 import random
 import shutil
@@ -9,7 +9,7 @@ from itertools import count
 import pytest
 
 from epochfence.audit.backups.downloads import RECORD_SCHEMA
-from epochfence.audit.backups.points import iter_point_numbers
+from epochfence.audit.backups.points import format_point_name, iter_point_numbers
 from epochfence.audit.backups.reading import open_backup
 from epochfence.audit.backups.stores import FolderStore
 from epochfence.audit.export_files import ContainerReader, RecordDecoder
@@ -105,6 +105,22 @@ class ClusterScenario:
 
         self.back_up(InterruptedStore(self.folder, self.chance.randrange(25), rival))
 
+    def lose_objects(self):
+        """One run must mend any loss. Without the archive, it can do so only from the log's start on."""
+        store = FolderStore(self.folder)
+        numbers = list(iter_point_numbers(store))
+        if not numbers or not self.may_prune:
+            return
+        self.log.archive()
+        paths = sorted(path for path in self.folder.rglob("*") if path.is_file())
+        paths.remove(self.folder / format_point_name(self.chance.choice(numbers)))
+        for path in self.chance.sample(paths, min(len(paths), self.chance.choice([1, 2, 10]))):
+            path.unlink() if self.chance.random() < 0.5 else path.write_bytes(b"damaged")
+        reports = []
+        back_up(self.log, store, prune=True, known_point=numbers[0], on_damage=reports.append)
+        self.seen["mended"] += len(reports)
+        self.restore()
+
     def restore(self):
         if not any(iter_point_numbers(FolderStore(self.folder))):
             return
@@ -143,6 +159,8 @@ class ClusterScenario:
             archived |= {one.key for one in decisions if one.offset < start and one.key.startswith(b"call-")}
             archived -= {one.key for one in decisions if one.offset >= start}
         for path in self.folder.rglob("*.avro"):
+            if path.read_bytes() == b"damaged":
+                continue
             container = ContainerReader(path)
             for block in container.read_blocks(container.first_block_position):
                 assert not archived & {record.key for record in RecordDecoder(RECORD_SCHEMA).decode_block(block)}
@@ -151,7 +169,7 @@ class ClusterScenario:
 def run_on_a_cluster(seed, folder):
     scenario = ClusterScenario(seed, folder)
     weights = {"work": 8, "wait": 4, "archive": 3, "back_up": 4, "restore": 2}
-    weights |= {"back_up_under_load": 2, "kill_a_backup": 4, "race_two_backups": 2}
+    weights |= {"back_up_under_load": 2, "kill_a_backup": 4, "race_two_backups": 2, "lose_objects": 2}
     for step in scenario.chance.choices(list(weights), list(weights.values()), k=60):
         getattr(scenario, step)()
         if step in ("back_up_under_load", "kill_a_backup") and scenario.chance.random() < 0.5:
@@ -162,7 +180,7 @@ def run_on_a_cluster(seed, folder):
 
 def test_the_first_seeds_reach_every_kind_of_event_on_a_cluster(tmp_path):
     seen = sum((run_on_a_cluster(seed, tmp_path / str(seed)) for seed in range(4)), Counter())
-    assert seen.keys() == {"overtaken", "gap", "pruned", "restored", "restored from a cut"}
+    assert seen.keys() == {"overtaken", "gap", "mended", "pruned", "restored", "restored from a cut"}
 
 
 @pytest.mark.rotating
@@ -218,6 +236,8 @@ def test_each_restore_of_a_file_equals_the_log_at_its_point(seed, tmp_path):
                 log.now_ms += chance.randrange(3 * DAY_MS)
             if step == "archive":
                 log.archive(tmp_path / "archive", 2, without_bodies=seed % 2 == 1)
+            if step == "back up" and (stored := sorted(folder.glob("data/*"))) and chance.random() < 0.5:
+                chance.choice(stored).unlink()
             if step in ("back up", "kill") or number == 29:
                 with closing(LiveFile(path)) as source, suppress(Killed):
                     back_up(source, InterruptedStore(folder, chance.randrange(4, 12) if step == "kill" else -1))

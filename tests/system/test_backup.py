@@ -21,6 +21,7 @@ from epochfence.audit.backups.points import format_point_name, iter_point_number
 from epochfence.audit.backups.stores import FolderStore, open_store
 from epochfence.broker.local import free_port
 from epochfence.errors import AccessError, ClusterError, LogError, UsageError
+from epochfence.operations.backing_up import damage
 from epochfence.operations.backing_up.live_logs import LiveFile
 from epochfence.operations.backing_up.run import OvertakenError, back_up
 from epochfence.operations.importing.source import ImportSource
@@ -124,13 +125,6 @@ def test_a_refused_write_that_has_not_landed_adds_no_point(log, tmp_path):
     assert not (tmp_path / "backup/points").exists()
 
 
-def test_a_run_notices_that_the_oldest_objects_have_expired(log, tmp_path):
-    run(log.path, str(tmp_path / "backup"))
-    next((tmp_path / "backup/bases").iterdir()).unlink()
-    with pytest.raises(LogError, match=r"bases/.* is missing"):
-        run(log.path, str(tmp_path / "backup"))
-
-
 def test_a_log_without_calls_is_restored(tmp_path):
     with FastLog(tmp_path / "log") as log:
         run(log.path, str(tmp_path / "backup"))
@@ -183,7 +177,8 @@ def test_a_store_without_conditional_writes_is_refused(log, tmp_path):
         run(log.path, Overwriting(tmp_path / "backup"))
 
 
-def test_the_requests_of_a_run_do_not_grow_and_an_idle_run_writes_nothing(log, tmp_path):
+def test_the_requests_of_a_run_do_not_grow_and_an_idle_run_writes_nothing(log, tmp_path, monkeypatch):
+    monkeypatch.setattr(damage, "_POINTS_PER_RUN", 4)
     folder, counts = tmp_path / "backup", set()
     run(log.path, str(folder))
     (folder / "points/00/00/07").mkdir()  # as a run leaves it that is killed before its write
@@ -192,7 +187,7 @@ def test_the_requests_of_a_run_do_not_grow_and_an_idle_run_writes_nothing(log, t
         store = InterruptedStore(folder)
         run(log.path, store)
         counts.add(len(store.requests))
-    assert counts == {11}
+    assert max(counts) == 11 + 2 * 4  # it also checks four points, each with one object
     assert list(iter_point_numbers(store)) == list(range(106, 0, -1))
     store = InterruptedStore(folder)
     run(log.path, store)
@@ -328,14 +323,20 @@ def test_every_keeps_running_and_reports_the_age_of_its_point(log, tmp_path):
             log.calls(["second"])
             until((folder / format_point_name(2)).exists)
             folder.rename(tmp_path / "unmounted")
-            until(lambda: "has lost point" in fetch(port, "/ready") or "No such file" in fetch(port, "/ready"))
+            until(lambda: "no other point is left" in fetch(port, "/ready") or "No such file" in fetch(port, "/ready"))
             until(lambda: read_metric(port, "epochfence_backup_age_seconds") > 3)
             assert ('"live": true' in fetch(port, "/live"), folder.exists()) == (True, False)
             assert read_metric(port, "epochfence_backup_failures_total") > 0
             (tmp_path / "unmounted").rename(folder)
             until(lambda: read_metric(port, "epochfence_backup_age_seconds") < 3)  # although the log is idle
+            failures = read_metric(port, "epochfence_backup_failures_total")
+            next(folder.glob("data/00000001-*")).unlink()
+            until((folder / format_point_name(3)).exists)
+            assert read_metric(port, "epochfence_backup_failures_total") == failures + 1
+            until(lambda: '"ready": true' in fetch(port, "/ready"))
             process.send_signal(signal.SIGTERM)
             assert process.wait(60) == 0
         finally:
             process.kill()
-    assert list(iter_point_numbers(FolderStore(folder))) == [2, 1]
+    assert list(iter_point_numbers(FolderStore(folder))) == [3, 2, 1]
+    assert open_export(folder).damage == []

@@ -1,5 +1,7 @@
 """A backup's bucket behind a slow or broken link, with object lock, a company's CA or a profile."""
 
+# ruff: noqa: N802 - http.server names the methods
+
 import os
 import socket
 import ssl

@@ -1,5 +1,7 @@
 """A backup that has lost objects, or whose log has lost events: each is restored or reported."""
 
+import gzip
+import json
 from contextlib import closing
 
 import pytest
@@ -10,19 +12,20 @@ from epochfence.audit.backups.reading import open_backup
 from epochfence.audit.backups.stores import FolderStore
 from epochfence.audit.verification.findings import CLAIMS
 from epochfence.audit.verification.verifier import prove
-from epochfence.operations.backing_up import run
+from epochfence.errors import LogError
+from epochfence.operations.backing_up import copying, damage, run
 from epochfence.operations.backing_up.live_logs import LiveFile
 from epochfence.operations.importing.source import ImportSource
 from epochfence.operations.importing.to_file import import_to_file
 from tests.support.logs.archived_cluster import ArchivedCluster
-from tests.support.logs.file_clock import PREFIX, FastLog
+from tests.support.logs.file_clock import DAY_MS, PREFIX, FastLog
 from tests.support.logs.file_log import proof_of
 from tests.support.processes.verbs import run_verb
 
 
-def back_up(path, folder):
+def back_up(path, folder, **options):
     with closing(LiveFile(path)) as source:
-        return run.back_up(source, FolderStore(folder))
+        return run.back_up(source, FolderStore(folder), **options)
 
 
 def restore(folder, path):
@@ -125,10 +128,109 @@ def test_a_table_that_is_not_in_the_backup_is_not_claimed_to_be_right(folder):
 @pytest.mark.parametrize("first_offset", [0, 1, 2])
 def test_a_log_that_kafka_cannot_import_is_a_warning(first_offset, tmp_path, monkeypatch):
     warnings, cluster = [], ArchivedCluster(1)
-    monkeypatch.setattr(run, "log", type("Log", (), {"warning": lambda *words, **fields: warnings.append(fields)})())
+    monkeypatch.setattr(
+        copying, "log", type("Log", (), {"warning": lambda *words, **fields: warnings.append(fields)})()
+    )
     cluster.partition(0).end_offsets[f"{PREFIX}tool-calls"] = first_offset
     for name in ("first", "second"):
         cluster.call(name)
         run.back_up(cluster, FolderStore(tmp_path))
     blocker = ImportSource(open_export(tmp_path), PREFIX, lambda words: None).kafka_import_blocker
     assert [fields["why"] for fields in warnings] == ([blocker] if first_offset == 1 else [])
+
+
+HARMS = {
+    "deleted": lambda path: path.unlink(),
+    "emptied": lambda path: path.write_bytes(b""),
+    "altered": lambda path: path.write_bytes(path.read_bytes()[:-9] + b"different"),
+}
+
+
+@pytest.mark.parametrize("harm", HARMS)
+@pytest.mark.parametrize("pattern", ["data/00000002-*", "data/*", "bases/*", *map(format_point_name, (1, 2, 3))])
+def test_a_lost_object_is_reported_and_copied_again(log, folder, tmp_path, pattern, harm):
+    paths, reports = list(folder.glob(pattern)), []
+    for path in paths:
+        HARMS[harm](path)
+    assert back_up(log.path, folder, known_point=3, on_damage=reports.append).point.number == 4
+    assert not back_up(log.path, folder, on_damage=reports.append).is_new
+    assert [any(str(path) in report for path in paths) for report in reports] == [True]
+    assert open_backup(FolderStore(folder)).damage == []
+    restore(folder, tmp_path / "new")
+    assert proof_of(tmp_path / "new").heads == proof_of(log.path).heads
+
+
+@pytest.mark.parametrize("number", range(1, 10))
+def test_the_runs_of_an_idle_log_check_a_large_backup_in_turns(number, tmp_path, monkeypatch):
+    monkeypatch.setattr(damage, "_POINTS_PER_RUN", 3)
+    monkeypatch.setattr(damage, "_BYTES_PER_RUN", 3_000)
+    cluster, store = ArchivedCluster(1), FolderStore(tmp_path)
+    for name in range(9):
+        cluster.call(f"call-{name}")
+        run.back_up(cluster, store)
+    HARMS["altered"](next(tmp_path.glob(f"data/{number:08}-*")))
+    assert sum(run.back_up(cluster, store, idle_runs=count).is_new for count in range(16)) == 1
+    assert open_backup(store).damage == []
+
+
+def test_a_gap_that_the_log_cannot_fill_fails_every_run_until_it_is_pruned(tmp_path):
+    cluster, store = ArchivedCluster(1), FolderStore(tmp_path)
+    for name in ("old", "young"):
+        cluster.events.now_ms += 3 * DAY_MS
+        cluster.call(name)
+        run.back_up(cluster, store)
+    cluster.archive()
+    next(tmp_path.glob("data/00000001-*")).unlink()
+    for name in ("later", "latest"):
+        cluster.call(name)
+        with pytest.raises(LogError, match=r"00000001-.* is missing, and the log no longer has offset 0.*--prune"):
+            run.back_up(cluster, store)
+    run.back_up(cluster, store, prune=True)
+    assert ImportSource(open_export(tmp_path), PREFIX, lambda words: None).call_count == 3
+
+
+def iter_alterations(value):
+    """Yield copies of a JSON value, each with one absurd part."""
+    if isinstance(value, dict):
+        for key in value:
+            yield from ({**value, key: altered} for altered in iter_alterations(value[key]))
+        yield from ({}, {**value, "../other": next(iter(value.values()), "")})
+    elif isinstance(value, list):
+        yield from ([altered, *value[1:]] for first in value[:1] for altered in iter_alterations(first))
+        yield from ([], value * 50)
+    else:
+        yield from (-1, 10**15, 10**30) if isinstance(value, int) else ("", "../../other", None)
+
+
+def test_no_absurd_value_in_the_newest_point_prevents_a_restore(tmp_path):
+    cluster, store, path = ArchivedCluster(1), FolderStore(tmp_path), tmp_path / format_point_name(2)
+    for name in ("first", "second"):
+        cluster.call(name)
+        run.back_up(cluster, store)
+    whole = json.loads(gzip.decompress(path.read_bytes()))
+    for altered in iter_alterations(whole):
+        path.write_bytes(gzip.compress(json.dumps(altered).encode()))
+        backup = open_backup(store)
+        assert len(backup.damage) == 2 - backup.point.number
+        assert ImportSource(backup, PREFIX, lambda words: None).call_count == backup.point.number
+
+
+@pytest.mark.parametrize("kind", ["nested", "packed", "far ahead"])
+def test_an_absurd_point_is_refused_at_once_and_passed_on_request(log, folder, kind):
+    number = 99_999_999 if kind == "far ahead" else 4
+    point = json.loads(gzip.decompress((folder / format_point_name(3)).read_bytes())) | {"number": number}
+    content = {"nested": b"[" * 200_000, "packed": bytes(1 << 20), "far ahead": json.dumps(point).encode()}[kind]
+    (folder / format_point_name(number)).parent.mkdir(parents=True, exist_ok=True)
+    (folder / format_point_name(number)).write_bytes(gzip.compress(content) * (20_000 if kind == "packed" else 1))
+    backup = open_backup(FolderStore(folder))
+    assert (backup.point.number, len(backup.damage)) == (3, 1)
+    back_up(log.path, folder)
+    backup = open_backup(FolderStore(folder))
+    assert (backup.point.number, backup.damage) == (number + 1, [])
+
+
+def test_a_point_of_a_newer_format_is_passed_by_a_reader_but_not_replaced(log, folder):
+    (folder / format_point_name(3)).write_bytes(gzip.compress(b'{"format_version": 99}'))
+    assert open_backup(FolderStore(folder)).damage == [f"{folder / format_point_name(3)} needs a newer epochfence"]
+    with pytest.raises(LogError, match="needs a newer epochfence"):
+        back_up(log.path, folder)

@@ -57,7 +57,7 @@ def backup(
 
     - 2: LOCATION refuses access or does not continue this log, or another run was first.
     - 3: the store or the cluster does not answer.
-    - 4: the log or the newest point is damaged.
+    - 4: the log is damaged, or the backup has lost records that the log no longer has.
     """
     with blame_option("--every"):
         interval_ms = None if every is None else parse_duration_ms(every)

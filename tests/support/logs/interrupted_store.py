@@ -36,6 +36,10 @@ class InterruptedStore(FolderStore):
         self._count("read", name)
         return super().read(name)
 
+    def fetch_size(self, name):
+        self._count("read", name)
+        return super().fetch_size(name)
+
     def create(self, name, data):
         self._count("create", name)
         return super().create(name, data)

@@ -5,21 +5,22 @@ Every object is an Avro container with one schema and one sync marker, so pieces
 
 import os
 import shutil
+import threading
 import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from itertools import accumulate
+from itertools import islice
 from pathlib import Path
 from tempfile import mkdtemp
 from typing import NamedTuple, TypeVar
 
-from epochfence.audit.backups.points import DamagedObjectError, Piece, StoredObject, parse_point_number
+from epochfence.audit.backups.points import Piece, StoredObject
 from epochfence.audit.backups.stores import Store
 from epochfence.audit.export_files import ContainerWriter
 from epochfence.audit.export_manifest import ExportedFile, get_file_path
-from epochfence.errors import LogError, UsageError
+from epochfence.errors import UsageError
 from epochfence.log.interface import Bounds
 
 RECORD_SCHEMA = {
@@ -36,15 +37,18 @@ RECORD_SCHEMA = {
 }
 """An export's record with the value always in `raw`. It must never change, because the sync marker is its hash."""
 _PARALLEL_REQUESTS = 16
+_QUEUED_REQUESTS = 256
 
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
 
 
-def map_in_parallel(request: Callable[[_Item], _Result], items: Iterable[_Item]) -> list[_Result]:
-    """Raises the error of the first item that fails."""
+def map_in_parallel(request: Callable[[_Item], _Result], items: Iterable[_Item]) -> Iterator[_Result]:
+    """Yield the results in order, reading only a little ahead in `items`. Raises the error of the first that fails."""
+    remaining = iter(items)
     with ThreadPoolExecutor(_PARALLEL_REQUESTS) as pool:
-        return list(pool.map(request, items))
+        while batch := list(islice(remaining, _QUEUED_REQUESTS)):
+            yield from pool.map(request, batch)
 
 
 class ScratchDirectory:
@@ -82,47 +86,38 @@ class Download:
         self._store, self._directory = store, directory
         self._path = directory / "download"
         self._path.write_bytes(b"")
-        positions = accumulate((stored.size_bytes for stored in objects), initial=0)
-        placed = list(zip(objects, positions, strict=False))
-        map_in_parallel(lambda pair: self._fetch(*pair), placed)
+        self._append_lock = threading.Lock()
         self.pieces: dict[tuple[str, int], list[LocalPiece]] = defaultdict(list)
         """By topic and partition, in the order of their offsets."""
-        for stored, position in placed:
+        for stored, position in zip(objects, map_in_parallel(self._fetch, objects), strict=True):
             for piece in stored.pieces:
                 self.pieces[piece.topic, piece.partition].append(LocalPiece(piece, position + piece.position))
         for pieces in self.pieces.values():
             pieces.sort(key=lambda local: local.piece.first_offset)
 
-    def _fetch(self, stored: StoredObject, position: int) -> None:
+    def _fetch(self, stored: StoredObject) -> int:
+        """Append the object to the file, and return its position."""
         data = self._store.read(stored.name)
         if data is None or not stored.matches(data):
-            point_number = parse_point_number(stored.name) or 0
-            raise DamagedObjectError(self._store, stored.name, point_number, is_missing=data is None)
-        with self._path.open("r+b") as file:
-            file.seek(position)
+            raise stored.build_error(self._store, is_missing=data is None)
+        with self._append_lock, self._path.open("ab") as file:
+            position = file.tell()
             file.write(data)
+        return position
 
     def join(self, topic: str, partition: int, bounds: Bounds, pieces: Iterable[LocalPiece]) -> ExportedFile:
-        """Write an export's file. Raises LogError unless the pieces cover exactly `bounds`."""
+        """Write an export's file. The pieces must cover exactly `bounds`."""
         path = self._directory / get_file_path(topic, partition)
         path.parent.mkdir(exist_ok=True)
-        next_offset = bounds.earliest
         with self._path.open("rb") as source, path.open("wb") as file:
             container = ContainerWriter(file, RECORD_SCHEMA)
             for piece, position in pieces:
-                if piece.first_offset != next_offset:
-                    break
                 source.seek(position)
                 container.append_blocks(source.read(piece.size_bytes), piece.records)
-                next_offset = piece.next_offset
             stats = container.finish()
-        if next_offset != bounds.high_watermark:
-            raise LogError(
-                f"the points of {self._store.location} do not continue each other at {topic}[{partition}]@"
-                f"{next_offset}: it has objects of another backup"
-            )
+        first_offset, next_offset = bounds
         return ExportedFile(
-            topic=topic, partition=partition, first_offset=bounds.earliest, next_offset=next_offset, **stats._asdict()
+            topic=topic, partition=partition, first_offset=first_offset, next_offset=next_offset, **stats._asdict()
         )
 
     def discard(self) -> None:

@@ -4,6 +4,8 @@ The audit and the importer then read one file for each topic-partition, however 
 """
 
 from collections.abc import Mapping
+from functools import partial
+from itertools import chain
 from pathlib import Path
 
 from epochfence.audit.archive import Extent
@@ -15,7 +17,9 @@ from epochfence.audit.backups.points import (
     SNAPSHOTS,
     Base,
     DamagedObjectError,
+    NewerFormatError,
     Point,
+    StoredObject,
     format_point_name,
     iter_point_numbers,
     parse_point_number,
@@ -23,16 +27,27 @@ from epochfence.audit.backups.points import (
     read_point,
 )
 from epochfence.audit.backups.stores import Store
-from epochfence.audit.export_manifest import ExportedPartition, Manifest, RequestedRange, write_manifest
+from epochfence.audit.export_manifest import (
+    ExportedPartition,
+    Manifest,
+    RequestedRange,
+    is_valid_checkpoint,
+    to_manifest_head,
+    write_manifest,
+)
 from epochfence.audit.export_source import ExportSource
 from epochfence.audit.time_ranges import format_timestamp
 from epochfence.errors import LogError, UsageError
 from epochfence.log.interface import Bounds
-from epochfence.log.topics import EPOCH_TABLE, SCHEMAS
+from epochfence.log.topics import DECISIONS, EPOCH_TABLE
+from epochfence.protocol.vocabulary import RULES_VERSION
 from epochfence.text.input import expand_home
 from epochfence.text.local_paths import is_url
+from epochfence.wire.codec import OutputDecoder
+from epochfence.wire.errors import DecodeError
 
 BACK_UP_AGAIN = "If the log still exists, back it up to a new location now"
+_MAX_SHOWN_DAMAGE = 3
 
 
 def is_backup(location: str | Path) -> bool:
@@ -89,7 +104,8 @@ class BackupSource(JoinedPoint):
         return f"point {self.point.number:,} of {format_timestamp(self.point.time_ms)}"
 
     def describe_damage(self) -> str:
-        return f"{'; '.join(self.damage)}. The newest whole point is {self.describe_point()}"
+        shown = self.damage if len(self.damage) <= _MAX_SHOWN_DAMAGE else [self.damage[0], "…", self.damage[-1]]
+        return f"{'; '.join(shown)}. The newest whole point is {self.describe_point()}"
 
 
 def open_backup(store: Store, last_point: int | None = None) -> BackupSource:
@@ -144,8 +160,12 @@ def _join_newest_whole_point(store: Store, directory: Path, last_point: int | No
             if is_overtaken and (point is None or read_point(store, latest).base != point.base):
                 number, newest, damage = latest, latest, []
                 continue
-            damage.append(str(error))
-            first_lost = min(number, error.point_number)
+            # An object may be whole, and only this point's description of it wrong. The point before it will tell.
+            own_names = () if point is None else (point.base, point.schemas.name)
+            is_unconfirmed = error.name in own_names and str(error) not in damage
+            first_lost = number if is_unconfirmed else min(number, error.point_number)
+            if str(error) not in damage:
+                damage.append(str(error))
             number = next((older for older in iter_point_numbers(store) if older < first_lost), None)
         else:
             return point, damage
@@ -156,19 +176,12 @@ def _join_newest_whole_point(store: Store, directory: Path, last_point: int | No
 
 
 def _join_point(store: Store, point: Point, directory: Path) -> None:
+    if point.rules_version > RULES_VERSION:
+        raise NewerFormatError(store, format_point_name(point.number), point.number)
     base = read_base(store, point)
-    earlier = range(base.first_point, point.number)
-    object_lists = map_in_parallel(lambda number: read_point(store, number).objects, earlier)
-    objects = [*base.objects, *base.tables, *(stored for some in object_lists for stored in some), *point.objects]
-    download = Download(store, [*objects, point.schemas], directory)
-    bounds = {
-        (topic, partition): Bounds(copied.first_offset, copied.next_offset)
-        for partition, copied_partition in enumerate(point.partitions)
-        for topic, copied in copied_partition.ranges.items()
-    }
-    for (topic, partition), pieces in download.pieces.items():
-        if topic in (SCHEMAS, EPOCH_TABLE):
-            bounds[topic, partition] = Bounds(pieces[0].piece.first_offset, pieces[-1].piece.next_offset)
+    objects = [point.schemas, *base.objects, *base.tables, *_list_earlier_objects(store, point, base), *point.objects]
+    bounds = _find_bounds(store, point, objects)
+    download = Download(store, objects, directory)
     manifest = Manifest(
         program_version=point.program_version,
         rules_version=point.rules_version,
@@ -182,6 +195,62 @@ def _join_point(store: Store, point: Point, directory: Path) -> None:
     )
     download.discard()
     write_manifest(directory, manifest)
+    if not _ends_as_described(point, directory):
+        raise _build_point_error(store, point)
+
+
+def _build_point_error(store: Store, point: Point) -> DamagedObjectError:
+    return DamagedObjectError(store, format_point_name(point.number), point.number)
+
+
+def _list_earlier_objects(store: Store, point: Point, base: Base) -> list[StoredObject]:
+    objects, agreements = [], set()
+    for earlier in map_in_parallel(partial(read_point, store), chain(*base.get_needed_points(point.number))):
+        objects += earlier.objects
+        agreements.add((earlier.prefix, earlier.topic_ids) == (point.prefix, point.topic_ids))
+    if agreements == {False}:  # it is of another log than all the others
+        raise _build_point_error(store, point)
+    return objects
+
+
+def _find_bounds(store: Store, point: Point, objects: list[StoredObject]) -> dict[tuple[str, int], Bounds]:
+    """Return the offsets of each file. Raises DamagedObjectError unless the objects have each of them once."""
+    starts = {key: copied.first_offset for key, copied in point.ranges.items()}
+    ends = dict(starts)
+    pieces = [(piece, stored) for stored in objects for piece in stored.pieces]
+    for piece, stored in sorted(pieces, key=lambda pair: pair[0].first_offset):
+        key = piece.topic, piece.partition
+        starts.setdefault(key, piece.first_offset)  # `schemas` and `epoch-table` have no range
+        is_first = ends.get(key) == starts[key]
+        if piece.partition >= len(point.partitions) or (is_first and piece.first_offset != starts[key]):
+            raise _build_point_error(store, point)
+        if piece.first_offset != ends.get(key, piece.first_offset):
+            number = parse_point_number(stored.name) or 0
+            raise DamagedObjectError(store, stored.name, number, "does not continue the earlier objects")
+        ends[key] = piece.next_offset
+    if any(ends[key] != copied.next_offset for key, copied in point.ranges.items()):
+        raise _build_point_error(store, point)
+    return {key: Bounds(starts[key], ends[key]) for key in starts}
+
+
+def _ends_as_described(point: Point, directory: Path) -> bool:
+    """Whether each partition's last decision confirms the point. The verification would say so only much later."""
+    try:
+        export = JoinedPoint(directory)
+        decoder, facts = OutputDecoder(export.lookup), export.facts
+        for number, partition in enumerate(point.partitions):
+            copied = partition.ranges[DECISIONS]
+            if copied.first_offset == copied.next_offset:
+                continue
+            [last] = export.partition(number).read(facts.decisions_topic, copied.next_offset - 1, copied.next_offset)
+            checkpoint = decoder.peek(last.value).checkpoint
+            if checkpoint is None or not is_valid_checkpoint(checkpoint, facts):
+                return False
+            if to_manifest_head(checkpoint) != partition.head:
+                return False
+    except (LogError, DecodeError, ValueError):
+        return False
+    return True
 
 
 def _describe_partition(point: Point, base: Base, partition: int) -> ExportedPartition:

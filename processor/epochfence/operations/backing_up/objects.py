@@ -41,8 +41,9 @@ class ObjectWriter:
         self._pieces: list[Piece] = []
         self._registry_ids: set[int] = set()
 
-    def write(self, topic: str, partition: int, bounds: Bounds, records: Iterable[LogRecord]) -> None:
-        """Add all records of a range. `topic` has no prefix."""
+    def write(self, topic: str, partition: int, bounds: Bounds, records: Iterable[LogRecord]) -> LogRecord | None:
+        """Add all records of a range, and return the last. `topic` has no prefix."""
+        record = None
         first_offset = bounds.earliest
         is_input = topic in INPUT_TOPICS
         for record in records:
@@ -54,6 +55,7 @@ class ObjectWriter:
             if is_input:
                 self._registry_ids.add(parse_registry_id(record.value or b""))
         self._end_piece(topic, partition, Bounds(first_offset, bounds.high_watermark))
+        return record
 
     def _end_piece(self, topic: str, partition: int, bounds: Bounds) -> None:
         position, size_bytes, records = self._container.end_blocks()

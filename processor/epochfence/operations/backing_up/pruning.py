@@ -9,9 +9,9 @@
 A reader that loses an object in step 4 starts again from the new point.
 """
 
-from collections.abc import Iterator
 from contextlib import closing
-from itertools import takewhile
+from functools import partial
+from itertools import chain, takewhile
 
 from epochfence.audit.archive import LogSource
 from epochfence.audit.backups.downloads import Download, LocalPiece, ScratchDirectory, map_in_parallel
@@ -20,6 +20,7 @@ from epochfence.audit.backups.points import (
     DATA,
     SNAPSHOTS,
     Base,
+    CopiedPartition,
     Point,
     StoredObject,
     format_point_name,
@@ -29,17 +30,19 @@ from epochfence.audit.backups.points import (
     read_point,
 )
 from epochfence.audit.backups.stores import Store
+from epochfence.audit.export_manifest import to_manifest_head
 from epochfence.audit.export_records import ExportFileReader
 from epochfence.log.archive_marks import TIMEOUTS_INDEX, read_cut_checkpoints
 from epochfence.log.interface import Bounds
-from epochfence.log.topics import DECISIONS
+from epochfence.log.topics import DECISIONS, INPUT_TOPICS
+from epochfence.logger import Logger
 from epochfence.operations.backing_up.live_logs import Offsets
 from epochfence.operations.backing_up.objects import ObjectWriter
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.wire.codec import OutputDecoder, build_event_decoders
 from epochfence.wire.errors import DecodeError
 
-_POINTS_PER_BATCH = 64
+log = Logger()
 
 
 def find_archive_cuts(log: LogSource, log_starts: Offsets, backup_starts: Offsets) -> dict[int, Checkpoint]:
@@ -66,15 +69,35 @@ def find_archive_cuts(log: LogSource, log_starts: Offsets, backup_starts: Offset
     return cuts
 
 
-def fold_points(store: Store, base: Base, newest: int, starts: Offsets, writer: ObjectWriter) -> Base:
-    """Return `base` with the records from `starts` on, and without a need for the points that reach further back."""
+def begin_at_cuts(
+    partitions: list[CopiedPartition], cuts: dict[int, Checkpoint], log_starts: Offsets
+) -> list[CopiedPartition]:
+    """Return what the backup has of each partition without the records before its cut."""
+    moved = list(partitions)
+    for number, cut in cuts.items():
+        ranges, head = dict(partitions[number].ranges), partitions[number].head
+        starts = {topic: position.next_offset for topic, position in zip(INPUT_TOPICS, cut.inputs, strict=True)}
+        starts[DECISIONS] = log_starts[DECISIONS, number]
+        if starts[DECISIONS] > ranges[DECISIONS].next_offset:
+            head = to_manifest_head(cut)
+            log.warning("calls before the archive's cut were never backed up", partition=number, seq=cut.seq)
+        for topic, start in starts.items():
+            update = {"first_offset": start, "next_offset": max(start, ranges[topic].next_offset)}
+            ranges[topic] = ranges[topic].model_copy(update=update)
+        moved[number] = CopiedPartition(ranges=ranges, head=head)
+    return moved
+
+
+def fold_points(store: Store, base: Base, end: int, starts: Offsets, writer: ObjectWriter) -> Base:
+    """Return `base` with the records from `starts` on, and without a need for the points that reach further back.
+
+    `end` is the number of the next point.
+    """
     objects, first_point = list(base.objects), base.first_point
-    for point in _iter_points(store, range(base.first_point, newest + 1)):
+    for point in map_in_parallel(partial(read_point, store), chain(*base.get_needed_points(end))):
         objects += point.objects
         first_point = point.number + 1
-        if all(
-            point.partitions[number].ranges[topic].next_offset >= start for (topic, number), start in starts.items()
-        ):
+        if all(copied.next_offset >= starts[key] for key, copied in point.ranges.items()):
             break
     kept, mixed = [], []
     for stored in objects:
@@ -84,11 +107,6 @@ def fold_points(store: Store, base: Base, newest: int, starts: Offsets, writer: 
             mixed.append(stored)
     _copy_unarchived(store, mixed, starts, writer)
     return base.model_copy(update={"first_point": first_point, "objects": kept + writer.finish()})
-
-
-def _iter_points(store: Store, numbers: range) -> Iterator[Point]:
-    for index in range(0, len(numbers), _POINTS_PER_BATCH):
-        yield from map_in_parallel(lambda number: read_point(store, number), numbers[index : index + _POINTS_PER_BATCH])
 
 
 def _copy_unarchived(store: Store, objects: list[StoredObject], starts: Offsets, writer: ObjectWriter) -> None:
@@ -113,18 +131,21 @@ def _group_adjacent(pieces: list[LocalPiece]) -> list[list[LocalPiece]]:
     return runs
 
 
-def delete_unused(store: Store, point: Point) -> int:
+def delete_unused(store: Store, point: Point, *, has_new_base: bool) -> int:
     """Delete what neither this point nor a later one can need, and return the number of objects.
 
     A name has the number of the point that its run was writing. So the objects of a run that can still win are safe.
     """
     base_number = parse_point_number(point.base) or 0
     old_bases = [name for name in _list_objects(store, BASES, base_number) if name != point.base]
-    if not old_bases:
+    if not old_bases and not has_new_base:  # the old base may have been lost
         return 0
     base = read_base(store, point)
     used = {stored.name for stored in (*base.objects, *base.tables, point.schemas)}
-    candidates = _list_objects(store, DATA, base.first_point - 1) + _list_objects(store, SNAPSHOTS, base_number)
+    needed = base.get_needed_points(point.number + 1)
+    data = _list_objects(store, DATA, base_number)
+    candidates = [name for name in data if not any((parse_point_number(name) or 0) in numbers for numbers in needed)]
+    candidates += _list_objects(store, SNAPSHOTS, base_number)
     old_points = takewhile(lambda number: number < base.first_point, iter_point_numbers(store, newest_first=False))
     unused = [*map(format_point_name, old_points), *(name for name in candidates if name not in used)]
     store.delete(unused)

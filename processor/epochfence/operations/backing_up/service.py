@@ -13,13 +13,13 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.registry import Collector
 
-from epochfence.audit.backups.points import iter_point_numbers, read_point
 from epochfence.audit.backups.stores import Store
 from epochfence.engine.process.health import HealthStatus, LoopHeartbeat
 from epochfence.engine.process.status_server import StatusServer, parse_worker_address
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.kafka.reader import Stopped
 from epochfence.logger import Logger
+from epochfence.operations.backing_up.damage import read_newest_point
 from epochfence.operations.backing_up.live_logs import LiveLog
 from epochfence.operations.backing_up.run import BackupResult, OvertakenError, back_up
 from epochfence.system.clock import wall_clock_ms
@@ -49,6 +49,11 @@ class BackupStatus(LoopHeartbeat, Collector):
     def age_s(self) -> float:
         return (wall_clock_ms() - self.current_at_ms) / 1000
 
+    def record_failure(self, reason: str) -> None:
+        """The backup is not ready until a run succeeds."""
+        self.failure = reason
+        self.failure_count += 1
+
     def live(self) -> HealthStatus:
         """An outage of the cluster or the store passes, since a restart would not help."""
         if self.heartbeat_age_s > _STUCK_AFTER_S:
@@ -65,7 +70,7 @@ class BackupStatus(LoopHeartbeat, Collector):
         help_text = "Time since the newest recovery point last had the whole log: what losing the log now would cost."
         yield GaugeMetricFamily("epochfence_backup_age_seconds", help_text, self.age_s)
         yield GaugeMetricFamily("epochfence_backup_interval_seconds", "The value of --every.", self.interval_s)
-        yield CounterMetricFamily("epochfence_backup_failures", "Runs that have failed.", self.failure_count)
+        yield CounterMetricFamily("epochfence_backup_failures", "Runs that failed or found damage.", self.failure_count)
 
     def render_metrics(self, accept: str) -> tuple[bytes, str]:
         encode, content_type = choose_encoder(accept)
@@ -110,27 +115,35 @@ def back_up_continuously(
         if should_stop():
             raise Stopped
 
-    if (newest := next(iter_point_numbers(store), None)) is not None:
-        status.current_at_ms = read_point(store, newest).time_ms  # or each restart would reset the age
+    if (newest := read_newest_point(store).point) is not None:
+        status.current_at_ms = newest.time_ms  # or each restart would reset the age
     last: BackupResult | None = None
+    idle_runs = 0
     with suppress(Stopped):
         while not should_stop():
             next_run_s = time.monotonic() + status.interval_s
             try:
-                if last is not None and next(iter_point_numbers(store), 0) < last.point.number:
-                    raise UsageError(f"{store.location} has lost point {last.point.number:,}: mount or restore it")
                 with closing(open_log(should_stop)) as source:
-                    last = back_up(source, store, prune=prune, progress=stop_if_asked)
+                    last = back_up(
+                        source,
+                        store,
+                        prune=prune,
+                        known_point=0 if last is None else last.point.number,
+                        idle_runs=idle_runs,
+                        progress=stop_if_asked,
+                        on_damage=status.record_failure,
+                    )
             except OvertakenError as error:
                 log.warning("another backup writes to this location", why=str(error))
                 continue  # at once, to learn how current the other's point is
             except EpochfenceError as error:
                 if last is None:
                     raise
-                status.failure, status.failure_count = str(error), status.failure_count + 1
+                status.record_failure(str(error))
                 log.error("the backup has failed, and tries again", why=str(error))
             else:
                 status.current_at_ms, status.failure = last.current_at_ms, None
+                idle_runs += not last.is_new
                 if last.is_new or last.deleted_count:
                     log.info("backed up", point=last.point.number, deleted_objects=last.deleted_count)
             while time.monotonic() < next_run_s and not should_stop():
