@@ -84,15 +84,15 @@ def test_each_group_of_the_manual_reads_and_commits_with_the_printed_acls(broker
         topic = group.rpartition(".")[0]
         role = {"epochfence.outcomes": "consumer", "epochfence.published-decisions": "decision-consumer"}.get(topic)
         settings = broker.settings(role or "reader")
-        with closing(Consumer(consumer_config(group, settings))) as consumer:
-            if role:
+        if role:
+            with closing(Consumer(consumer_config(group, settings))) as consumer:
                 consumer.subscribe([topic])
                 message = consumer.poll(60)
                 assert message.error() is None
                 assert consumer.commit(message, asynchronous=False)[0].error is None
                 assert list(consumer.list_topics(timeout=30).topics) == [topic]
-            else:
-                decisions = SealedConsumer(consumer, settings)
+        else:
+            with SealedConsumer(consumer_config(group, settings), settings) as decisions:
                 assert decisions.poll(60)
                 assert decisions.commit()
 

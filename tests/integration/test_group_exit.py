@@ -108,13 +108,6 @@ def test_a_sealed_consumer_closes_while_its_partitions_are_on_their_way(sandbox,
     assert members(sandbox, group) == []
 
 
-def test_a_passed_consumer_is_not_polled_before_its_own_close(sandbox, settings):
-    """It may commit automatically, or in its `close`. A poll would change what it commits."""
-    found, group = [], sandbox.prefix + "passed"
-    SealedConsumer(late_consumer(sandbox, found)(consumer_config(group, settings)), settings).close()
-    assert found == [1]
-
-
 def plain_consumer(config, settings):
     """The reference for what `SealedConsumer.close()` may do to a group."""
     consumer = Consumer(config)
@@ -191,11 +184,10 @@ def test_the_close_calls_no_other_method_of_a_class_that_replaces_consumer(sandb
     assert called == ["close"]
 
 
-@pytest.mark.parametrize("is_passed", [True, False])
-def test_a_users_test_double_is_only_closed(settings, monkeypatch, is_passed):
+def test_a_users_test_double_is_only_closed(settings, monkeypatch):
     double = create_autospec(Consumer, instance=True)
     monkeypatch.setattr(confluent, "Consumer", lambda _: double)
-    decisions = SealedConsumer(double if is_passed else {"group.id": "orders"}, settings)
+    decisions = SealedConsumer({"group.id": "orders"}, settings)
     double.reset_mock()
     decisions.close()
     assert [name for name, *_ in double.method_calls] == ["close"]

@@ -7,12 +7,12 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
+import psycopg
 import pytest
 from sqlalchemy import create_engine
 
 from epochfence.clients import Committed, Compensating, Planner, ToolGateway, ToolRun
 from epochfence.clients.journal.sql import SqlJournal
-from epochfence.clients.misuse import warn_of_argument
 from epochfence.errors import UsageError
 from epochfence.testing import MemoryCluster
 from tests.support.servers import postgres as postgres_server
@@ -69,7 +69,7 @@ def test_a_start_that_the_standby_lacks_is_not_made_again_by_the_next_life(prima
         async with MemoryCluster().connect() as connection, Planner(connection) as planner:
 
             def gateway(**options: object) -> ToolGateway:
-                journal = SqlJournal(create_engine(where))
+                journal = SqlJournal(create_engine(where), asynchronous_standby="accept")
                 return ToolGateway(connection, {"pay": tool, "look": tool}, journal=journal, idempotent=["look"])
 
             former = asyncio.ensure_future(gateway().run())
@@ -97,7 +97,7 @@ def test_a_gateway_that_lives_goes_on_and_records_again_what_it_has_started(
     async def scene() -> None:
         tool, where = Tool(), url(primary.port, standby.port)
         async with MemoryCluster().connect() as connection, Planner(connection) as planner:
-            journal = SqlJournal(create_engine(where))
+            journal = SqlJournal(create_engine(where), asynchronous_standby="accept")
             # It ends after the gateway.
             with ExitStack() as servers:
                 async with ToolGateway(connection, {"pay": tool}, journal=journal):
@@ -132,57 +132,44 @@ def test_a_server_that_does_not_take_writes_yet_is_waited_for(
         assert owner.result(30).unsettled() == []
 
 
-def test_a_standby_that_no_commit_waits_for_is_told_or_refused(
-    primary: Postgres, standby: Standby, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_standby_that_no_commit_waits_for_is_refused(primary: Postgres, standby: Standby) -> None:
     engine = create_engine(url(primary.port))
     with standby.follow():
         with primary.connect(autocommit=True) as connection:  # a standby answers before it has reached its primary
             asyncio.run(eventually(lambda: connection.execute("SELECT pid FROM pg_stat_replication").fetchall()))
         SqlJournal(engine, asynchronous_standby="accept")
-        assert "standby" not in caplog.text
-        SqlJournal(engine)
-        assert "synchronous_standby_names" in caplog.text
         with pytest.raises(UsageError, match="synchronous_standby_names"):
-            SqlJournal(engine, asynchronous_standby="refuse")
+            SqlJournal(engine)
         with primary.connect(autocommit=True) as connection:
             connection.execute("ALTER SYSTEM SET synchronous_standby_names = '*'")
             connection.execute("SELECT pg_reload_conf()")
             while connection.execute("SHOW synchronous_standby_names").fetchone() != ("*",):
                 time.sleep(0.01)
         engine.dispose()  # its connections may not have heard
-        caplog.clear()
-        SqlJournal(engine, asynchronous_standby="refuse")
-        assert "standby" not in caplog.text
+        SqlJournal(engine)
     engine.dispose()
 
 
-def test_a_role_that_cannot_detect_a_failover_is_told(primary: Postgres, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_backup_is_no_standby(primary: Postgres) -> None:
+    address = f"host=127.0.0.1 port={primary.port} user=tester replication=true application_name=pg_basebackup"
+    engine = create_engine(url(primary.port))
+    with psycopg.connect(address, autocommit=True), primary.connect() as connection:
+        assert connection.execute("SELECT count(*) FROM pg_stat_replication").fetchone() == (1,)
+        SqlJournal(engine)
+    engine.dispose()
+
+
+def test_a_role_that_cannot_detect_a_failover_is_refused(primary: Postgres) -> None:
     with primary.connect(autocommit=True) as connection:
         connection.execute("CREATE ROLE gateway LOGIN")
         connection.execute("GRANT CREATE ON SCHEMA public TO gateway")
         connection.execute("REVOKE EXECUTE ON FUNCTION pg_control_system() FROM PUBLIC")
     engine = create_engine(url(primary.port).replace("tester", "gateway"))
-    for choice, warnings in (("accept", 0), ("warn", 1), ("refuse", 1)):
-        caplog.clear()
-        SqlJournal(engine, asynchronous_standby=choice)
-        assert caplog.text.count("cannot detect a failover") == warnings
-    assert "permission denied for function pg_control_system" in caplog.text
+    with pytest.raises(UsageError, match=r"asynchronous_standby='accept'.*permission denied for function pg_control"):
+        SqlJournal(engine)
+    SqlJournal(engine, asynchronous_standby="accept")
 
     with primary.connect(autocommit=True) as connection:
         connection.execute("GRANT EXECUTE ON FUNCTION pg_control_system() TO gateway")
-    caplog.clear()
     SqlJournal(engine)
-    assert not caplog.text
-    engine.dispose()
-
-
-def test_a_misspelled_choice_about_standbys_is_told(primary: Postgres, caplog: pytest.LogCaptureFixture) -> None:
-    warn_of_argument.cache_clear()
-    engine = create_engine(url(primary.port))
-    for choice in ("warn", "refuse", "accept"):
-        SqlJournal(engine, asynchronous_standby=choice)
-    assert not caplog.text
-    SqlJournal(engine, asynchronous_standby="reject")
-    assert "invalid asynchronous_standby" in caplog.text
     engine.dispose()

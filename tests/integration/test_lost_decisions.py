@@ -2,10 +2,9 @@
 
 import asyncio
 import time
-from contextlib import aclosing, closing
+from contextlib import aclosing
 
 import pytest
-from confluent_kafka import Consumer
 from sqlalchemy import create_engine
 
 from epochfence.clients import Decisions, connect
@@ -127,8 +126,8 @@ def test_a_sealed_consumer_passes_a_zombie_and_raises_at_a_gap_until_it_is_fille
     settings = settings_of(log.sandbox)
     second = log.append([2], after=log.first)
     log.append([4], after=log.append([2, 3], after=log.first))
-    with closing(Consumer(consumer_config(f"{settings.topic_prefix}view.sealed", settings))) as consumer:
-        sealed = SealedConsumer(consumer, settings)
+    with SealedConsumer(consumer_config(f"{settings.topic_prefix}view.sealed", settings), settings) as sealed:
+        consumer = sealed._consumer
         monkeypatch.setattr(gap_watch, "GRACE_S", 600)
         poll_to_the_end()
         log.append([4], after=second)

@@ -191,8 +191,7 @@ def test_a_group_skips_void_decisions_right_after_its_offset_and_stops_at_a_loss
     assert producer.flush(30) == 0
     settings = load_settings(bootstrap_servers=cluster.bootstrap_servers, topic_prefix=prefix)
     for expected in (["0a", "0b"], ["1a", "1b"]):
-        with closing(Consumer(consumer_config(prefix, settings) | more)) as consumer:
-            decisions = SealedConsumer(consumer, settings)
+        with SealedConsumer(consumer_config(prefix, settings) | more, settings) as decisions:
             assert [committed.decision.call_id for committed in decisions.poll(60)] == expected
             assert decisions.commit()
             for _ in range(2 * ("1a" in expected)):
@@ -247,17 +246,16 @@ def test_an_idle_group_passes_markers_and_aborted_records_but_no_unsealed_decisi
         end(30)
 
     def committed_after_reading_to(end):
+        consumer = decisions._consumer
         until(lambda: decisions.poll(0.1) == [] and consumer.position([place])[0].offset == end, "all is read", 60)
         assert decisions.commit()
         return consumer.committed([place], 30)[0].offset
 
     write(values[:2])
-    with closing(Consumer(consumer_config(prefix, settings))) as consumer:
-        decisions = SealedConsumer(consumer, settings)
+    with SealedConsumer(consumer_config(prefix, settings), settings) as decisions:
         assert len(decisions.poll(60)) == 2
         assert decisions.commit()
-    with closing(Consumer(consumer_config(prefix, settings))) as consumer:
-        decisions = SealedConsumer(consumer, settings)
+    with SealedConsumer(consumer_config(prefix, settings), settings) as decisions:
         assert committed_after_reading_to(3) == 3, "a restart that finds only a marker"
         write(values[2:4])
         assert len(decisions.poll(60)) == 2

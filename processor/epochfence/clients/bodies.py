@@ -19,7 +19,7 @@ from uuid import UUID
 from weakref import WeakSet
 
 from epochfence.clients.dumped_parts import DumpedPart, iter_dumped_parts
-from epochfence.clients.misuse import require_attribute, warn_if_wrong_signature, warn_of_argument
+from epochfence.clients.misuse import require_attribute, require_run_parameter
 from epochfence.errors import UsageError, require_callable
 from epochfence.system.annotations import get_raw_annotations
 from epochfence.wire.jsonl import canonical_json, ordered_json
@@ -30,12 +30,10 @@ _LEAF_TYPES = (str, int, float, Decimal, UUID, date, Enum)
 def validate_tool_functions(functions_by_tool: Mapping[str, Callable[..., object]]) -> None:
     """Raise UsageError if a function is not callable or declares an unserializable return type."""
     require_attribute(functions_by_tool, "items", "tools", 'a dict of functions by name, such as {"ship": ship}')
-    for key, function in functions_by_tool.items():
-        tool = key
-        if not isinstance(cast(object, key), str):
-            tool = f"a key of type {type(key).__name__}"  # its repr may hold a secret
-            warn_of_argument(f"{tool} matches no tool: use the tool's name, a str")
-        warn_if_wrong_signature(tool, function)
+    for tool, function in functions_by_tool.items():
+        if not isinstance(cast(object, tool), str):  # only its type is named, because its repr may hold a secret
+            raise UsageError(f"a key of type {type(tool).__name__} matches no tool: use the tool's name, a str")
+        require_run_parameter(tool, function)
         require_callable(function, f"the function of {tool}")
         require_serializable_return(function, f"the function of {tool}")
 

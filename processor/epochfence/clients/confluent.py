@@ -21,7 +21,6 @@ from confluent_kafka.serialization import Deserializer, SerializationContext, Se
 from epochfence.clients.misuse import (
     require_attribute,
     require_settings,
-    warn_of_argument,
 )
 from epochfence.clients.option_rules import check_options
 from epochfence.errors import LogError, UsageError
@@ -33,7 +32,7 @@ from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S
 from epochfence.log.kafka.exit_guard import guard_token_callback
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.fork_guard import ClientOwner
-from epochfence.log.kafka.group_exit import close_after_callbacks
+from epochfence.log.kafka.group_exit import ReportLimit, close_after_callbacks
 from epochfence.log.kafka.options import sender_config, user_consumer_config
 from epochfence.log.kafka.reader import FetchedBatch, to_committed_record
 from epochfence.log.kafka.schemas import TopicSchemaLookup
@@ -73,7 +72,7 @@ def producer_config(settings: Settings | None = None) -> dict[str, Any]:
 def consumer_config(group_id: str, settings: Settings | None = None) -> dict[str, Any]:
     """Return a `Consumer` config: brokers, `[kafka]`, `read_committed`, the earliest offset, and no auto commit."""
     if issubclass(type(group_id), dict | list | tuple | set | Settings):  # confluent-kafka would apply str() to it
-        warn_of_argument(
+        raise UsageError(
             f'consumer_config got a {type(group_id).__name__} as its group id: write consumer_config("GROUP_ID"), '
             'with any Settings as the second argument. To add Kafka properties, append | {"NAME": VALUE}'
         )
@@ -150,7 +149,10 @@ class EventSerializer(Serializer):
                 'type is missing: pass a SerializationContext, or add a key such as "type": "result"'
             )
         if isinstance(fields.get("occurred_at_ms"), int):  # parsing reports any other type
-            check_options(occurred_at_ms=fields["occurred_at_ms"])
+            try:
+                check_options(occurred_at_ms=fields["occurred_at_ms"])
+            except UsageError as error:
+                raise SerializationError(str(error)) from None
         for name in ("arguments", "payload"):
             if isinstance(body := fields.get(name), bytes):
                 fields[name] = {"base64": base64.b64encode(body).decode()}
@@ -284,19 +286,15 @@ class SealedConsumer:
     """Subscribes to `decisions`, and returns only sealed decisions about calls. Not thread-safe.
 
     Pass a config with a `group.id`, such as `consumer_config(group_id)`. Auto commit is off, so call `commit`. Raises
-    UsageError if the config asks for auto commit or uncommitted records.
-
-    A `Consumer` is accepted too, but its config cannot be checked: with librdkafka's default of auto commit, it loses
-    decisions. Do not poll, seek or subscribe it directly.
+    UsageError if the config asks for auto commit or uncommitted records, and for a `Consumer`, whose config cannot be
+    read.
     """
 
-    def __init__(self, consumer: Mapping[str, Any] | Consumer, settings: Settings | None = None) -> None:
-        settings = _resolve_settings(settings)
-        self._has_built_consumer = isinstance(consumer, Mapping)
-        if isinstance(consumer, Mapping):
-            settings = _adopt_cluster(settings, consumer)
-            consumer = Consumer(_complete_config(consumer, settings))
-        require_attribute(consumer, "subscribe", "consumer", "consumer_config(group_id)")
+    def __init__(self, config: Mapping[str, Any], settings: Settings | None = None) -> None:
+        require_attribute(config, "items", "config", 'consumer_config("GROUP_ID"). SealedConsumer creates the Consumer')
+        settings = _adopt_cluster(_resolve_settings(settings), config)
+        self._reports = ReportLimit()
+        consumer = Consumer(self._reports.apply_to(_complete_config(config, settings)))
         self._consumer = consumer
         self._held = _HeldConsumer(consumer)
         self._topic = topic_name(settings.topic_prefix, DECISIONS)
@@ -363,12 +361,8 @@ class SealedConsumer:
 
     def close(self) -> None:
         """Close the consumer and leave its group, without a commit. In a forked child, do nothing."""
-        if self._held.is_inherited:
-            return
-        if self._has_built_consumer:
-            close_after_callbacks(self._consumer)
-        else:  # it may commit automatically, or in its own `close`, and a poll would change what it commits
-            self._consumer.close()
+        if not self._held.is_inherited:
+            close_after_callbacks(self._consumer, self._reports)
 
     def consumer_group_metadata(self) -> Any:
         """Return the second argument of `Producer.send_offsets_to_transaction`."""
@@ -426,7 +420,7 @@ class SealedConsumer:
             failure = KafkaException(error)
             if error.code() == KafkaError.UNKNOWN_TOPIC_OR_PART:
                 failure.add_note(
-                    "Check topic_prefix: SealedConsumer(consumer, settings) needs the same settings as "
+                    "Check topic_prefix: SealedConsumer(config, settings) needs the same settings as "
                     "consumer_config. For a new log, run `epochfence topics apply`"
                 )
             raise failure

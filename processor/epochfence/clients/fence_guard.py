@@ -28,7 +28,6 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 from weakref import ref
 
-from epochfence.clients.misuse import warn_of_argument
 from epochfence.clients.sql_transaction import aborted_transaction_error, detect_aborted_transaction, reject_autocommit
 from epochfence.clients.token import FenceToken
 from epochfence.errors import EpochfenceError, UsageError, extra
@@ -105,7 +104,7 @@ class FenceGuard:
         self, table_name: str = "epochfence_fences", *, metadata: MetaData | None = None, schema: str | None = None
     ) -> None:
         if issubclass(type(table_name), Engine | Connection | Session):  # SQLAlchemy would apply str() to it
-            warn_of_argument("FenceGuard takes a table name: write guard = FenceGuard(), then guard.create(engine)")
+            raise UsageError("FenceGuard takes a table name: write guard = FenceGuard(), then guard.create(engine)")
         self.table = Table(
             table_name,
             MetaData() if metadata is None else metadata,

@@ -13,7 +13,7 @@ fencing token. `DispatchLoop` calls:
 """
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import Literal, cast
+from typing import Literal
 
 from epochfence.clients.bodies import validate_tool_functions
 from epochfence.clients.cluster_retries import retry
@@ -23,7 +23,7 @@ from epochfence.clients.dispatch_loop import DispatchLoop
 from epochfence.clients.function_runner import NoEffect, ToolFunction, ToolRun, run_tool, should_record_messages
 from epochfence.clients.journal.batch_writer import BatchWriter
 from epochfence.clients.journal.interfaces import Entry, Journal, RecordedAnswer, Start, StartJournal, SupportsErase
-from epochfence.clients.misuse import format_tool_names, require_async_connection, require_attribute, warn_of_argument
+from epochfence.clients.misuse import require_async_connection, require_attribute
 from epochfence.clients.open_dispatches import OpenDispatch
 from epochfence.clients.option_rules import check_options
 from epochfence.clients.round_trip import new_id
@@ -110,12 +110,8 @@ class ToolGateway(DispatchLoop):
         refused: ResultOption = None,
         failed: ResultOption = is_doubtful_result,
     ) -> None:
-        check_options(runner=runner, idempotent=idempotent)
+        check_options(runner=runner, idempotent=idempotent, unknown_tools=unknown_tools)
         validate_tool_functions(tools)
-        if isinstance(cast(object, idempotent), bool):
-            raise TypeError('idempotent takes a list of tool names, such as idempotent=["ship"]')
-        if str(unknown_tools) not in ("leave", "fail"):
-            warn_of_argument(f"unknown_tools={unknown_tools!r} acts as 'fail': write 'leave' or 'fail'")
         no_effect_by_tool = no_effect if isinstance(no_effect, Mapping) else dict.fromkeys(tools, no_effect)
         refused_by_tool = _to_predicates_by_tool("refused", refused, tools)
         failed_by_tool = _to_predicates_by_tool("failed", failed, tools)
@@ -127,8 +123,6 @@ class ToolGateway(DispatchLoop):
         }
         for option, tool_names in named_tools.items():
             if missing := sorted(set(tool_names) - set(tools)):
-                if isinstance(tool_names, str):
-                    raise UsageError(f"`{option}` takes a list of tool names: write {option}=[{tool_names!r}]")
                 problem = f"`{option}` names tools that this gateway does not have: {', '.join(missing)}"
                 raise UsageError(f"{problem}. Its tools are {list(tools)}")
         self._no_effect = {
@@ -255,7 +249,7 @@ class ToolGateway(DispatchLoop):
                 "this gateway does not have the tool, and ignores its calls",
                 tool=tool,
                 runner=self.runner,
-                what_to_do=f"its tools are {format_tool_names(self._tools)}: "
+                what_to_do=f"its tools are {list(self._tools)}: "
                 "check the name, and add it unless another gateway runs it",
             )
 

@@ -4,7 +4,6 @@ Errors keep the class that Python raises for the same mistake. An argument that 
 """
 
 import inspect
-from collections.abc import Iterable
 from functools import lru_cache
 
 from epochfence.errors import UsageError
@@ -42,11 +41,6 @@ def is_mock(value: object) -> bool:
     return type(value).__module__ == "unittest.mock"
 
 
-def format_tool_names(keys: Iterable[object]) -> str:
-    """Show only the type of a key that is not a name. The repr of a partial or a bound method may hold a secret."""
-    return str([key if isinstance(key, str) else type(key) for key in keys])
-
-
 def accepts_arguments(function: object, count: int) -> bool:
     """False if a plain function cannot take `count` arguments. `inspect.signature` would be too slow for every call."""
     if not inspect.isfunction(function):
@@ -56,6 +50,6 @@ def accepts_arguments(function: object, count: int) -> bool:
     return not takes_fewer and code.co_argcount - len(function.__defaults__ or ()) <= count
 
 
-def warn_if_wrong_signature(tool: str, function: object) -> None:
+def require_run_parameter(tool: str, function: object) -> None:
     if not accepts_arguments(function, 1):
-        warn_of_argument(f"the function of {tool} must take one argument, `run`. Read its input from run.arguments")
+        raise UsageError(f"the function of {tool} must take one argument, `run`. Read its input from run.arguments")

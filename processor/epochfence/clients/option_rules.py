@@ -1,13 +1,11 @@
-"""Warns of the clients' options for which a wrong value may raise no error, such as a filter that matches nothing.
-
-It only warns, because a program may work in spite of such a value.
-"""
+"""Refuses a client's option whose wrong value would raise no error, such as a filter that matches nothing."""
 
 from collections.abc import Callable, Container, Iterable, Mapping
 from numbers import Number
 from typing import Any, NamedTuple
 
-from epochfence.clients.misuse import accepts_arguments, is_mock, warn_of_argument
+from epochfence.clients.misuse import accepts_arguments, is_mock
+from epochfence.errors import UsageError
 
 Predicate = Callable[[Any], bool]
 
@@ -51,7 +49,7 @@ _FLAG = OptionRule(_is_a(int), "True or False", "True")
 
 _RULES = {
     "asynchronous_standby": OptionRule(
-        lambda value: value in ("warn", "refuse", "accept"), '"warn", "refuse" or "accept"', '"refuse"'
+        lambda value: value in ("refuse", "accept"), '"refuse" or "accept"', '"refuse"', allows_none=False
     ),
     "call_ids": OptionRule(_is_names, "a set of strings", '{"order/42"}'),
     "dispatched_tools": OptionRule(_is_names, "a set of tool names", '{"ship"}'),
@@ -70,6 +68,9 @@ _RULES = {
     "start": OptionRule(_is_offsets, "None for the beginning, or offsets by partition number", "{0: 42}"),
     "statuses": OptionRule(_is_a(Container), "a set", "{Status.COMPENSATING}"),
     "tool": OptionRule(_is_a(str), "the name of one tool", '"ship"'),
+    "unknown_tools": OptionRule(
+        lambda value: value in ("leave", "fail"), '"leave" or "fail"', '"leave"', allows_none=False
+    ),
     "unsettled": _FLAG,
     "until_ms": _TIMESTAMP,
     "verdicts": OptionRule(_is_a(Container), "a set", "{Verdict.COMMIT}"),
@@ -77,10 +78,10 @@ _RULES = {
 
 
 def check_options(**values: object) -> None:
-    """Warn once of each value that breaks its option's rule. Only its type is logged, because it may be secret."""
+    """Raise UsageError for a value that breaks its option's rule. Only its type is named, because it may be secret."""
     for name, value in values.items():
         rule = _RULES[name]
         is_valid = rule.allows_none if value is None else is_mock(value) or rule.accepts(value)
         if not is_valid:
             actual = f"(the class {value.__name__})" if isinstance(value, type) else f"of type {type(value).__name__}"
-            warn_of_argument(f"invalid {name} {actual}: pass {rule.expected}, as in {name}={rule.example}")
+            raise UsageError(f"invalid {name} {actual}: pass {rule.expected}, as in {name}={rule.example}")

@@ -358,12 +358,12 @@ class Planner:
         name = tool or getattr(unwrapped, "__name__", "")
         if not name or name == "<lambda>":
             raise UsageError("this function has no name: pass the tool's name as tool=…")
+        call = self._build_tool_call(name, arguments, call_id, timeout_ms, idempotency_key, self.name, terms, labels)
+        call.event_id = new_opening_id(self._decision_timeout_ms)  # tells other planners how long this one waits
         validate_tool_functions({name: function})
         if failed is not None:
             require_predicate("failed", failed)
             function = with_result_check(function, ResultDeclaration(name, failed=failed).check_tool_result)
-        call = self._build_tool_call(name, arguments, call_id, timeout_ms, idempotency_key, self.name, terms, labels)
-        call.event_id = new_opening_id(self._decision_timeout_ms)  # tells other planners how long this one waits
         owner_loop = get_owner_loop(self._connection)
         if owner_loop is None:
             return await self._run(call, function, idempotent)

@@ -20,15 +20,12 @@ from enum import StrEnum
 from functools import cache
 from typing import Any, cast
 
-from epochfence.logger import Logger
 from epochfence.protocol.decisions import Chain, Decision
 from epochfence.protocol.events import MAX_MAX_EPOCHS, MAX_TIMEOUT_MS, MIN_MAX_EPOCHS, Compensation, Event, Result
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.text.formatting import ellipsize
 from epochfence.text.input import NUL_ERROR_MESSAGE, TextError
 from epochfence.wire.schemas import CLASSES, ENUMS, load_reader_schema, load_schema
-
-log = Logger()
 
 EVENT_TYPES = ("tool_call", "timeout", "result", "compensation")
 _EXTRA_DIGEST_FIELDS = ("first_ok_execution", "continues")
@@ -105,11 +102,16 @@ def parse_event_line(line: bytes, line_index: int, *, now_ms: int | None = None)
     event = CLASSES[schema["name"]](*(_parse_field(field, values) for field in schema["fields"]))
     if not is_offline:
         _validate_for_sending(event, omitted_fields=set(field_names) - values.keys())
+        _reject_rounded_numbers(values)
+    return EventLine(cast(Event, event), timestamp_ms, incarnation_omitted)
+
+
+def _reject_rounded_numbers(values: dict[str, Any]) -> None:
     for name in ("arguments", "payload"):
         if _has_rounded_number(values.get(name)):
-            advice = f"to keep every digit, give {name} as a string that holds the JSON"
-            log.warning(f"a number in {name} is rounded to a 64-bit float", line=line_index + 1, what_to_do=advice)
-    return EventLine(cast(Event, event), timestamp_ms, incarnation_omitted)
+            raise LineError(
+                f"a number in {name} would be rounded to a 64-bit float: give {name} as a string that holds the JSON"
+            )
 
 
 def _has_rounded_number(body: Any) -> bool:

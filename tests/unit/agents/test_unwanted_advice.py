@@ -10,13 +10,11 @@ from structlog.testing import capture_logs
 from epochfence.agents import fenced
 from epochfence.agents.loop import ToolLoop
 from epochfence.agents.tool_options import find_fenced_tool
-from epochfence.clients import Compensator, ToolGateway
 from epochfence.clients.bodies import validate_tool_functions
-from epochfence.clients.confluent import SealedConsumer
 from epochfence.clients.misuse import warn_of_argument
 from epochfence.clients.option_rules import check_options
 from epochfence.errors import UsageError
-from epochfence.testing import MemoryCluster, MemoryFence, run
+from epochfence.testing import MemoryFence
 
 
 @fenced(undo=None, key=None)
@@ -32,24 +30,7 @@ def test_mocks_are_not_judged():
     assert not logs
 
 
-def test_poll_returns_a_plain_list():  # serializers such as yaml.safe_dump reject a subclass
-    assert type(SealedConsumer(MagicMock(poll=lambda _: None)).poll(0)) is list
-
-
-@pytest.mark.parametrize("client_class", [Compensator, ToolGateway])
-def test_a_function_used_as_a_key_is_not_quoted(client_class):
-    async def scenario():
-        functions = {partial(dict, password="hunter2"): lambda _: None, "bill": lambda _: None}
-        async with MemoryCluster().connect() as connection:
-            client_class(connection, functions, journal=Mock())._warn_unknown_tool("ship")
-
-    with capture_logs() as logs:
-        run(scenario())
-    assert "'bill'" in str(logs)
-    assert "hunter2" not in str(logs)
-
-
-def test_a_function_used_as_a_key_is_not_quoted_if_its_value_is_wrong_too():
+def test_a_function_used_as_a_key_is_not_quoted():
     with pytest.raises(UsageError) as raised:
         validate_tool_functions({partial(dict, password="hunter2"): "ship"})
     assert "hunter2" not in str(raised.value)

@@ -3,12 +3,11 @@
 from pathlib import Path
 
 import pytest
-from structlog.testing import capture_logs
 from typer.testing import CliRunner
 
 from epochfence.agents import Fence, fenced
 from epochfence.cli.main import app
-from epochfence.clients import confluent, misuse
+from epochfence.clients import confluent
 from epochfence.mcp_proxy.authoring.suspect_values import find_suspect_values
 from epochfence.mcp_proxy.config import parse_config
 
@@ -60,10 +59,8 @@ def test_mcp_configs(lines, fix):
     assert [str(fix) in warning for warning in find_suspect_values(config)] == ([True] if fix else [])
 
 
-@pytest.mark.parametrize(("moment", "warns"), [(1_790_000_000, True), (1_790_000_000_000, False)])
-def test_an_event_time_in_seconds(moment, warns):
-    misuse.warn_of_argument.cache_clear()
-    call = {"type": "tool_call", "call_id": "a", "tool": "ship", "timeout_ms": 5_000, "occurred_at_ms": moment}
-    with capture_logs() as logs:
-        confluent.EventSerializer("shop")(call)
-    assert ("milliseconds since 1970" in str(logs)) == warns
+def test_an_event_time_in_seconds_is_refused():
+    call = {"type": "tool_call", "call_id": "a", "tool": "ship", "timeout_ms": 5_000}
+    confluent.EventSerializer("shop")(call | {"occurred_at_ms": 1_790_000_000_000})
+    with pytest.raises(confluent.SerializationError, match="milliseconds since 1970"):
+        confluent.EventSerializer("shop")(call | {"occurred_at_ms": 1_790_000_000})

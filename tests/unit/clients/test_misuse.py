@@ -1,11 +1,11 @@
-"""Common mistakes with the clients: each message names the fix, and each error keeps its released class."""
+"""Common mistakes with the clients: each message names the fix."""
 
 from contextlib import AbstractContextManager
 
 import pytest
-from structlog.testing import capture_logs
 
-from epochfence.clients import Compensator, MemoryJournal, Planner, ToolGateway, blocking, confluent, connect, misuse
+from epochfence.clients import Compensator, MemoryJournal, Planner, ToolGateway, blocking, confluent, connect
+from epochfence.clients.reading.decision_filter import DecisionFilter
 from epochfence.errors import UsageError
 from epochfence.testing import MemoryCluster
 from epochfence.testing.virtual_time import run
@@ -34,11 +34,17 @@ def gateway(connection, tools, **options):
         (lambda log: Planner(log).complete("order-1", ""), AttributeError, "pass a Permit"),
         (lambda log: gateway(log, [repr]), AttributeError, "dict of functions"),
         (lambda log: gateway(log, {"ship": repr}, idempotent="ship"), UsageError, "list of tool names"),
-        (lambda log: gateway(log, {"ship": repr}, idempotent=True), TypeError, "list of tool names"),
+        (lambda log: gateway(log, {"ship": repr}, idempotent=True), UsageError, "list of tool names"),
         (lambda log: ToolGateway(log, {}, journal="a.db").run(), AttributeError, "FileJournal"),
         (lambda log: Compensator(log, {}, journal="a.db").run(), AttributeError, "FileJournal"),
         (lambda _: confluent.producer_config(CONFIG), AttributeError, "load_settings"),
-        (lambda _: confluent.SealedConsumer("group"), AttributeError, "consumer_config"),
+        (lambda _: confluent.SealedConsumer("group"), UsageError, "consumer_config"),
+        (lambda _: confluent.consumer_config(CONFIG), UsageError, "GROUP_ID"),
+        (lambda log: gateway(log, {"ship": lambda order, seat: 1}), UsageError, "one argument"),
+        (lambda log: Compensator(log, lambda: 1, journal=MemoryJournal()), UsageError, "one argument"),
+        (lambda log: gateway(log, {repr: repr}), UsageError, "matches no tool"),
+        (lambda log: gateway(log, {}, unknown_tools="raise"), UsageError, '"leave" or "fail"'),
+        (lambda _: DecisionFilter(verdicts={"COMMITTED"}), UsageError, "matches nothing"),
         (lambda _: confluent.EventSerializer()({}, "results"), AttributeError, "SerializationContext"),
         (lambda _: confluent.RecordDeserializer()(object()), AttributeError, "message.value"),
     ],
@@ -49,25 +55,11 @@ def test_the_error_names_the_fix(mistake, error_class, fix):
     assert "secret" not in str(raised.value)
 
 
-@pytest.mark.parametrize(
-    ("tools", "options", "count"),
-    [
-        ({"a": lambda run: 1, "b": lambda *args: 1, "c": lambda run, seat=1: 1}, {}, 0),
-        ({"a": lambda: 1, "b": lambda order, seat: 1}, {}, 2),
-        ({repr: repr}, {}, 1),
-        ({}, {"unknown_tools": "raise"}, 1),
-    ],
-)
-def test_a_suspicious_argument_is_accepted_with_one_warning(tools, options, count):
-    misuse.warn_of_argument.cache_clear()
+def test_a_function_may_have_further_parameters_with_defaults():
+    async def create(connection):
+        gateway(connection, {"a": lambda run: 1, "b": lambda *args: 1, "c": lambda run, seat=1: 1})
 
-    async def create_twice(connection):
-        for _ in range(2):
-            gateway(connection, tools, **options)
-
-    with capture_logs() as lines:
-        play(create_twice)
-    assert [line["event"] for line in lines].count("an argument looks wrong") == count
+    play(create)
 
 
 @pytest.mark.parametrize("client_class", [Planner, ToolGateway, Compensator, type(connect())])

@@ -1,17 +1,17 @@
-"""Errors of the clients end with the next step, and ignored arguments cause a warning."""
+"""Errors of the clients end with the next step."""
 
-from contextlib import suppress
-from unittest.mock import Mock
+import re
+from contextlib import nullcontext
+from unittest.mock import Mock, patch
 
 import pytest
 from confluent_kafka import KafkaError, KafkaException
 from sqlalchemy import create_engine
-from structlog.testing import capture_logs
 
 from epochfence import clients
-from epochfence.clients import confluent, misuse, token
+from epochfence.clients import confluent, token
 from epochfence.clients.connections.interface import ConnectionClosedError
-from epochfence.errors import FencedError, UsageError
+from epochfence.errors import UsageError
 from epochfence.testing import MemoryCluster, run
 
 
@@ -34,7 +34,8 @@ def poll_missing_topic(_):
     consumer = Mock()
     consumer.position.return_value = []
     consumer.poll().error.return_value = KafkaError(KafkaError.UNKNOWN_TOPIC_OR_PART)
-    confluent.SealedConsumer(consumer).poll()
+    with patch.object(confluent, "Consumer", return_value=consumer):
+        confluent.SealedConsumer({"group.id": "orders", "bootstrap.servers": "127.0.0.1:1"}).poll()
 
 
 def run_with_planner(action):
@@ -83,10 +84,9 @@ async def serve(*, enter, call_run):
         if not enter:
             await gateway.run()
             return
-        with suppress(FencedError):
-            async with gateway:
-                if call_run:
-                    await gateway.run()
+        async with gateway:
+            if call_run:
+                await gateway.run()
 
 
 @pytest.mark.parametrize(
@@ -99,9 +99,6 @@ async def serve(*, enter, call_run):
         (lambda: run(serve(enter=False, call_run=True)), None),
     ],
 )
-def test_only_a_mistake_warns(action, fix):
-    misuse.warn_of_argument.cache_clear()
-    with capture_logs() as lines:
+def test_only_a_mistake_is_refused(action, fix):
+    with pytest.raises(UsageError, match=re.escape(fix)) if fix else nullcontext():
         action()
-    advice = [line["what_to_do"] for line in lines if line["event"] == "an argument looks wrong"]
-    assert [fix in text for text in advice] == ([True] if fix else [])

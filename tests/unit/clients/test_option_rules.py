@@ -1,7 +1,6 @@
-"""An option that would be misread in silence is reported with its own example."""
+"""An option that would be misread in silence is refused with its own example."""
 
 import inspect
-from contextlib import suppress
 from datetime import date, timedelta
 from functools import partial
 
@@ -11,8 +10,9 @@ from sqlalchemy.exc import OperationalError
 from structlog.testing import capture_logs
 
 from epochfence import clients
-from epochfence.clients import confluent, misuse, option_rules
+from epochfence.clients import confluent, option_rules
 from epochfence.clients.operator import Operator
+from epochfence.errors import UsageError
 from epochfence.testing import MemoryCluster, run
 
 CALL = {"type": "tool_call", "call_id": "a", "tool": "ship", "timeout_ms": 5_000}
@@ -20,7 +20,6 @@ CALL = {"type": "tool_call", "call_id": "a", "tool": "ship", "timeout_ms": 5_000
 
 @pytest.fixture
 def logs():
-    misuse.warn_of_argument.cache_clear()
     with capture_logs() as entries:
         yield entries
 
@@ -31,6 +30,11 @@ def run_connected(scenario):
             await scenario(connection)
 
     run(main())
+
+
+async def call(function, **options):
+    result = function(**options)
+    await (anext(result) if inspect.isasyncgen(result) else result)
 
 
 ENTRY_POINTS = {
@@ -44,19 +48,14 @@ ENTRY_POINTS = {
 
 
 @pytest.mark.parametrize("entry_point", ENTRY_POINTS)
-def test_every_option_with_a_rule_is_reported_with_its_own_example(entry_point, logs):
+def test_every_option_with_a_rule_is_refused_with_its_own_example(entry_point):
     async def scenario(connection):
         function = ENTRY_POINTS[entry_point](connection)
-        assert not logs
         names = inspect.signature(function).parameters.keys() & option_rules._RULES.keys()
         assert names
         for name in names:
-            with suppress(Exception):
-                result = function(**{name: timedelta(seconds=5)})
-                await (anext(result) if inspect.isasyncgen(result) else result)
-            expected = f"invalid {name} of type timedelta"
-            [advice] = [entry["what_to_do"] for entry in logs if expected in entry.get("what_to_do", "")]
-            assert f"as in {name}=" in advice
+            with pytest.raises(UsageError, match=f"invalid {name} of type timedelta.*as in {name}="):
+                await call(function, **{name: timedelta(seconds=5)})
 
     run_connected(scenario)
 
@@ -71,13 +70,13 @@ def test_every_option_with_a_rule_is_reported_with_its_own_example(entry_point, 
         ("start", {0: 1}, {"0": 1}),
         ("on_attention", print, lambda: None),
         ("since_ms", 0, 1_700_000_000),
+        ("asynchronous_standby", "accept", "warn"),
     ],
 )
-def test_only_the_wrong_value_causes_a_warning(name, correct, wrong, logs):
+def test_only_the_wrong_value_is_refused(name, correct, wrong):
     option_rules.check_options(**{name: correct})
-    assert not logs
-    option_rules.check_options(**{name: wrong})
-    assert len(logs) == 1
+    with pytest.raises(UsageError, match=name):
+        option_rules.check_options(**{name: wrong})
 
 
 def test_a_date_is_refused_as_the_time_of_an_event():

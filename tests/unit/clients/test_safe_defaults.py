@@ -1,12 +1,18 @@
 """A client that states no option leaves no effect behind that its caller does not know of."""
 
 import json
-from contextlib import asynccontextmanager
+import logging
+import socket
+import time
+from contextlib import asynccontextmanager, closing
 
 import pytest
+from confluent_kafka import Consumer
 
 from epochfence.clients import Committed, Compensated, Compensator, Escalated, MemoryJournal, Planner, ToolGateway
+from epochfence.clients.confluent import SealedConsumer
 from epochfence.errors import UsageError
+from epochfence.log.kafka import group_exit
 from epochfence.wire.jsonl import parse_event_line
 from tests.support.logs.shop import scene
 
@@ -116,3 +122,28 @@ async def test_an_undo_that_returns_an_error_is_not_done_unless_it_found_nothing
     async with clients(shop, {"charge": refund}) as (_, planner):
         await planner.run(charge, call_id="7")
         assert type(await planner.settled("7", WAIT_MS)) is expected
+
+
+def test_a_sealed_consumer_refuses_a_consumer_which_may_commit_by_itself():
+    with closing(Consumer({"group.id": "orders"})) as consumer, pytest.raises(UsageError, match="consumer_config"):
+        SealedConsumer(consumer)
+
+
+@pytest.mark.parametrize("option", ["stats_cb", "logger"])
+def test_a_sealed_consumer_closes_although_its_reports_come_faster_than_they_are_handled(option, monkeypatch):
+    def report(*_):
+        reports.append(option)
+        assert len(reports) < 50, "the close does not end"
+        time.sleep(0.05)
+
+    reports, logger = [], logging.Logger("slow")
+    logger.addFilter(report)
+    monkeypatch.setattr(group_exit, "_LEAVE_TIMEOUT_S", 0.2)
+    slow = {"stats_cb": {"stats_cb": report, "statistics.interval.ms": 1}, "logger": {"logger": logger, "debug": "all"}}
+    with socket.socket() as no_broker:
+        no_broker.bind(("127.0.0.1", 0))
+        config = {"group.id": "orders", "bootstrap.servers": f"127.0.0.1:{no_broker.getsockname()[1]}"}
+        decisions = SealedConsumer(config | slow[option])
+        time.sleep(0.05)  # reports queue up
+        decisions.close()
+    assert len(reports) <= 5

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import json
+from contextlib import nullcontext
 from typing import Any
 
 import pytest
@@ -457,7 +458,9 @@ def test_a_call_record_is_written_with_digests_in_hex_and_bodies_as_bytes() -> N
         *((number, False) for number in ("0.1", "2.50", "1E30", "-0.0", "9" * 30)),
     ],
 )
-def test_a_number_that_loses_digits_in_a_body_gets_a_warning(base, name, number, is_rounded, caplog) -> None:
-    parse_event_line(line(base, **{name: {"a": ["NUMBER"]}}).replace(b'"NUMBER"', number.encode()), 0)
-    assert (f"a number in {name} is rounded" in caplog.text) is is_rounded
-    assert number not in caplog.text
+def test_a_number_that_would_lose_digits_is_not_sent(base, name, number, is_rounded) -> None:
+    fields = {name: {"a": ["NUMBER"]}} | ({"incarnation": 0} if base is RESULT else {})
+    text = line(base, **fields).replace(b'"NUMBER"', number.encode())
+    parse_event_line(text, 0)  # a saved trace keeps its decisions
+    with pytest.raises(LineError, match=f"a number in {name} would be rounded") if is_rounded else nullcontext():
+        parse_event_line(text, 0, now_ms=0)

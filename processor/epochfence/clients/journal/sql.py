@@ -47,8 +47,10 @@ _SYNC_COMMIT_AND_IDENTIFY = f"""{_ENABLE_SYNC_COMMIT},
     CASE WHEN NOT pg_is_in_recovery() THEN ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint END,
     (current_setting('synchronous_standby_names') <> '')::int"""
 _COUNT_ASYNC_STANDBYS = """SELECT count(*) FROM pg_stat_replication
-    WHERE current_setting('synchronous_standby_names') = '' AND pid NOT IN
+    WHERE current_setting('synchronous_standby_names') = ''
+    AND application_name NOT IN ('pg_basebackup', 'pg_receivewal') AND pid NOT IN
         (SELECT active_pid FROM pg_replication_slots WHERE slot_type = 'logical' AND active_pid IS NOT NULL)"""
+"""A backup and a logical subscriber also use replication connections, but cannot take over."""
 
 
 class _DatabaseServer(NamedTuple):
@@ -73,9 +75,8 @@ class SqlJournal:
     """A journal of gateways and compensators in PostgreSQL. Threads may share it. It uses the engine's pool.
 
     The tables (`epochfence_journal_*`) are created if they are missing, in the first schema of the search path.
-    `asynchronous_standby`: what to do if all of the server's standbys are asynchronous. "refuse" raises UsageError, as
-    does a database other than PostgreSQL. If the system functions that reveal standbys and failovers cannot be called,
-    both "warn" and "refuse" log a warning.
+    Raises UsageError for a database other than PostgreSQL, if all of the server's standbys are asynchronous, or if the
+    role cannot call the system functions that reveal them. `asynchronous_standby="accept"` allows the last two.
 
     If the database does not respond, every method waits up to 30 s and then raises JournalError. It also does so if the
     database does not confirm a commit.
@@ -97,7 +98,7 @@ class SqlJournal:
         engine.dispose()
     """
 
-    def __init__(self, engine: Engine, *, asynchronous_standby: Literal["warn", "refuse", "accept"] = "warn") -> None:
+    def __init__(self, engine: Engine, *, asynchronous_standby: Literal["refuse", "accept"] = "refuse") -> None:
         check_options(asynchronous_standby=asynchronous_standby)
         if engine.dialect.name != "postgresql":
             raise UsageError(f"SqlJournal needs PostgreSQL, not {engine.dialect.name}. On one machine, use FileJournal")
@@ -119,21 +120,17 @@ class SqlJournal:
                 f"the journal in the database has format {version}, but this release supports {FORMAT_VERSION}. "
                 "Use the release that wrote it"
             )
-        if probe_error is not None and asynchronous_standby != "accept":
-            log.warning(
+        if probe_error is not None and asynchronous_standby == "refuse":
+            raise UsageError(
                 "the journal cannot detect a failover or an asynchronous standby, so after a failover a tool may run "
-                "twice. Let its role call PostgreSQL's system functions, or set asynchronous_standby='accept' if no "
-                "asynchronous standby ever takes over",
-                why=probe_error,
+                "twice. Let its role call PostgreSQL's system functions, or pass asynchronous_standby='accept' if no "
+                f"asynchronous standby ever takes over. The error was: {probe_error}"
             )
-        if async_standby_count and asynchronous_standby != "accept":
-            warning = (
+        if async_standby_count and asynchronous_standby == "refuse":
+            raise UsageError(
                 "the journal's database has a standby and does not wait for it: after a failover a tool may run twice. "
-                "Set synchronous_standby_names, or asynchronous_standby='accept' if the standby never takes over"
+                "Set synchronous_standby_names, or pass asynchronous_standby='accept' if the standby never takes over"
             )
-            if asynchronous_standby == "refuse":
-                raise UsageError(warning)
-            log.warning(warning)
         self.run(lambda execute: None)  # stores this server in the journal
 
     def _create_tables(self, connection: Connection) -> tuple[int, int]:

@@ -8,8 +8,8 @@ effect has yet to be undone.
 from collections.abc import Collection
 from dataclasses import dataclass, fields
 
-from epochfence.clients.misuse import warn_of_argument
 from epochfence.clients.option_rules import check_options
+from epochfence.errors import UsageError
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.protocol.vocabulary import EventType, Reason, Status, Verdict
@@ -47,7 +47,7 @@ class DecisionFilter:
             values = getattr(self, name)
             values = [values] if isinstance(values, str) else values
             if isinstance(values, Collection) and any(value not in (None, *enum) for value in values):
-                warn_of_argument(f"a value in DecisionFilter({name}=...) matches nothing: use {', '.join(enum)}")
+                raise UsageError(f"a value in DecisionFilter({name}=...) matches nothing: use {', '.join(enum)}")
         check_options(**{field.name: getattr(self, field.name) for field in fields(DecisionFilter)})
 
     def fits(self, decision: Decision) -> bool:

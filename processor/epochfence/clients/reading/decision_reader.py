@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, ParamSpec, Protocol, TypeVar, runtime_checkabl
 
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.connections.log_reader import Batch
-from epochfence.clients.misuse import warn_of_argument
+from epochfence.clients.misuse import require_attribute
 from epochfence.clients.option_rules import check_options
 from epochfence.clients.reading.decision_filter import EVERY_DECISION, DecisionFilter
 from epochfence.errors import LogError, UsageError
@@ -70,8 +70,7 @@ class Decisions:
     """
 
     def __init__(self, connection: Connection, wanted: DecisionFilter = EVERY_DECISION) -> None:
-        if not hasattr(connection, "read"):
-            warn_of_argument("Decisions needs the connection from `async with connect() as connection`")
+        require_attribute(connection, "read", "connection", "the connection from `async with connect() as connection`")
         self._connection = connection
         self._filter = wanted
 
