@@ -9,11 +9,12 @@ import subprocess
 import sys
 from collections import Counter
 from contextlib import closing
+from dataclasses import replace
 
 import pytest
 from confluent_kafka import Producer, TopicPartition
 
-from epochfence.agents import Fence
+from epochfence.agents import Fence, NotDone
 from epochfence.audit import open_export
 from epochfence.audit.backups.points import iter_point_numbers
 from epochfence.audit.backups.stores import open_store
@@ -22,6 +23,7 @@ from epochfence.audit.verification.verifier import prove
 from epochfence.broker import LocalBroker
 from epochfence.clients import Compensator, MemoryJournal, Planner, connect
 from epochfence.clients.ledgers import Ledgers
+from epochfence.clients.operator import Operator
 from epochfence.errors import UsageError
 from epochfence.operations.archiving.cluster import ClusterArchiver
 from epochfence.operations.backing_up.live_logs import open_live_log
@@ -35,11 +37,13 @@ from tests.support.logs.archived_cluster import ArchivedCluster, read_rows
 from tests.support.logs.file_clock import DAY_MS, records_of
 from tests.support.logs.personal_data import SECRET
 from tests.support.processes.verbs import ROOT, environment, run_verb, start_verb
-from tests.support.programs.paying_agent import Bank
+from tests.support.programs.paying_agent import SLOW_ORDERS, Bank
 from tests.support.servers import seaweed
 from tests.support.servers.cluster import START_TIMEOUT_S, Cluster, skip_or_fail
 from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import eventually, until
+
+MAILS = [f"mail-{number}" for number in range(20)]
 
 
 @pytest.fixture(scope="module")
@@ -69,17 +73,31 @@ def run(sandbox, location, **options):
 
 
 def work_until_the_loss(broker, old, bank_path, url):
-    """Kill the broker, and with it everything else, while an agent pays."""
+    """The last point has a lagging processor and running calls. These are confirmed, and then the broker is killed."""
     bank, processor, store = Bank(bank_path, can_refund=False), start(old), open_store(url)
     command = sys.executable, "-m", "tests.support.programs.paying_agent", bank_path, old.bootstrap, old.prefix
+    events = ArchivedCluster().events
     with (
         subprocess.Popen(command, env=environment(), cwd=ROOT) as agent,
         start_verb("backup", url, "--every", "1s", "--metrics-address", "", *old.where) as backup,
     ):
         try:
-            until(lambda: len(bank.read("answer")) > 30 and "doubtful" in dict(bank.read("payment")), "it pays", 120)
-            enough = next(iter_point_numbers(store), 0) + 3
-            until(lambda: next(iter_point_numbers(store), 0) >= enough, "three more points are written", 120)
+            until(lambda: len(bank.read("answer")) > 30 and bank.read("failed refund"), "it pays", 120)
+            until(lambda: set(SLOW_ORDERS) <= dict(bank.read("payment")).keys(), "the slow payments run", 120)
+            events.now_ms = wall_clock_ms()
+            processor.suspend()
+            old.send_all(
+                replace(events.tool_call(mail, runner="gateway"), tool="mail", timeout_ms=900_000) for mail in MAILS
+            )
+            for _ in range(2):  # the first of these points may have begun earlier
+                newest = next(iter_point_numbers(store), 0)
+                old.send(events.entry("resource/activity", b""))
+                until(lambda newest=newest: next(iter_point_numbers(store), 0) > newest, "a point is written", 120)
+            backup.kill()
+            processor.resume()
+            bank.note("release", "slow", "payments")
+            until(lambda: set(SLOW_ORDERS) <= dict(bank.read("answer")).keys(), "they are confirmed", 120)
+            until(lambda: len(bank.read("mail")) == len(MAILS), "the mails are sent", 120)
             os.kill(broker.status().pid, signal.SIGKILL)
         finally:
             for process in (agent, backup, processor):
@@ -88,7 +106,7 @@ def work_until_the_loss(broker, old, bank_path, url):
 
 
 def test_the_drill(cluster, prefix, server, tmp_path):
-    """Under load, destroy the cluster, restore into another, and repeat every request."""
+    """Under load, destroy the cluster, restore into another, and repeat every request. The bank is the judge."""
     broker, url = LocalBroker(tmp_path / "broker"), server.create_url()
     if missing := broker.missing():
         skip_or_fail(missing)
@@ -105,30 +123,44 @@ def test_the_drill(cluster, prefix, server, tmp_path):
     before_the_point = [order for order, at_ms in bank.read("answer") if int(at_ms) < point_ms]
     assert (len(before_the_point) > 30, bank.read("refund")) == (True, [])
 
-    async def repeat_every_request(new):
+    async def restore_and_repeat_every_request(new):
         payments = dict(bank.read("payment"))
-        async with Fence.open([bank.pay], connection=new.settings, name=None):
-            await eventually(lambda: ("doubtful", payments["doubtful"]) in bank.read("refund"), 120)
-            orders = sorted(payments.keys() - {"doubtful"})
-            answers = await asyncio.gather(*map(bank.pay, orders), return_exceptions=True)
-            return dict(zip(orders, answers, strict=True))
+        async with connect(new.settings) as connection, bank.serve_mails(connection):  # they do not wait for the import
+            said = await asyncio.to_thread(run_verb, "import", url, *new.where, timeout_s=120)
+            assert b"Reconcile the calls that were made since then" in said.stdout, said.stderr
+            await asyncio.to_thread(start, new)
+            async with Fence.open(bank.tools, connection=connection, name=None):
+                await eventually(lambda: ("doubtful", payments["doubtful"]) in bank.read("refund"), 120)
+                for order in SLOW_ORDERS:
+                    with pytest.raises(NotDone, match="flagged for an operator"):
+                        await bank.pay_slowly(order)
+                answers = await asyncio.gather(*map(bank.pay, before_the_point))
+                assert answers == [f"receipt of {order}" for order in before_the_point]
+                listed = {line.split("\t")[2] for line in said.stdout.decode().splitlines() if "\t" in line}
+                assert listed >= set(MAILS)
+                assert len(listed) >= len(MAILS) + len(SLOW_ORDERS)
+                assert [order for order, _ in bank.read("refund")] == ["doubtful"] * len(bank.read("refund"))
+                assert bank.read("recall") == []
+
+                # The operator has the mails recalled, and keeps the payments.
+                for options in (("--tool", "mail"), ("--keep",)):
+                    words = "resolve", "--cause", "restore", *options, "--apply", *new.where
+                    resolved = await asyncio.to_thread(run_verb, *words, timeout_s=120)
+                    assert resolved.returncode == 0, resolved.stderr
+                assert await Operator(connection, "test").standing() == []
 
     with open_sandbox(cluster, prefix, tmp_path / "new") as new:
-        said = run_verb("import", url, *new.where, timeout_s=120)
-        assert b"Reconcile the calls that were made since then" in said.stdout, said.stderr
-        start(new)
-        answers = asyncio.run(repeat_every_request(new))
-        assert [answers[order] for order in before_the_point] == [f"receipt of {order}" for order in before_the_point]
-        runs = Counter(order for order, _ in bank.read("payment"))
-        assert {runs[order] for order in before_the_point} == {1}
-        assert not set(before_the_point) & dict(bank.read("refund")).keys()
+        asyncio.run(restore_and_repeat_every_request(new))
+        assert set(Counter(order for order, _ in bank.read("payment") + bank.read("mail")).values()) == {1}
+        assert dict(bank.read("refund")).keys() == {"doubtful"}
+        assert dict(bank.read("recall")).keys() == set(MAILS)
         verified = run_verb("audit", "verify", *new.where)
         assert verified.returncode == 0, verified.stderr
         with pytest.raises(UsageError, match="backup of another log"):
             run(new, url)
 
 
-def test_an_open_transaction_holds_no_point_back_and_an_undecided_call_is_timed_out(cluster, prefix, tmp_path):
+def test_an_open_transaction_holds_no_point_back_and_an_undecided_call_is_escalated(cluster, prefix, tmp_path):
     events = ArchivedCluster().events
     events.now_ms = wall_clock_ms()
     with open_sandbox(cluster, prefix, tmp_path / "old", partitions=1) as old:
@@ -140,11 +172,10 @@ def test_an_open_transaction_holds_no_point_back_and_an_undecided_call_is_timed_
         producer.flush(60)
         run(old, tmp_path / "backup")
         source = ImportSource(open_export(tmp_path / "backup"), prefix, lambda words: None)
-        for topic in ("tool-calls", "timeouts"):
-            assert [record.key for record in source.read_records(topic, 0, source.topic_metadata)] == [b"undecided"]
+        assert [call.call_id for call in source.escalated_calls] == ["undecided"]
         producer.commit_transaction(60)
         until(lambda: run(old, tmp_path / "backup").is_new)
-        assert ImportSource(open_export(tmp_path / "backup"), prefix, lambda words: None).running_call_count == 2
+        assert len(ImportSource(open_export(tmp_path / "backup"), prefix, lambda words: None).escalated_calls) == 2
 
         old.send(events.tool_call("deleted"))
         [future] = old.admin.delete_records([TopicPartition(f"{prefix}tool-calls", 0, 4)]).values()
@@ -202,6 +233,7 @@ def test_a_pruned_backup_is_restored_and_that_log_can_be_rebuilt_archived_and_ba
             assert [entry.body for entry in entries] == [b"first", b"second"]
             assert (await ledgers.append("resource/stock", b"third claim")).count == 3
             async with Compensator(log, {"charge": undo}, journal=MemoryJournal()):
+                assert [response async for response in Operator(log, "test").compensate_again("running")]
                 assert await asyncio.wait_for(undone.get(), 60) == b"seat 12"
 
     def archive(sandbox, name, days):

@@ -187,6 +187,17 @@ def assert_the_proxy_resumes(proxy, package, booked):
     proxy.kill_daemon()
 
 
+def restore_and_undo_the_agents_call(site, copy, log, *, has_agent):
+    """The calls that were running in a release's copy are escalated, and undone only on request."""
+    listed = site.command("import", copy, EPOCHFENCE_LOG=log).decode().splitlines()
+    escalated = dict(line.split("\t")[1:] for line in listed if line.startswith("escalated"))
+    assert {"file", "sql"} <= escalated.keys()
+    selected = site.read_json("resolve", "--cause", "restore", EPOCHFENCE_LOG=log)
+    assert {call["call_id"] for call in selected} == set(escalated.values())
+    if has_agent:
+        site.command("resolve", escalated["hang"], EPOCHFENCE_LOG=log)
+
+
 @since(1)
 def test_programs_go_on_with_their_log_journals_stores_and_copies(site, version, log, database):
     parts = ["planner", "file_journal", "sql_journal", "view", *(["fence"] if version >= 2 else [])]
@@ -244,7 +255,7 @@ def test_programs_go_on_with_their_log_journals_stores_and_copies(site, version,
         folder = site.directory / f"from-{copy}"
         folder.mkdir()
         restored = f"file:{folder / 'log'}"
-        site.command("import", copy, EPOCHFENCE_LOG=restored)
+        restore_and_undo_the_agents_call(site, copy, restored, has_agent="fence" in parts)
         assert_resumes([part for part in parts if part in ("planner", "fence")], folder, EPOCHFENCE_LOG=restored)
         site.command("audit", "verify", EPOCHFENCE_LOG=restored)
 

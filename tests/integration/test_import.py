@@ -1,11 +1,15 @@
 """A log moves from a file to Kafka, and from there into a file again."""
 
+import asyncio
+
 import pytest
 
 from epochfence.audit.export import export
 from epochfence.audit.live_sources import ClusterSource, FileSource
 from epochfence.audit.verification.verifier import prove
+from epochfence.clients import MemoryJournal, ToolGateway, connect
 from epochfence.errors import UsageError
+from epochfence.operations.importing.partitions import PreparedPartition
 from epochfence.operations.importing.source import ImportSource
 from epochfence.operations.importing.to_cluster import ClusterImport
 from epochfence.operations.importing.to_file import import_to_file
@@ -15,6 +19,7 @@ from tests.support.logs.file_log import proof_of
 from tests.support.logs.imported_log import go_on, used_log
 from tests.support.processes.verbs import run_verb
 from tests.support.servers.sandbox import Sandbox
+from tests.support.waiting import eventually, until
 
 
 def test_a_log_moves_to_kafka_and_back(cluster, prefix, tmp_path):
@@ -49,3 +54,31 @@ def test_a_log_moves_to_kafka_and_back(cluster, prefix, tmp_path):
         log.calls(["after the restore"])
     for proof, calls in (prove(ClusterSource(settings, bootstrap), at_rest=False), 33), (proof_of(log.path), 34):
         assert (proof.findings, proof.unverified, proof.counts["calls"]) == ([], [], calls)
+
+
+def test_a_gateway_starts_nothing_while_the_import_is_half_done(cluster, prefix, tmp_path, monkeypatch):
+    settings = load_settings(bootstrap_servers=cluster.bootstrap_servers, topic_prefix=prefix)
+    used_log(tmp_path / "log", prefix)
+    export(FileSource(tmp_path / "log"), tmp_path / "export")
+    source = ImportSource(tmp_path / "export", prefix, lambda words: None)
+    read_added, started = PreparedPartition.read_decisions, []
+
+    async def restore():
+        async with connect(settings) as connection:
+
+            def pause_before_the_escalation(partition):
+                if partition.escalated:
+                    until(lambda: started or "has not finished writing" in (connection.outage.reason or ""))
+                yield from read_added(partition)
+
+            monkeypatch.setattr(PreparedPartition, "read_decisions", pause_before_the_escalation)
+            options = {"journal": MemoryJournal(), "runner": "agent", "compensated_elsewhere": True}
+            async with ToolGateway(connection, {"charge": started.append}, **options) as gateway:
+                await eventually(lambda: gateway.is_caught_up)
+                await asyncio.to_thread(ClusterImport(settings, cluster.bootstrap_servers).run, source)
+                await eventually(lambda: gateway.is_caught_up)
+                await gateway.until_current()
+
+    with Sandbox(cluster, prefix, tmp_path).apply():
+        asyncio.run(restore())
+    assert started == []

@@ -138,7 +138,8 @@ class ClusterScenario:
                 expected = [record for record in everything if start <= record.offset < end]
                 restored = list(source.read_records(topic, number, self.log.facts))
                 if topic == "decisions":
-                    assert [record[1:] for record in restored] == [record[1:] for record in expected]
+                    assert [record[1:] for record in restored[: len(expected)]] == [record[1:] for record in expected]
+                    has_decided_more = len(restored) > len(expected)  # the import decides what was open
                     decisions = (DECODER.decode_decision(one.value) for one in everything if one.offset < end)
                     committed |= {decision.call_id for decision in decisions if decision.verdict == "COMMIT"}
                 else:
@@ -146,7 +147,10 @@ class ClusterScenario:
                 if topic == "tool-calls":
                     opened |= {record.key.decode() for record in expected}
             table = read_rows(source.read_records("epoch-table", number, self.log.facts))
-            assert table == self.log.get_table(number, copied.head.seq if copied.head else 0)
+            seq = copied.head.seq if copied.head else 0
+            at_point = self.log.get_table(number, seq)
+            assert all(row == at_point[key] for key, row in table.items() if row.seq <= seq)
+            assert has_decided_more or table == at_point
             assert not any(map(is_reconstructed, table.values()))
         assert {name.removeprefix("after ") for name in opened if name.startswith("after ")} <= committed
         self.seen["restored from a cut" if backup.cuts else "restored"] += 1

@@ -9,7 +9,7 @@ from epochfence.errors import LogError, UsageError
 from epochfence.log.file.database import LogFile
 from epochfence.operations.importing.source import ImportSource
 from epochfence.operations.importing.to_file import import_to_file
-from tests.support.logs.file_clock import PREFIX
+from tests.support.logs.file_clock import PREFIX, FastLog
 from tests.support.logs.file_log import end_processors, proof_of
 from tests.support.logs.imported_log import go_on, used_log
 from tests.support.processes.verbs import run_verb
@@ -32,7 +32,10 @@ def test_a_restored_file_goes_on(backup, tmp_path):
     path = tmp_path / "new"
     said = run_verb("import", str(folder / "export"), "--log", f"file:{path}")
     assert b"imported 33 calls" in said.stdout, said.stderr
-    assert proof_of(path).heads == proof_of(folder / "log").heads
+    assert said.stdout.startswith(b"escalated\tcharge\trunning\nimported")
+    assert (
+        len(set(proof_of(path).heads) - set(proof_of(folder / "log").heads)) == 1
+    )  # only that call has a new decision
     try:
         go_on(f"file:{path}", incarnation)
     finally:
@@ -41,6 +44,15 @@ def test_a_restored_file_goes_on(backup, tmp_path):
     assert (proof.findings, proof.unverified) == ([], [])
     with pytest.raises(UsageError, match="is not empty"):
         restore(folder / "export", path)
+
+
+def test_a_log_that_has_come_to_rest_moves_unchanged(tmp_path):
+    with FastLog(tmp_path / "log") as log:
+        log.calls(["first", "second"])
+    export(FileSource(tmp_path / "log"), tmp_path / "export")
+    said = run_verb("import", str(tmp_path / "export"), "--log", f"file:{tmp_path / 'new'}")
+    assert said.stdout.startswith(b"imported 2 calls"), said.stderr
+    assert proof_of(tmp_path / "new").heads == proof_of(tmp_path / "log").heads
 
 
 def test_a_stopped_import_leaves_no_log_and_can_be_repeated(backup, tmp_path):

@@ -139,7 +139,7 @@ class _PartitionTally:
     def _count_new_call(self, first: Decision) -> None:
         if first.call_seq > 1:
             self._report.opened_before += 1
-        elif first.verdict is Verdict.OPEN:
+        elif first.opens_call:
             self._report.opened += 1
         else:
             self._report.cancelled_before_open += 1

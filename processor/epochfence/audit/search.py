@@ -18,7 +18,7 @@ from uuid import UUID
 from epochfence.audit.archive import LogSource, read_decisions
 from epochfence.audit.outcome_counts import CallIndex, OutcomeFilter
 from epochfence.audit.successors import read_successors
-from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS, read_summaries
+from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS, build_summaries, fetch_input_events, read_summaries
 from epochfence.audit.text_matcher import TextMatcher
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange, fetch_offset_bounds
 from epochfence.errors import UsageError
@@ -151,10 +151,16 @@ def parse_call_uuid(text: str) -> str | None:
 def _scan_for_uuid(log: LogSource, uuid: str, within: TimeRange) -> Iterator[tuple[str, int, bool]]:
     """Like `_scan_for_text`, for a call UUID. The log does not store it, so it is derived from idempotency keys."""
     for partition in log.partitions:
+        never_dispatched = []  # they were undecided at a recovery point
         for decided in read_decisions(log, partition, within):
             dispatch = decided.decision.dispatch
             if dispatch and derive_call_uuid(dispatch.call_idempotency_key or dispatch.idempotency_key) == uuid:
                 yield decided.decision.call_id, decided.decision.input.timestamp_ms, True
+            if dispatch is None and decided.decision.opens_call:
+                never_dispatched.append(decided.decision)
+        for summary in build_summaries(fetch_input_events(log, partition, never_dispatched)):
+            if summary.uuid == uuid:
+                yield summary.call_id, summary.began_ms, True
 
 
 def _get_searchable_fields(event: Event) -> list[bytes]:

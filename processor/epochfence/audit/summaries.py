@@ -238,7 +238,7 @@ def _needs_event(decision: Decision) -> bool:
     """Whether the event has data that the decision omits: labels, a late result, or a failed undo's payload."""
     if decision.event is EventType.RESULT:
         return decision.verdict is not Verdict.COMMIT
-    return decision.verdict is Verdict.OPEN or decision.outcome is Outcome.FAILED
+    return decision.opens_call or decision.outcome is Outcome.FAILED
 
 
 def read_conversation(log: LogSource, conversation: str, within: TimeRange) -> list[CallSummary]:

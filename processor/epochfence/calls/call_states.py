@@ -26,9 +26,6 @@ OpenedState = (
 CallState = OpenedState | Cancelled
 """`Cancelled` means that the cancellation reached the log first, so the call never opened."""
 
-NO_RUNNER = "nobody"
-"""The runner name of calls that run no tool and exist only to be compensated: undo calls and rollbacks."""
-
 
 def to_call_ref(state: OpenedState) -> CallRef:
     return CallRef(state.call_id, state.incarnation)

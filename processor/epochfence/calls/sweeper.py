@@ -8,7 +8,8 @@ call's *epoch*, a counter: it then rejects the tool's result and orders an undo.
    Timeout. The processor's own watchdog would do so too, but too late for a short-lived program.
 3. Out of epochs. A late success arrives after the call has reached `max_epochs`, so the processor cannot order its
    undo. The sweep requests an extra epoch if the tool has an undo function, or if the call uses forward recovery,
-   which accepts the result instead. With neither, the call is left to an operator.
+   which accepts the result instead. With neither, the call is left to an operator. A restored call gets an epoch only
+   for forward recovery: see `restored_calls.py`.
 """
 
 import asyncio
@@ -17,7 +18,7 @@ from functools import partial
 from typing import Any
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.call_states import NO_RUNNER, to_call_ref
+from epochfence.calls.call_states import to_call_ref
 from epochfence.calls.finishing import attempt_state
 from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_attempts
 from epochfence.calls.liveness import fetch_alive_until_ms
@@ -32,6 +33,7 @@ from epochfence.errors import EpochfenceError
 from epochfence.protocol.conventions.attempts import AttemptOutcome
 from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD
 from epochfence.protocol.conventions.reason_codes import ReasonCode
+from epochfence.protocol.conventions.relations import NO_RUNNER
 from epochfence.protocol.events import Timeout
 from epochfence.protocol.vocabulary import Cause
 
@@ -98,7 +100,7 @@ class CallSweeper:
         return call.runner == self._call_log.source  # all replicas of a program share this name
 
     def _needs_new_epoch(self, call: UnfinishedCall) -> bool:
-        if call.has_late_result_but_no_epoch:  # case 3
+        if call.lacks_epoch:  # case 3
             return call.can_undo_or_accept_late_result
         return self._is_overdue(call)
 
@@ -114,7 +116,7 @@ class CallSweeper:
         return self._call_log.now_ms() >= max(overdue_at_ms, call.next_check_ms)
 
     async def _request_new_epoch(self, call: UnfinishedCall) -> None:
-        if call.has_late_result_but_no_epoch:
+        if call.lacks_epoch:
             await self._request_extra_epoch(call)
         else:
             await self._time_out_unless_alive(call)
@@ -129,13 +131,13 @@ class CallSweeper:
             alive_until_ms = max(alive_until_ms, self._call_log.now_ms())
         call.next_check_ms = alive_until_ms + OVERDUE_GRACE_MS
         # Check again: the deadline may have moved, and decisions may have arrived during the fetch.
-        if not call.has_late_result_but_no_epoch and self._is_overdue(call):
+        if not call.lacks_epoch and self._is_overdue(call):
             await self._send_timeout(call, Cause.WATCHDOG)
 
     async def _request_extra_epoch(self, call: UnfinishedCall) -> None:
         """Send a Timeout with cause OPERATOR, the only event that can raise the epoch beyond `max_epochs`."""
         must_not_undo = await self._may_be_kept_by_operator(call)
-        if not call.has_late_result_but_no_epoch or self._open_calls.calls.get(call.call_id) is not call:
+        if not call.lacks_epoch or self._open_calls.calls.get(call.call_id) is not call:
             return  # another replica or an operator was first
         if must_not_undo:
             self._open_calls.drop(call)
@@ -147,6 +149,7 @@ class CallSweeper:
         await self._send_timeout(call, Cause.OPERATOR, reason_code)
         if call.token == token_before_request:  # the new epoch has not been read yet, so the next sweep would ask again
             call.has_late_result_but_no_epoch = False  # only now, so that an outage merely delays the request
+            call.is_reconciliation_due = False
 
     async def _may_be_kept_by_operator(self, call: UnfinishedCall) -> bool:
         """Whether an operator may have closed the call to keep the effect that its late result now reports."""

@@ -8,16 +8,20 @@ import typer
 from epochfence.audit.backups.reading import BackupSource, is_backup, open_backup
 from epochfence.audit.backups.stores import Store, open_store
 from epochfence.cli._file_arguments import SEND_ADVICE
+from epochfence.cli._log_options import format_current_options
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._progress import show_progress
 from epochfence.cli._streams import notify
 from epochfence.errors import LogError, UsageError
 from epochfence.log.discovery import find_log
+from epochfence.log.file.options import ProcessorOptions
 from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.operations.importing.source import ImportSource
 from epochfence.operations.importing.to_cluster import ClusterImport
 from epochfence.operations.importing.to_file import import_to_file, require_empty_log, require_unpruned
+from epochfence.protocol.admission import Parameters
 from epochfence.settings import load_settings
+from epochfence.text.formatting import pluralize
 from epochfence.text.input import expand_home
 from epochfence.text.printable import printable
 
@@ -45,8 +49,10 @@ def import_command(
 ) -> None:
     """Restore a backup or a full export into a new file or empty topics.
 
-    Stop all processors and clients first. The records are verified before anything is written. Safe to rerun after an
-    interruption.
+    Stop the processors first. The records are verified before anything is written. Safe to rerun after an interruption.
+
+    Calls that were open or undecided in the copy are escalated and listed, because the old log may have ended them in
+    any way. `epochfence resolve --cause restore` keeps or undoes them.
 
     Exit codes:
 
@@ -66,23 +72,30 @@ def import_command(
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     address = find_log(settings)
     cluster_import = None if is_file_address(address) else ClusterImport(settings, address)
+    parameters = Parameters(settings.retention_ms, settings.max_body_bytes, settings.rules_version)
     if cluster_import is None:
         require_empty_log(resolve_log_path(address))
+        parameters = ProcessorOptions.from_settings(settings).parameters
     with show_progress() as progress:
         backup = None if store is None else _open_restorable(store, cluster_import, point, accept_loss=accept_loss)
-        source = ImportSource(backup or directory, settings.topic_prefix, progress)
+        source = ImportSource(backup or directory, settings.topic_prefix, progress, parameters)
         if cluster_import is None:
             import_to_file(source, resolve_log_path(address))
         else:
             cluster_import.run(source)
+    for call_id, tool in source.escalated_calls:
+        typer.echo(f"escalated\t{printable(tool)}\t{printable(call_id)}")
     typer.echo(printable(f"imported {source.call_count:,} calls into {address}. Do not use the old log again."))
     if backup is not None:
         typer.echo(f"It ends at {backup.describe_point()}. Reconcile the calls that were made since then.")
         typer.echo("Back up the new log to a new location.")
-    if source.running_call_count:
-        typer.echo(f"{source.running_call_count:,} calls were running. The processor will time them out.")
+    if source.escalated_calls:
+        command = f"epochfence resolve --cause restore {format_current_options(bootstrap_servers, prefix)}".rstrip()
+        typer.echo(
+            f"The outcome of {pluralize(len(source.escalated_calls), 'call')}, listed above, was lost with the old "
+            f"log. No tool or undo starts for them. Check your backends, and then keep or undo them with `{command}`."
+        )
     if cluster_import is not None:
-        typer.echo("Start the processor, and wait until it is ready, before you start a client.")
         if source.manifest.registry_schemas and backup is not None:
             ids = ", ".join(sorted(source.manifest.registry_schemas, key=int))
             typer.echo(f"Its schema registry must have the old schemas under the ids {ids}.")

@@ -6,6 +6,7 @@ epoch 1 is then rejected as stale.
 
 - `admission` rejects invalid events.
 - `fold` decides events about calls, and `ledgers` decides ledger requests.
+- `restore` escalates the calls that a restored log has lost track of.
 - `partition` holds one partition's records and expires old ones.
 - `invariants` checks each state transition.
 - `seal` tells readers which decisions are final.

@@ -236,6 +236,16 @@ class Decision:
         )
 
     @property
+    def opens_call(self) -> bool:
+        """Whether the event is the ToolCall that created the call. After a restore, its verdict may be ESCALATE."""
+        return self.call_seq == 1 and self.event is EventType.TOOL_CALL
+
+    @property
+    def is_lost_outcome(self) -> bool:
+        """Whether `import` escalates the call here, because it was open or undecided at the recovery point."""
+        return self.verdict is Verdict.ESCALATE and self.reason is Reason.OUTCOME_UNKNOWN
+
+    @property
     def reports_effect(self) -> bool:
         """Whether a late result for this committed call is left to an operator. Always false under rules version 1.
 

@@ -38,6 +38,7 @@ class GiveUpCause(StrEnum):
     CANCELLED = "cancelled"
     OPERATOR = "operator"
     ERROR = "error"  # the tool raised, so its outcome is unknown
+    RESTORE = "restore"  # it was open at a recovery point, and nobody has asked for its undo since
     ROLLBACK = "request"  # the call succeeded, and its undo was requested later
 
 
@@ -178,6 +179,11 @@ class CallData:
     def is_answered(self) -> bool:
         """Whether the tool sent a definite outcome. If not, its request may have landed after the undo."""
         return self.tool_outcome in (Outcome.SUCCESS, Outcome.FAILURE) or not self.has_tool
+
+    @property
+    def is_outcome_lost(self) -> bool:
+        """Whether it was open at a recovery point, so that its caller may have got any outcome from the old log."""
+        return self.given_up_by == GiveUpCause.RESTORE
 
     @property
     def is_unchecked(self) -> bool:

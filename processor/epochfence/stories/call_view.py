@@ -31,6 +31,7 @@ from epochfence.protocol.events import Compensation, Event, Result, ToolCall
 from epochfence.protocol.vocabulary import Action, Cause, EventType, Outcome, Reason, Verdict
 from epochfence.stories import late_effects, resolutions
 from epochfence.stories.call_data import CallData, GiveUpCause
+from epochfence.stories.progress import is_cancellation
 from epochfence.stories.states import State, state_after
 
 NOT_STARTED = "it did not start"
@@ -69,7 +70,7 @@ class CallView(CallData):
         self._copy_protocol_state(decision)
         if decision.reason is Reason.WRONG_INCARNATION or resolutions.is_redundant_resolution(self, decision):
             return False  # meant for another call with this id, or a repeated report that the call is undone
-        if decision.verdict is Verdict.OPEN:
+        if decision.opens_call:
             self._apply_opening(decision, event)
         elif decision.event is EventType.RESULT:
             self._apply_result(decision, event)
@@ -79,6 +80,9 @@ class CallView(CallData):
             self._apply_timeout(decision)
         if decision.dispatch is not None:
             self._apply_dispatch(decision, decision.dispatch)
+        if decision.is_lost_outcome:
+            self.given_up_at_ms = decision.input.timestamp_ms
+            self.given_up_by = self.given_up_why = GiveUpCause.RESTORE.value
         # `state` changes last, so the methods above see the state before this decision.
         return self._transition_to(self._next_state(decision), decision.input.timestamp_ms)
 
@@ -86,6 +90,11 @@ class CallView(CallData):
         """Apply the ToolCall event's metadata. `take` does this if given the event; otherwise call this first."""
         rollback_position = relations.parse_undo_order(call.labels)
         self.labels = call.labels
+        # Normally the dispatch repeats these. A call that was undecided at a recovery point has none.
+        self.idempotency_key = self.idempotency_key or call.idempotency_key
+        self.timeout_ms = call.timeout_ms
+        if self.KEEPS_BODIES:
+            self.arguments = self.arguments or call.arguments
         # The undos of a group run one at a time, so the rest wait for this one.
         self.holds_up_others = rollback_position is not None and bool(rollback_position.group)
         # Only calls from the agent library declare whether they have an undo. Assume that all others do.
@@ -110,6 +119,7 @@ class CallView(CallData):
         self.is_finishing |= finishing.opens_with_forward_recovery(decision)
         if isinstance(event, ToolCall):
             self.take_tool_call(event)
+            self.idempotency_key = event.idempotency_key or f"{self.call_id}@{self.incarnation}"
 
     def _apply_result(self, decision: Decision, event: Event | None) -> None:
         if decision.reason is Reason.OVERSIZED:
@@ -152,6 +162,8 @@ class CallView(CallData):
         is_deliberate = decision.cause in (Cause.CANCELLED, Cause.OPERATOR)
         if is_deliberate and not prepares_manual_resolution(decision):
             self.is_finishing = reason_codes.parse_event_reason(decision.input.event_id).code == ReasonCode.LATE_RESULT
+        if self.is_outcome_lost and is_cancellation(decision):
+            self.given_up_by = _GIVE_UP_CAUSES[decision.cause].value
 
     def _apply_undo_outcome(self, decision: Decision, event: Event | None) -> None:
         is_accepted = decision.verdict is not Verdict.REJECT
@@ -183,7 +195,7 @@ class CallView(CallData):
             return
         self.is_reported = False  # this undo covers every effect so far
         self.given_up_why = self.given_up_why or _describe_cause_for_model(decision)
-        if dispatch.attempt == 1 and decision.verdict is Verdict.FENCE:
+        if dispatch.attempt == 1 and decision.verdict is Verdict.FENCE and not self.is_outcome_lost:
             self.given_up_at_ms = decision.input.timestamp_ms
             self.given_up_by = _GIVE_UP_CAUSES.get(decision.cause, GiveUpCause.OPERATOR).value
 

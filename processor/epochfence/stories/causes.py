@@ -38,6 +38,7 @@ _TEXT_BY_GIVE_UP_CAUSE: dict[str | None, str] = {
     GiveUpCause.WATCHDOG: "ended by the watchdog",
     GiveUpCause.CANCELLED: "cancelled",
     GiveUpCause.OPERATOR: "ended by an operator",
+    GiveUpCause.RESTORE: "open at the recovery point",
     GiveUpCause.ROLLBACK: "taken back",
 }
 _TEXT_BY_OUTCOME_AFTER_UNDO = {
@@ -55,6 +56,8 @@ _DIGEST_LENGTH = 6
 
 def cause_key(view: CallView) -> str:
     """Return a shell-safe key for why the call needs a person, such as `undo-failed-RuntimeError`."""
+    if view.is_outcome_lost:
+        return GiveUpCause.RESTORE.value
     if view.is_only_flagged:  # an old processor has dropped the arguments that the undo needs
         return "undo-by-hand"
     if not view.has_undo:
@@ -74,7 +77,7 @@ def cause_key(view: CallView) -> str:
 def describe_escalation(view: CallView) -> str:
     """Describe the cause. If that is a failing undo, quote its error unmasked, and omit why the call was given up."""
     is_undo_failing = view.has_undo and view.undo_error and not get_outcome_after_undo(view)
-    if not is_undo_failing:
+    if view.is_outcome_lost or not is_undo_failing:
         return format_group_reason(view)
     if view.refusal is not None:
         return f"the undo was refused: {view.refusal}"
@@ -131,6 +134,8 @@ def _summarize_why_given_up(view: CallView) -> str:
 
 
 def _summarize_undo_problem(view: CallView) -> str:
+    if view.is_outcome_lost:
+        return ""
     if not view.has_undo and view.state is not State.UNDONE:
         return "the tool has no undo"
     if view.refusal and view.state.is_open:

@@ -30,6 +30,8 @@ def suggest_commands(view: CallView) -> list[SuggestedCommand]:
     retry = suggest("When the undo can work again", "resolve")
     mark_undone = suggest("If there is no effect, or you have undone it", "resolve", "--done")
     keep = suggest("If the effect stays", "resolve", "--keep --note 'WHY'")
+    if view.is_outcome_lost and view.can_be_undone:  # its caller may rely on the effect, so no undo comes first
+        return [keep, mark_undone, suggest("To run its undo", "resolve")]
     if view.undo_failure is UndoFailure.STATE_CHANGED:
         return [
             suggest("To leave the resource as it is now", "resolve", "--keep --note 'WHY'"),

@@ -49,6 +49,8 @@ def _describe_tool(view: CallView) -> str:
         return "succeeded, and its undo was asked for later."
     if get_group_kind(view.call_id, view.tool) == ROLLBACK:
         return "was asked for."
+    if view.is_outcome_lost:
+        return "was open at the recovery point of a restore. The old log may have given its caller any outcome."
     if view.state is State.RUNNING and not _is_recovering_or_recovered(view):
         return "is running."
     if view.state is State.KEPT and _is_recovering_or_recovered(view):
@@ -94,7 +96,7 @@ def _describe_late_answer(view: CallView) -> str:
 
 
 def _describe_undo(view: CallView) -> str:
-    if _is_recovering_or_recovered(view):
+    if _is_recovering_or_recovered(view) or (view.is_outcome_lost and view.has_undo):
         return ""
     if not view.has_undo:
         involves_person = view.state in (State.NEEDS_A_PERSON, State.KEPT) or view.resolved_by is not None

@@ -42,6 +42,8 @@ class CallProgress:
     has_late_result_but_no_epoch: bool = False
     """Whether an orphaned effect needs an undo, but the call has run out of epochs."""
     is_escalated: bool = False
+    is_restored: bool = False
+    """Whether the call was open at a recovery point, so that the log lacks whatever happened to it afterwards."""
     undo_failures: int = 0
     """Failed attempts since the undo was last requested."""
     first_failed_at_ms: int = 0
@@ -57,6 +59,8 @@ class CallProgress:
             self._apply_result(decision, at_ms)
         elif _is_undo_failure(decision):
             self._apply_undo_failure(decision, at_ms)
+        if decision.is_lost_outcome:
+            self._apply_restore(decision, at_ms)
         self.is_cancelled |= is_cancellation(decision)
         self.is_escalated |= decision.verdict is Verdict.ESCALATE or decision.status is Status.ESCALATED
 
@@ -71,6 +75,13 @@ class CallProgress:
         self.aborted_at_ms = self.aborted_at_ms or at_ms
         if is_new_undo_request(decision):
             self.undo_failures = 0
+
+    def _apply_restore(self, decision: Decision, at_ms: int) -> None:
+        self.is_restored = True
+        self.aborted_at_ms = self.aborted_at_ms or at_ms
+        if decision.opens_call:
+            self.opened_at_ms = at_ms
+            self.recovers_forward = opens_with_forward_recovery(decision)
 
     def _apply_result(self, decision: Decision, at_ms: int) -> None:
         self.last_result_at_ms = at_ms
@@ -114,7 +125,7 @@ def is_new_undo_request(decision: Decision) -> bool:
 
 def is_cancellation(decision: Decision) -> bool:
     """Whether the decision accepts a cancellation, which a caller or operator sends as a Timeout event."""
-    if decision.event is not EventType.TIMEOUT or decision.verdict is Verdict.REJECT:
+    if decision.event is not EventType.TIMEOUT or decision.verdict is Verdict.REJECT or decision.is_lost_outcome:
         return False
     if decision.cause is Cause.OPERATOR:
         # Such a Timeout also serves to obtain a new epoch, in which to handle a late result or an operator's decision.

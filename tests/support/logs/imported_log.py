@@ -2,7 +2,7 @@
 
 import asyncio
 
-from epochfence.clients import Compensator, MemoryJournal, Planner, connect
+from epochfence.clients import Compensator, Escalated, MemoryJournal, Planner, connect
 from epochfence.clients.ledgers import Ledgers
 from epochfence.protocol.events import Timeout
 from epochfence.protocol.vocabulary import Cause
@@ -36,6 +36,8 @@ def go_on(where, old_incarnation):
             entries = await ledgers.entries(await ledgers.append("conversation/c", b"second"))
             assert [entry.body for entry in entries] == [b"first", b"second"]
             async with Compensator(log, {"charge": undo}, journal=MemoryJournal()), asyncio.timeout(PATIENCE_S):
-                assert {await undone.get(), await undone.get()} == {b"owed", b"running"}
+                assert await undone.get() == b"owed"
+            running = await planner.open("charge", b"running", call_id="running")
+            assert (type(running), running.reason, undone.empty()) == (Escalated, "restore", True)
 
     asyncio.run(scene())

@@ -5,17 +5,20 @@ python -m tests.support.programs.paying_agent BANK BOOTSTRAP PREFIX
 
 import asyncio
 import sys
-from contextlib import suppress
+from contextlib import asynccontextmanager, suppress
 from itertools import count
 from pathlib import Path
 
 from epochfence.agents import Fence, NotDone, fenced, this_call
+from epochfence.clients import Compensator, MemoryJournal, ToolGateway, connect
 from epochfence.settings import load_settings
 from epochfence.system.clock import wall_clock_ms
 
+SLOW_ORDERS = ("slow-1", "slow-2", "slow-3")
+
 
 class Bank:
-    """The answer to the order `doubtful` is lost, so it must be refunded."""
+    """The answer to the order `doubtful` is lost, so it must be refunded. Slow payments wait for a release."""
 
     def __init__(self, path, *, can_refund):
         self._path = path
@@ -23,10 +26,10 @@ class Bank:
 
         def refund(undo):
             if not can_refund:
+                self.note("failed refund", undo.args["order"], undo.uuid)
                 raise ConnectionError("down")
             self.note("refund", undo.args["order"], undo.uuid)
 
-        # The repetition of a call that ran at the point waits for this timeout.
         @fenced(undo=refund, key="order", timeout=15, settle=0)
         async def pay(order: str) -> str:
             self.note("payment", order, this_call().uuid)
@@ -34,7 +37,28 @@ class Bank:
                 raise TimeoutError("the answer is lost")
             return f"receipt of {order}"
 
-        self.pay = pay
+        @fenced(undo=refund, key="order", timeout=900, settle=0)
+        async def pay_slowly(order: str) -> str:
+            self.note("payment", order, this_call().uuid)
+            while not self.read("release"):
+                await asyncio.sleep(0.1)
+            return f"receipt of {order}"
+
+        self.tools = self.pay, self.pay_slowly = pay, pay_slowly
+
+    @asynccontextmanager
+    async def serve_mails(self, connection):
+        async def send(run):
+            self.note("mail", run.call_id, run.uuid)
+
+        async def recall(run):
+            self.note("recall", run.call_id, run.uuid)
+
+        async with (
+            Compensator(connection, {"mail": recall}, journal=MemoryJournal()),
+            ToolGateway(connection, {"mail": send}, journal=MemoryJournal()),
+        ):
+            yield
 
     def note(self, kind, order, detail):
         with self._path.open("a") as file:
@@ -56,10 +80,17 @@ async def main(path, bootstrap, prefix):
                 await bank.pay(order)
                 bank.note("answer", order, wall_clock_ms())
 
-    async with Fence.open(
-        [bank.pay], connection=load_settings(bootstrap_servers=bootstrap, topic_prefix=prefix), name=None
+    async def pay_slowly(order):
+        await bank.pay_slowly(order)
+        bank.note("answer", order, wall_clock_ms())
+
+    async with (
+        connect(load_settings(bootstrap_servers=bootstrap, topic_prefix=prefix)) as connection,
+        bank.serve_mails(connection),
+        Fence.open(bank.tools, connection=connection, name=None),
     ):
-        await asyncio.gather(bank.pay("doubtful"), *(serve_a_customer() for _ in range(4)), return_exceptions=True)
+        customers = *map(pay_slowly, SLOW_ORDERS), *(serve_a_customer() for _ in range(4))
+        await asyncio.gather(bank.pay("doubtful"), *customers, return_exceptions=True)
 
 
 if __name__ == "__main__":

@@ -60,6 +60,9 @@ DECISION_TEMPLATES: dict[tuple[Verdict, Reason], str] = {
         f"Settled: any late effect is undone in epoch {{live}}, but {_DOUBLE_COMPENSATION_TEXT}"
     ),
     (Verdict.ESCALATE, Reason.EPOCHS_EXHAUSTED): "Escalated: no epoch is left, so a person must act.",
+    (Verdict.ESCALATE, Reason.OUTCOME_UNKNOWN): (
+        "Escalated: the call was open when the log was copied, and its outcome was lost with the old log."
+    ),
     (Verdict.REJECT, Reason.STALE_EPOCH): "Rejected: epoch {epoch} is over, and epoch {live} is live.",
     (Verdict.REJECT, Reason.FUTURE_EPOCH): "Rejected: epoch {epoch} has not begun. Epoch {live} is live.",
     (Verdict.REJECT, Reason.MALFORMED): "Rejected: a field is missing or out of range.",
@@ -86,7 +89,7 @@ DECISION_TEMPLATES: dict[tuple[Verdict, Reason], str] = {
     (Verdict.REJECT, Reason.UNDECODABLE): "Rejected: the record is not an event of this topic.",
     (Verdict.REJECT, Reason.OVERSIZED): "Rejected: its arguments or payload are larger than max_body_bytes.",
 }
-"""A template for each (verdict, reason) that the processor gives an event."""
+"""A template for each (verdict, reason) that an event can get."""
 
 
 _STATE_QUERY_TEMPLATES = {

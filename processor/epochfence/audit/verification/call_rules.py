@@ -24,7 +24,8 @@ FindingCallback = Callable[[FindingKind, str], None]
 """Called with (kind, detail) for each violation in the current decision."""
 
 _ACCEPTING_VERDICTS: Final = frozenset({Verdict.COMMIT, Verdict.SETTLE})  # SETTLE: an undo after the commit
-_OPENING_VERDICTS: Final = frozenset({Verdict.OPEN, Verdict.FENCE})  # FENCE: cancelled before it opened
+_OPENING_VERDICTS: Final = frozenset({Verdict.OPEN, Verdict.FENCE, Verdict.ESCALATE})
+"""FENCE: cancelled before it opened. ESCALATE: undecided at a recovery point."""
 
 
 @dataclass(slots=True, init=False)
@@ -185,5 +186,7 @@ class CallInvariantChecker:
 
 
 def _to_logged_dispatch(decision: Decision, offset: int, timestamp_ms: int) -> _LoggedDispatch | None:
+    if decision.is_lost_outcome:  # an operator may close the call in this epoch
+        return _LoggedDispatch(Action.COMPENSATE, decision.live_epoch, offset, timestamp_ms)
     dispatch = decision.dispatch
     return None if dispatch is None else _LoggedDispatch(dispatch.action, dispatch.epoch, offset, timestamp_ms)

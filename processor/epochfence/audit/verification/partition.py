@@ -58,7 +58,7 @@ from epochfence.replay.input_matching import InputCursors, InputMatcher
 from epochfence.replay.sealed_runs import LoggedDecision
 from epochfence.wire.codec import EventDecoder
 
-_COUNTER_BY_VERDICT: Final = {Verdict.OPEN: "calls", Verdict.COMMIT: "commits", Verdict.REJECT: "rejections"}
+_COUNTER_BY_VERDICT: Final = {Verdict.COMMIT: "commits", Verdict.REJECT: "rejections"}
 ProgressCallback = Callable[[int, int, int], None]
 """Called periodically with (partition, offsets read, total offsets) of `decisions`."""
 _PROGRESS_INTERVAL_DECISIONS: Final = 2_000
@@ -74,7 +74,7 @@ class DecisionCounter:
     def count(self, decision: Decision) -> None:
         counts = self._proof.counts
         counts["decisions"] += 1
-        counter_name = _COUNTER_BY_VERDICT.get(decision.verdict)
+        counter_name = "calls" if decision.opens_call else _COUNTER_BY_VERDICT.get(decision.verdict)
         is_about_call = decision.call_seq != 0  # a call's decisions are numbered from 1
         # Ledgers, the lists that clients keep in the log, get the same verdicts but are not calls.
         if counter_name is not None and (is_about_call or not is_ledger_decision(decision)):

@@ -75,6 +75,7 @@ _CAUSE_MESSAGES = {
     "deadline": "it did not answer in time",
     "cancelled": "the request was cancelled",
     "operator": "an operator has ended it",
+    "restore": "its outcome was lost in an outage",
     "size": "its answer is too large",
     "no body": "its answer cannot be recorded",
 }

@@ -32,6 +32,7 @@ from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.repetition_rules import RunOutcome, is_final
 from epochfence.calls.request import Request, Services
 from epochfence.calls.resources import FreeResource
+from epochfence.calls.restored_calls import add_restore
 from epochfence.calls.run_state import ExecutionPhase, ToolExecution
 from epochfence.clients.call_state import CallSubscription
 from epochfence.clients.function_runner import NoEffect
@@ -218,7 +219,7 @@ class RetryLoop:
             backoff_until_ms=_NEVER_MS if self._launcher.is_waiting_for_thread else self._launcher.backoff_until_ms,
             has_started=self._state_cache.may_have_started,  # in any process
         )
-        return self._lookups.with_lookup_times(inputs)
+        return self._lookups.with_lookup_times(add_restore(inputs, open_calls.calls.get(call_id)))
 
     def _can_start_another_attempt(self, state: CallState) -> bool:
         attempts = self._state_cache.snapshot.attempts

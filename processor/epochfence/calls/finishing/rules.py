@@ -54,6 +54,8 @@ class RecoveryInputs:
     """False if the call must lock resources first, and the log has no record of its tool starting."""
     has_nested_calls: bool = False
     """The tool has called other tools, which may have undos of their own."""
+    is_restored: bool = False
+    """The call was open at a recovery point. A missing record proves nothing, and its caller may rely on the effect."""
 
 
 class RecoveryAction(Enum):
@@ -94,6 +96,8 @@ def next_step(options: RecoveryOptions, inputs: RecoveryInputs) -> RecoveryStep:
         return RecoveryStep(RecoveryAction.KEEP)
     is_running = inputs.is_running_locally or inputs.now_ms < lease_end_ms(inputs.attempts)
     if not inputs.has_started:
+        if inputs.is_restored:
+            return RecoveryStep(RecoveryAction.ESCALATE)  # a lookup or retry would lack the lost state and locks
         if is_running:
             return RecoveryStep(RecoveryAction.WAIT, lease_end_ms(inputs.attempts))
         return RecoveryStep(RecoveryAction.CLOSE_NO_EFFECT)
@@ -125,7 +129,7 @@ def _resolve_doubt(options: RecoveryOptions, inputs: RecoveryInputs, *, is_runni
         return RecoveryStep(action) if due_ms <= inputs.now_ms else RecoveryStep(RecoveryAction.WAIT, due_ms)
     if inputs.is_running_locally:
         return RecoveryStep(RecoveryAction.WAIT)
-    can_undo = options.has_undo or inputs.has_nested_calls
+    can_undo = (options.has_undo or inputs.has_nested_calls) and not inputs.is_restored
     return RecoveryStep(RecoveryAction.UNDO if can_undo else RecoveryAction.ESCALATE)
 
 

@@ -13,7 +13,6 @@ from dataclasses import replace
 from epochfence.calls import undo_refusals
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import (
-    NO_RUNNER,
     CallState,
     OpenedState,
     has_no_effect,
@@ -31,6 +30,7 @@ from epochfence.clients.round_trip import CallConflictError, new_id
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.failed_undos import has_no_undo
+from epochfence.protocol.conventions.relations import NO_RUNNER
 from epochfence.protocol.events import ToolCall
 from epochfence.protocol.vocabulary import Cause
 

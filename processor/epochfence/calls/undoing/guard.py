@@ -90,7 +90,7 @@ class UndoGuard:
         """Stop retrying an undo that has failed permanently. Callers may have been told that the effect remains."""
         call = self.get_call_or_raise_if_obsolete()
         if not call.needs_extra_epoch:  # otherwise the sweeper must still find the call, to request that epoch
-            self.open_calls.drop(call)
+            self.open_calls.leave_to_operator(call)
         self._recovery.compensator.abandon(self.dispatch)  # never retry this dispatch
         raise NoAnswer
 

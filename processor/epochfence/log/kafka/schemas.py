@@ -35,6 +35,8 @@ LOOKUP_TIMEOUT_S = 2.0
 _RETRY_DELAY_S = 0.1
 _FAILURE_BACKOFF_S = 1.0
 """After a failure, fail fast for this long, since a blocked lookup stalls all partitions."""
+IMPORT_KEY = "unfinished import"
+"""`import` writes this key before the first decision, and deletes it after its last record."""
 
 
 class TopicSchemaLookup:
@@ -144,6 +146,12 @@ def read_schemas(admin: AdminClient, reader_config: Mapping[str, Any], topic: st
             if isinstance(error, AccessError) or time.monotonic() > deadline:
                 raise
             time.sleep(_RETRY_DELAY_S)
+
+
+def require_no_import(admin: AdminClient, reader_config: Mapping[str, Any], topic: str) -> None:
+    """Raise ClusterError while `import` writes the log, in which a finished call can still look open."""
+    if IMPORT_KEY in read_schemas(admin, reader_config, topic):
+        raise ClusterError("`epochfence import` has not finished writing this log. If it was stopped, run it again")
 
 
 def _latest_value_by_key(records: Iterable[LogRecord]) -> dict[str, str]:

@@ -2,7 +2,7 @@
 
     epochfence import backup --log file:restored.epochfence
 
-`source.py` verifies the export, and adds a timeout for each call in flight so that its tool does not run again.
-`to_cluster.py` then writes it to Kafka, or `to_file.py` to SQLite. Events keep their offsets, because fencing tokens
-are derived from them. A backup arrives as an export without a current table, which `tables.py` builds.
+`source.py` verifies the export. `partitions.py` builds its table, and decides what it has left open: `open_calls.py`
+chooses the calls to escalate. `to_cluster.py` then writes it all to Kafka, or `to_file.py` to SQLite. Events keep their
+offsets, because fencing tokens are derived from them. A backup arrives as an export without a current table.
 """

@@ -8,10 +8,11 @@ derived from them stay valid.
 from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import replace
+from itertools import chain
 from pathlib import Path
-from typing import NamedTuple
 
 from epochfence.audit.archive import read_checkpointed_records
+from epochfence.audit.backups.downloads import ScratchDirectory, translate_scratch_errors
 from epochfence.audit.backups.reading import BackupSource, JoinedPoint
 from epochfence.audit.erasure import NOT_RECOMPUTED
 from epochfence.audit.export_manifest import read_manifest
@@ -27,16 +28,15 @@ from epochfence.log.archive_marks import build_noop_timeout
 from epochfence.log.file.history import REGISTRY_KEY_PREFIX
 from epochfence.log.interface import LogRecord, TopicLayout
 from epochfence.log.topics import DECISIONS, EPOCH_TABLE, INPUT_TOPICS, SCHEMAS
-from epochfence.operations.importing.tables import RebuiltTables
+from epochfence.operations.importing.open_calls import OpenCallTracker
+from epochfence.operations.importing.partitions import PreparedPartition
+from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint
-from epochfence.protocol.events import Timeout, ToolCall
-from epochfence.protocol.vocabulary import Cause, Status
 from epochfence.wire.bundled_codecs import checkpoint_encoders
 from epochfence.wire.codec import (
     CHECKPOINT_KEY,
     FRAME_BYTES,
     OutputDecoder,
-    build_event_decoders,
     encode_checkpoint,
     encode_event,
 )
@@ -44,22 +44,18 @@ from epochfence.wire.codec import (
 ProgressCallback = Callable[[str], None]
 _AVRO_MARKER_BYTES = 2
 _PROGRESS_EVERY = 2_000
-_MAX_OFFSET = 1 << 62
-
-
-class _RunningCall(NamedTuple):
-    call_id: str
-    epoch: int
-    incarnation: int | None
 
 
 class ImportSource:
     """A verified export, or a backup's point.
 
+    `parameters` are the target's, with which the import decides the events of a partition that has no decision yet.
     Raises UsageError if it is partial or has another topic prefix, or LogError if corrupt.
     """
 
-    def __init__(self, origin: Path | BackupSource, prefix: str, progress: ProgressCallback) -> None:
+    def __init__(
+        self, origin: Path | BackupSource, prefix: str, progress: ProgressCallback, parameters: Parameters | None = None
+    ) -> None:
         self._backup = origin if isinstance(origin, BackupSource) else None
         directory, name = (origin.directory, origin.location) if isinstance(origin, BackupSource) else (origin, origin)
         self._name = str(name)
@@ -81,10 +77,12 @@ class ImportSource:
         proof = self._verify()
         self.kafka_import_blocker = find_kafka_import_blocker(self._export, self.manifest)
         self.call_count = proof.counts["calls"]
-        self.retention_ms = 0  # the highest among the partitions' final checkpoints
-        self._timeouts = {partition: self._build_timeout_records(partition) for partition in self._export.partitions}
-        self.running_call_count = sum(map(len, self._timeouts.values()))
-        self._tables = RebuiltTables(self._export, progress) if isinstance(self._export, JoinedPoint) else None
+        with translate_scratch_errors():
+            self._scratch = ScratchDirectory()
+            self._partitions = self._prepare_partitions(parameters or Parameters())
+        self.retention_ms = max(partition.retention_ms for partition in self._partitions.values())
+        self.escalated_calls = [call for partition in self._partitions.values() for call in partition.escalated]
+        """The calls that were open or undecided at the point, and whose outcome is lost."""
 
     def _verify(self) -> Proof:
         proof = prove(
@@ -124,55 +122,25 @@ class ImportSource:
         # Decisions are renumbered. Any offset but 0 tells the processor that the earlier ones were deleted.
         return 1 if topic == DECISIONS else cut.inputs[INPUT_TOPICS.index(topic)].next_offset
 
-    def _build_timeout_records(self, partition: int) -> list[LogRecord]:
-        """Build a Timeout for each in-flight call, so that no gateway runs its tool again in the new log.
-
-        Also updates `retention_ms` from this partition's final checkpoint.
-        """
-        running: dict[str, _RunningCall] = {}
-        last_checkpoint: Checkpoint | None = None
-        for record in self._read_decisions(partition):
-            decision = self.decoder.decode_decision(record.value)
-            last_checkpoint = decision.checkpoint or last_checkpoint
-            if decision.status is Status.INFLIGHT:
-                running[decision.call_id] = _RunningCall(decision.call_id, decision.live_epoch, decision.incarnation)
-            elif decision.status is not None:
-                running.pop(decision.call_id, None)
-        next_offsets = [0] * len(INPUT_TOPICS)
-        latest_ms = 0
-        if last_checkpoint is not None:
-            self.retention_ms = max(self.retention_ms, last_checkpoint.retention_ms)
-            next_offsets = [position.next_offset for position in last_checkpoint.inputs]
-            latest_ms = last_checkpoint.stream_time_ms
-        if self._backup is not None:
-            running = self._find_undecided_calls(partition, next_offsets[0]) | running
-        if not running:
-            return []
-        history = self._export.partition(partition)
-        # Timestamp the timeouts after all undecided inputs, so that a pending result is processed first.
-        for topic, next_offset in zip(self.topic_metadata.input_topics, next_offsets, strict=True):
-            for record in history.read(topic, max(0, next_offset - 1), _MAX_OFFSET):
-                latest_ms = max(latest_ms, record.timestamp_ms)
-        first_offset = history.bounds(self._export.prefix + "timeouts").high_watermark
-        calls = enumerate(running.values(), first_offset)
-        return [_build_timeout_record(call, offset, latest_ms + 1) for offset, call in calls]
-
-    def _find_undecided_calls(self, partition: int, next_offset: int) -> dict[str, _RunningCall]:
-        """The lost log went on after the point, so it has most likely opened these calls, and their tools have run."""
-        decode = build_event_decoders(self._export.lookup)[0]
-        calls: dict[str, _RunningCall] = {}
-        history = self._export.partition(partition)
-        for offset, _, key, value in history.read(self.topic_metadata.input_topics[0], next_offset, _MAX_OFFSET):
-            event = decode(key, value)
-            is_call = isinstance(event, ToolCall) and event.max_epochs > 0  # and no request to a ledger
-            if is_call and event is not None and key == event.call_id.encode():
-                calls.setdefault(event.call_id, _RunningCall(event.call_id, epoch=1, incarnation=offset))
-        return calls
+    def _prepare_partitions(self, parameters: Parameters) -> dict[int, PreparedPartition]:
+        calls = OpenCallTracker()
+        last_decision_ms = dict.fromkeys(self._export.partitions, 0)
+        for number in self._export.partitions:
+            for record in self._read_decisions(number):
+                calls.apply(self.decoder.decode_decision(record.value))
+                last_decision_ms[number] = record.timestamp_ms
+        partitions = {
+            number: PreparedPartition(self._export, number, self._scratch.path, calls)
+            for number in self._export.partitions
+        }
+        for number, partition in partitions.items():
+            partition.prepare(parameters, last_decision_ms[number], self.report_progress)
+        return partitions
 
     def _build_cut_record(self, partition: int, target_metadata: TopicLayout) -> LogRecord:
         """Restate the archive's cut with the target's topic ids, so that its table can be rebuilt from there."""
         history, topic = self._export.partition(partition), self._export.prefix + "timeouts"
-        cut, added = self.cuts[partition], self._timeouts[partition]
+        cut, added = self.cuts[partition], self._partitions[partition].timeouts
         earlier = [*deque(history.read(topic, *history.bounds(topic)), maxlen=1), *added]
         timestamp_ms = max([cut.stream_time_ms, *(record.timestamp_ms for record in earlier)])
         cut = _replace_topic_ids(cut, target_metadata)
@@ -193,23 +161,22 @@ class ImportSource:
 
     def _read_adapted_records(self, topic: str, partition: int, target_metadata: TopicLayout) -> Iterator[LogRecord]:
         if topic == DECISIONS:
-            decisions = enumerate(self._read_decisions(partition), self.get_start_offset(topic, partition))
-            for offset, (_, timestamp_ms, key, value) in decisions:
+            decisions = chain(self._read_decisions(partition), self._partitions[partition].read_decisions())
+            for offset, (_, timestamp_ms, key, value) in enumerate(decisions, self.get_start_offset(topic, partition)):
                 yield LogRecord(offset, timestamp_ms, key, self._rewrite_decision(value or b"", target_metadata))
             return
         history = self._export.partition(partition)
         name = self._export.prefix + topic
-        records = history.read(name, *history.bounds(name))
-        if topic == EPOCH_TABLE and self._tables is not None:
-            records = self._tables.read(partition)
+        is_table = topic == EPOCH_TABLE
+        records = self._partitions[partition].read_table() if is_table else history.read(name, *history.bounds(name))
         for record in records:
-            if topic == EPOCH_TABLE and record.key == CHECKPOINT_KEY and record.value is not None:
+            if is_table and record.key == CHECKPOINT_KEY and record.value is not None:
                 checkpoint = _replace_topic_ids(self.decoder.decode_checkpoint(record.value), target_metadata)
                 yield record._replace(value=encode_checkpoint(checkpoint))
             else:
                 yield record
         if topic == "timeouts":
-            yield from self._timeouts[partition]
+            yield from self._partitions[partition].timeouts
             if partition in self.cuts:
                 yield self._build_cut_record(partition, target_metadata)
 
@@ -245,10 +212,3 @@ def _replace_topic_ids(checkpoint: Checkpoint, target_metadata: TopicLayout) -> 
         # Keep the suffix, which names the rules version.
         decisions_topic_id=target_metadata.decisions_topic_id + checkpoint.decisions_topic_id.removeprefix(old_id),
     )
-
-
-def _build_timeout_record(call: _RunningCall, offset: int, timestamp_ms: int) -> LogRecord:
-    call_id, epoch, incarnation = call
-    event_id = f"{call_id}@{incarnation}:import:{epoch}"
-    timeout = Timeout(event_id, call_id, epoch, incarnation, Cause.WATCHDOG, "import", timestamp_ms)
-    return LogRecord(offset, timestamp_ms, call_id.encode(), encode_event(timeout))

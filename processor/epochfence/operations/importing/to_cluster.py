@@ -1,10 +1,10 @@
 """`epochfence import` for Kafka: write an export into empty topics.
 
 1. Switch the input topics and `decisions` to CreateTime, so that records keep their timestamps. The processor refuses
-   to start on such topics, so it never sees a partial import.
+   to start on such topics, so it never sees a partial import. A mark in `schemas` makes clients wait.
 2. Write each record at its original offset (writer.py). Decisions go first: even a processor that skips the
    topic checks rejects decisions whose events are missing.
-3. Switch the topics back to LogAppendTime.
+3. Delete the mark, and switch the topics back to LogAppendTime.
 
 A pruned backup begins in the middle of each topic, and Kafka cannot skip offsets. So step 2 first writes empty *filler*
 records up to there, and deletes them at its end.
@@ -32,6 +32,7 @@ from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.propagation import wait_for_every_broker
 from epochfence.log.kafka.reader import KafkaHistory
+from epochfence.log.kafka.schemas import IMPORT_KEY
 from epochfence.log.kafka.topic_metadata import fetch_topic_metadata
 from epochfence.log.topics import DECISIONS, EPOCH_TABLE, INPUT_TOPICS, SCHEMAS
 from epochfence.operations.archiving.continuity import encode_first_seqs
@@ -109,6 +110,7 @@ class ClusterImport:
         if source.cuts:
             first_seqs = [source.cuts[number].seq + 1 if number in source.cuts else 1 for number in partitions]
             schemas.update([encode_first_seqs(self._topic_metadata, first_seqs)])
+        schemas[IMPORT_KEY.encode()] = b"running"
         writer.append(self._prefix + SCHEMAS, 0, (LogRecord(0, 0, *pair) for pair in schemas.items()))
         for (topic, partition), start in starts.items():
             end = self._histories[partition].bounds(self._prefix + topic).high_watermark
@@ -121,6 +123,7 @@ class ClusterImport:
             writer.append(self._prefix + EPOCH_TABLE, partition, records)
         for (topic, partition), start in starts.items():
             self._delete_filler(self._prefix + topic, partition, start)
+        writer.append(self._prefix + SCHEMAS, 0, [LogRecord(0, 0, IMPORT_KEY.encode(), None)])
         self._set_timestamp_type("LogAppendTime")
 
     def _require_delete_acls(self, starts: Mapping[tuple[str, int], int]) -> None:

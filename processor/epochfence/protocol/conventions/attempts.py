@@ -11,6 +11,7 @@ from typing import Annotated
 from epochfence.protocol.conventions.json_mapping import JsonKey, MappedEntry
 from epochfence.protocol.conventions.ledgers import CallRef, Ledger, UndoLeaseEntry
 
+ATTEMPTS_PREFIX = "tries/"
 IMPLICIT_FIRST_LEASE = -1
 """A `lease_until_ms` from a writer that does not know the timeout. Readers substitute the first attempt's lease."""
 
@@ -52,4 +53,4 @@ class Attempts(MappedEntry):
 
 
 def attempts_ledger(call_ref: CallRef) -> Ledger[Attempts]:
-    return Ledger(f"tries/{call_ref}", Attempts.from_fields)
+    return Ledger(f"{ATTEMPTS_PREFIX}{call_ref}", Attempts.from_fields)

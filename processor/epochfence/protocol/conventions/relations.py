@@ -50,6 +50,8 @@ _INTERNAL_LABELS = (
 RESERVED_LABELS = frozenset({CONVERSATION_LABEL, PARENT_LABEL, UNDOES_LABEL, TRACE_ID, SPAN_ID, *_INTERNAL_LABELS})
 TRANSACTION, ROLLBACK = "transaction", "rollback"
 """Names of the built-in tools, which are also the prefixes of their call_ids."""
+NO_RUNNER = "nobody"
+"""The runner name of calls that run no tool and exist only to be compensated: undo calls and rollbacks."""
 UNDO_PREFIX, LONG_UNDO_PREFIX = "undo/", "undo-sha256/"
 _NESTED_TOOL_CALL_ID = "inside"
 

@@ -1,0 +1,161 @@
+"""Prepares what `import` adds to a partition, so that the new log is safe before any processor has started.
+
+1. Replay the decisions as a processor does at its start. A backup has an old `epoch-table` or none.
+2. Decide the inputs that were undecided at the point, and then a Timeout for each call that is still open.
+   `open_calls.py` chooses which of these decisions escalate.
+
+Nothing depends on the clock, so an interrupted import finds its own records again. They wait on disk, so that a failure
+shows before the import has written anything.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from itertools import chain
+from pathlib import Path
+from typing import NamedTuple
+
+from epochfence.audit.archive import LogSource
+from epochfence.audit.backups.downloads import RECORD_SCHEMA
+from epochfence.audit.export_files import ContainerReader, ContainerWriter, RecordDecoder, encode_raw_record
+from epochfence.engine.startup_recovery import Recovery, TableRewrite
+from epochfence.engine.table_writing import encode_table_rows
+from epochfence.engine.task import PartitionTask, TaskState
+from epochfence.log.archive_marks import TIMEOUTS_INDEX
+from epochfence.log.interface import LogRecord
+from epochfence.log.topics import INPUT_TOPICS
+from epochfence.operations.importing.open_calls import OpenCallTracker
+from epochfence.protocol.admission import Parameters
+from epochfence.wire.codec import OutputDecoder, build_event_decoders, encode_event
+
+_MAX_TRANSACTION_DECISIONS = 500
+_MAX_TRANSACTION_BYTES = 1 << 20
+
+
+class EscalatedCall(NamedTuple):
+    call_id: str
+    tool: str
+
+
+class PreparedPartition:
+    """Holds its table in memory only during `prepare`, in which it is also the `Sink` of its own decisions."""
+
+    def __init__(self, log: LogSource, number: int, directory: Path, calls: OpenCallTracker) -> None:
+        self._log = log
+        self._number = number
+        self._history = log.partition(number)
+        self._calls = calls
+        self._decoder = OutputDecoder(log.lookup)
+        self._decisions_path = directory / f"added-decisions-{number}.avro"
+        self._table_path = directory / f"table-{number}.avro"
+        self._now_ms = 0  # the newest timestamp among the inputs that were read
+        self._decision_ms = 0
+        self.retention_ms = 0
+        self.timeouts: list[LogRecord] = []
+        self.escalated: list[EscalatedCall] = []
+
+    def prepare(self, parameters: Parameters, last_decision_ms: int, progress: Callable[[str], None]) -> None:
+        """`parameters` apply if there is no checkpoint yet. Raises LogError if the replay differs, and OSError."""
+        decoders = build_event_decoders(self._log.lookup)
+        recovered = Recovery(
+            self._number,
+            self._history,
+            self._log.facts,
+            parameters,
+            decoders,
+            self._decoder,
+            group_offsets=(0,) * len(INPUT_TOPICS),
+            on_progress=lambda name, done, total: progress(f"partition {self._number}: building the table, {done:,}"),
+        ).run()
+        state = recovered.state
+        self._now_ms = self._decision_ms = max(last_decision_ms, state.partition.stream_time_ms)
+        self.retention_ms = state.partition.parameters.retention_ms if state.partition.seq else 0
+        state.partition.is_outcome_lost = self._calls.is_outcome_lost
+        with _create_file(self._table_path) as self._table, _create_file(self._decisions_path) as self._decisions:
+            for record in self._read_recovered_table(recovered.rewrite):
+                self._table.append(encode_raw_record(record))
+            task = PartitionTask(
+                self._number, self._log.facts, state.partition.parameters, decoders, state, fused=False
+            )
+            self._decide(task, self._read_undecided_inputs(state))
+            self.timeouts = self._build_timeout_records(task)
+            self._decide(task, [iter(self.timeouts if name == "timeouts" else ()) for name in INPUT_TOPICS])
+
+    def _read_recovered_table(self, rewrite: TableRewrite | None) -> Iterator[LogRecord]:
+        topic = self._log.facts.table_topic
+        stored = self._history.read(topic, *self._history.bounds(topic))
+        if rewrite is None or rewrite.checkpoint is None:
+            yield from stored
+            return
+        # In the order of their last change, as a processor writes them.
+        rows = sorted(((key, row) for key, row in rewrite.records.items() if row), key=lambda pair: pair[1].seq)
+        changed_keys = {key.encode() for key in rewrite.records}
+        yield from (record for record in stored if record.key not in changed_keys)
+        for key, value in encode_table_rows(dict(rows), rewrite.checkpoint):
+            yield LogRecord(0, rewrite.checkpoint.stream_time_ms, key, value)
+
+    def _read_undecided_inputs(self, state: TaskState) -> list[Iterator[LogRecord]]:
+        starts = zip(self._log.facts.input_topics, state.next_offsets, strict=True)
+        return [self._history.read(topic, start, self._history.bounds(topic).high_watermark) for topic, start in starts]
+
+    def _build_timeout_records(self, task: PartitionTask) -> list[LogRecord]:
+        first_offset = self._history.bounds(self._log.facts.input_topics[TIMEOUTS_INDEX]).high_watermark
+        now_ms = self._now_ms + 1
+        events = enumerate(self._calls.build_timeouts(task.open_calls.values(), now_ms), first_offset)
+        return [LogRecord(offset, now_ms, event.call_id.encode(), encode_event(event)) for offset, event in events]
+
+    def _decide(self, task: PartitionTask, inputs: list[Iterator[LogRecord]]) -> None:
+        """Decide all of `inputs`, which are in the order of INPUT_TOPICS, in the processor's merge order."""
+        task.merge.clear(task.next_offsets)
+        self._refill(task, inputs)
+        while task.decide(1, self._now_ms, self):
+            uncommitted = task.table_backlog  # each commit writes the table
+            if uncommitted.decisions >= _MAX_TRANSACTION_DECISIONS or uncommitted.bytes >= _MAX_TRANSACTION_BYTES:
+                self._commit(task)
+            self._refill(task, inputs)
+        if task.blocked_by is not None:
+            raise task.blocked_by
+        self._commit(task)
+
+    def _refill(self, task: PartitionTask, inputs: list[Iterator[LogRecord]]) -> None:
+        for index in task.merge.get_blocking_inputs():
+            record = next(inputs[index], None)
+            if record is None:
+                task.merge.mark_end(index)
+            else:
+                task.merge.offer(index, record.timestamp_ms, record.offset, record.key, record.value)
+                self._now_ms = max(self._now_ms, record.timestamp_ms)
+
+    def _commit(self, task: PartitionTask) -> None:
+        task.seal(self._now_ms, self)
+        task.on_commit()
+
+    def write_decision(self, partition: int, key: bytes, value: bytes) -> None:
+        decision = self._decoder.decode_decision(value)
+        self._calls.apply(decision)
+        if decision.is_lost_outcome:
+            self.escalated.append(EscalatedCall(decision.call_id, decision.tool or ""))
+        # As early as possible: the export of a running log may have the answer to a dispatch that it lacks.
+        self._decision_ms = max(self._decision_ms, decision.input.timestamp_ms)
+        self._decisions.append(encode_raw_record(LogRecord(0, self._decision_ms, key, value)))
+
+    def write_table_row(self, partition: int, key: bytes, value: bytes | None) -> None:
+        self._table.append(encode_raw_record(LogRecord(0, self._now_ms, key, value)))
+
+    def read_decisions(self) -> Iterator[LogRecord]:
+        return _read_file(self._decisions_path)
+
+    def read_table(self) -> Iterator[LogRecord]:
+        return _read_file(self._table_path)
+
+
+@contextmanager
+def _create_file(path: Path) -> Iterator[ContainerWriter]:
+    with path.open("wb") as file:
+        container = ContainerWriter(file, RECORD_SCHEMA)
+        yield container
+        container.finish()
+
+
+def _read_file(path: Path) -> Iterator[LogRecord]:
+    container, decoder = ContainerReader(path), RecordDecoder(RECORD_SCHEMA)
+    return chain.from_iterable(map(decoder.decode_block, container.read_blocks(container.first_block_position)))
