@@ -1,4 +1,4 @@
-# With `replicas: 2`, one stands by. That needs all ACLs of the role `publisher`, or outcomes are not fenced.
+# With `replicas: 2`, one stands by.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:

@@ -199,7 +199,8 @@ def test_no_partition_is_cut_after_the_calls_that_an_open_rollback_needs(sandbox
     found = records_of(ClusterSource(sandbox.settings, sandbox.bootstrap))
     calls = [record.key for number in range(4) for record in found["tool-calls", number]]
     state = "--state", str(sandbox.directory / "published.db")
-    assert b"their calls are left out" in run_verb("publish", "--once", *state, *sandbox.where).stderr
+    assert b"--archive DIR" in run_verb("publish", "--once", *state, *sandbox.where).stderr
+    assert b"calls are left out" in run_verb("publish", "--once", "--skip-archived", *state, *sandbox.where).stderr
     assert [sum(key.startswith(kind) for key in calls) for kind in (b"earlier", b"needed")] == [0, 8]
 
 

@@ -206,7 +206,7 @@ def test_an_archive_stops_only_a_publisher_that_has_missed_decisions(sandbox):
     archive()
     decide(sandbox, cancellations("c", 10))
     Path(re.search(r"are archived.*delete (\S+)", once(sandbox, exit_code=4))[1]).unlink()
-    output = once(sandbox)
+    output = once(sandbox, "--skip-archived")
     assert ("published 10 records" in output, "left out" in output) == (True, True)
 
 

@@ -433,7 +433,7 @@ def lines(broker: SecureBroker) -> Iterator[tuple[Role, Acl, Callable[[Settings]
     yield "gateway", on("results", "WRITE"), client(begin_a_gateway)
     yield "compensator", on("compensations", "WRITE"), client(begin_a_compensator)
     yield from (("agent", right, client(open_a_fence)) for right in each("agent", "WRITE"))
-    needed = set(each("publisher", "READ")) - {on("outcomes", "READ")}  # only after an archive, and then it warns
+    needed = each("publisher", "READ", "DESCRIBE_CONFIGS")
     yield from (("publisher", right, begin_to_publish) for right in needed if not right.prefixed)
     yield "reader", Acl("group", PREFIX + "view.", "READ", prefixed=True), client(share_a_view)
     yield from (
@@ -472,26 +472,27 @@ def test_outcomes_need_no_acl_on_published_decisions(topics: SecureBroker) -> No
         begin_to_publish(topics.settings("publisher"), decisions=False)
 
 
-def test_the_acls_of_release_0_8_0_publish_a_log_that_was_never_archived(topics: SecureBroker) -> None:
-    with topics.without("publisher", on("outcomes", "READ")):
-        begin_to_publish(topics.settings("publisher"))
-
-
-def test_the_acls_of_release_0_7_1_publish_and_check_with_warnings(topics: SecureBroker, tmp_path: Path) -> None:
-    added = [
+@pytest.mark.parametrize(
+    "right",
+    [
         Acl("group", PREFIX + "publisher.", "READ", prefixed=True),
         Acl("transactional id", PREFIX + "publisher.outcomes", "WRITE"),
-        on("outcomes", "DESCRIBE_CONFIGS"),
-    ]
+    ],
+    ids=str,
+)
+def test_a_publisher_that_cannot_be_fenced_exits(topics: SecureBroker, tmp_path: Path, right: Acl) -> None:
+    with topics.without("publisher", right):
+        published = topics.verb("publisher", "publish", "--metrics-address", "", "--state", str(tmp_path / "state"))
+    assert published.returncode == 2, published.stderr
+    assert f"missing ACL for the publisher role: {str(right).rstrip('*')}" in published.stderr
+
+
+def test_topics_are_checked_without_the_acls_on_published_ones(topics: SecureBroker) -> None:
+    begin_to_publish(topics.settings("publisher"))
     with ExitStack() as stack:
-        for right in added:
-            stack.enter_context(topics.without("publisher", right))
         for operation in ("DESCRIBE", "DESCRIBE_CONFIGS", "ALTER_CONFIGS"):
             stack.enter_context(topics.without("admin", on("outcomes", operation)))
-        published = topics.verb("publisher", "publish", "--decisions", "--once", "--state", str(tmp_path / "state"))
         checked = topics.verb("admin", "topics", "check")
-    assert published.returncode == 0, published.stderr
-    assert [right for right in added if str(right).rstrip("*") not in published.stderr] == []
     assert f"DESCRIBE_CONFIGS: {PREFIX}outcomes" in checked.stderr
 
 

@@ -38,7 +38,9 @@ def publish(
             help="json: plain JSON. avro: Avro in the framing of the registry that `schema_registry_url` names.",
         ),
     ] = RecordFormat.JSON,
-    answers: Annotated[bool, typer.Option("--answers", help="Include the tools' results in outcomes.")] = False,
+    answers: Annotated[
+        bool, typer.Option("--answers", help="Include results, error messages and notes in outcomes.")
+    ] = False,
     decisions: Annotated[
         bool, typer.Option("--decisions", help="Also write each decision to the topic `published-decisions`.")
     ] = False,
@@ -59,6 +61,10 @@ def publish(
         Path | None,
         typer.Option(metavar="DIR", help="For outcomes, read archived decisions that the state file lacks from here."),
     ] = None,
+    skip_archived: Annotated[
+        bool,
+        typer.Option("--skip-archived", help="Let a new state file begin without the archived decisions."),
+    ] = False,
     republish: Annotated[
         bool, typer.Option("--republish", help="Write the outcome of every call in the state file again.")
     ] = False,
@@ -109,6 +115,7 @@ def publish(
         decisions=decisions,
         with_bodies=bodies,
         archive=archive,
+        skip_archived=skip_archived,
         republish=republish,
     )
     should_stop = StopFlag()

@@ -154,6 +154,7 @@ class Scenario:
             state=self._folder / name / "state",
             outcomes=self._has_outcomes,
             decisions=not self._has_outcomes,
+            skip_archived=True,
         )
         step_s = self._random.choice((_STEP_S, _STEP_S, _SLOW_STEP_S))
         process = Process(name, options, {"outcomes_retention_ms": self._retention_ms}, step_s, self._on_exit)

@@ -4,7 +4,6 @@ import sqlite3
 from contextlib import closing, nullcontext
 
 import pytest
-from confluent_kafka import KafkaError
 
 from epochfence.errors import LogError, UsageError
 from epochfence.log.archive_marks import build_noop_timeout
@@ -23,7 +22,7 @@ HOUR_S = 3_600
 
 @pytest.fixture
 def kafka(monkeypatch, tmp_path):
-    return PublisherCluster(monkeypatch, tmp_path)
+    return PublisherCluster(monkeypatch, tmp_path, skip_archived=True)
 
 
 def decide(kafka, partition, *events):
@@ -119,7 +118,7 @@ def test_a_file_that_is_behind_the_archive_names_both_remedies(kafka):
     kafka.publish()
     succeed(kafka)
     cut(kafka, CALL_PARTITION)
-    with pytest.raises(LogError, match=f"name the archive with --archive, or delete {kafka.state}"):
+    with pytest.raises(LogError, match=f"name the whole archive with --archive, or delete {kafka.state}"):
         kafka.publish()
 
 
@@ -141,12 +140,11 @@ def test_a_late_timeout_does_not_replace_the_record_of_an_archived_success(kafka
     assert (kafka.keys(OUTCOMES).count("7"), kafka.statuses[0].unknown_outcomes) == (1, 1)
 
 
-def test_without_the_acl_to_read_it_warns_and_a_whole_file_mends_the_record(kafka, caplog):
+def test_a_whole_file_mends_the_record_of_a_reused_id(kafka):
     archive_a_success_and_lose_the_file(kafka)
-    kafka.denied.add(("READ", OUTCOMES))
-    kafka.before("fetch outcomes", KafkaError.TOPIC_AUTHORIZATION_FAILED)
+    for partition in kafka.topics[OUTCOMES].partitions:
+        partition.expire()
     kafka.publish()
-    assert "READ on the topic m.outcomes" in caplog.text
 
     kafka.has_rival = True
     kafka.before("elect", lambda: kafka.advance(2))

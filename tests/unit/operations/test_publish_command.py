@@ -3,7 +3,7 @@
 import json
 import signal
 import sqlite3
-from contextlib import closing
+from contextlib import closing, nullcontext
 
 import pytest
 from confluent_kafka import KafkaError
@@ -16,7 +16,9 @@ from epochfence.errors import AccessError, ClusterError, UsageError
 from epochfence.log.kafka.topic_metadata import NO_TOPIC_ID
 from epochfence.log.topics import OUTCOMES, PUBLISHED_DECISIONS
 from epochfence.operations.publishing.options import PublisherOptions
-from tests.support.logs.builders import call, result
+from epochfence.protocol.conventions.reason_codes import build_event_id
+from epochfence.protocol.vocabulary import Outcome
+from tests.support.logs.builders import call, compensation, result, timeout
 from tests.support.logs.publisher_cluster import BOOTSTRAP, BOTH, ONLY_DECISIONS, PublisherCluster
 
 each_topic = pytest.mark.parametrize(
@@ -205,11 +207,11 @@ def test_only_the_acls_that_a_topic_needs_are_required(kafka, topic, options):
     kafka.create(topic)
     kafka.create(unused)
     kafka.cancel("a")
-    for operation, name in (("WRITE", topic), ("READ", "decisions")):
+    for operation, name in (("WRITE", topic), ("READ", topic), ("DESCRIBE_CONFIGS", topic), ("READ", "decisions")):
         kafka.denied = {(operation, name)}
         with pytest.raises(AccessError, match=f"{operation} on the topic m.{name}"):
             kafka.publish(follow=True, **options)
-    kafka.denied = {("WRITE", unused), ("CREATE", topic), ("DESCRIBE_CONFIGS", topic)}
+    kafka.denied = {("WRITE", unused), ("CREATE", topic)}
     kafka.publish(**options)
     assert (kafka.keys(topic), kafka.keys(unused)) == (["a"], [])
 
@@ -266,3 +268,47 @@ def test_a_signal_is_a_success_only_without_once(kafka, run, monkeypatch, signum
     command.register(app)
     words = ["--bootstrap-servers", BOOTSTRAP, "--prefix", kafka.prefix, "--metrics-address", "", *once]
     assert (CliRunner().invoke(app, words).exit_code, kafka.keys(OUTCOMES)) == (128 + signum if once else 0, [])
+
+
+def reason(code):
+    return {"event_id": build_event_id(code, "0" * 32, "ada: no account DE4711")}
+
+
+@pytest.mark.parametrize(
+    "events",
+    [
+        [result(1, Outcome.UNKNOWN, **reason("error: ValueError"))],
+        [result(1, Outcome.FAILURE, payload=b"no account DE4711")],
+        [timeout(1), compensation(2, Outcome.FAILED, **reason("error: ValueError"))],
+        [timeout(1), compensation(2, Outcome.FAILED, **reason("refused"))],
+        [timeout(1), compensation(2, Outcome.FAILED, payload=b"no account DE4711")],
+        [timeout(1), compensation(2, **reason("undone by hand"))],
+    ],
+    ids=["error", "refusal", "failed undo", "refused undo", "payload of an undo", "note"],
+)
+def test_a_message_is_published_only_with_the_answers(kafka, events):
+    kafka.decide(call(), *events)
+    kafka.publish()
+    assert "4711" not in json.dumps([kafka.values(OUTCOMES), kafka.values()])
+    kafka.publish(with_answers=True)
+    assert "no account DE4711" in kafka.values(OUTCOMES)[-1]["cause"]
+
+
+@pytest.mark.parametrize(
+    ("policy", "limits", "setting", "is_refused"),
+    [
+        ("delete", {"retention.ms": "604800000"}, None, True),
+        ("compact,delete", {"retention.ms": "604800000"}, 604_800_001, True),
+        ("compact,delete", {"retention.ms": "-1", "retention.bytes": "1000000"}, None, True),
+        ("compact,delete", {"retention.ms": "604800000"}, 604_800_000, False),
+        ("compact", {"retention.ms": "604800000"}, None, False),
+        ("delete", {"retention.ms": "-1"}, None, False),
+    ],
+)
+def test_a_topic_that_would_delete_outcomes_early_is_refused(kafka, policy, limits, setting, is_refused):
+    kafka.create(OUTCOMES, config={"cleanup.policy": policy, **limits})
+    kafka.settings = {"outcomes_retention_ms": setting}
+    kafka.cancel("a")
+    with pytest.raises(UsageError, match="topics apply --fix-config") if is_refused else nullcontext():
+        kafka.publish()
+    assert kafka.keys(OUTCOMES) == ([] if is_refused else ["a"])

@@ -209,15 +209,22 @@ def test_an_archive_of_one_unread_decision_stops_it_until_the_state_is_deleted(k
             kafka.follow()
     assert kafka.keys(topic) == ["a"]
     (kafka.state if topic == OUTCOMES else kafka.positions).unlink()
-    kafka.publish()
+    kafka.publish(skip_archived=True)
     assert (sorted(kafka.keys(topic)), caplog.text.count("left out")) == (["a", "b"], 1)
 
 
-def test_a_first_start_warns_of_a_single_archived_decision(kafka, topic, caplog):
+def test_a_first_start_must_be_allowed_to_skip_a_single_archived_decision(kafka, topic, caplog):
     kafka.cancel("missed", "a")
     kafka.partition(DECISIONS).first = 1
-    kafka.publish()
+    for _ in range(2):
+        with pytest.raises(UsageError, match="add --skip-archived"):
+            kafka.follow()
+    assert kafka.keys(topic) == []
+    kafka.publish(skip_archived=True)
     assert (kafka.keys(topic), caplog.text.count("left out")) == (["a"], 1)
+    kafka.cancel("b")
+    kafka.publish()
+    assert sorted(kafka.keys(topic)) == ["a", "b"]
 
 
 def test_a_log_that_has_lost_its_last_decision_is_refused(kafka):

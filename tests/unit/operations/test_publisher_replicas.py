@@ -120,16 +120,19 @@ def test_a_successor_routes_keys_as_before_partitions_were_added(kafka):
         ("fence", KafkaError.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, "WRITE on the transactional id"),
     ],
 )
-def test_it_runs_without_a_new_acl_but_waits_for_one_that_it_has_lost(kafka, caplog, step, code, acl, was_allowed):
+def test_it_never_runs_unfenced_but_waits_for_an_acl_that_it_has_lost(kafka, caplog, step, code, acl, was_allowed):
     kafka.cancel("a")
-    if was_allowed:
-        kafka.before(f"deliver {OUTCOMES}", KafkaError.NOT_ENOUGH_REPLICAS)
-        kafka.before("sleep", lambda: kafka.before(step, code))
-    else:
+    if not was_allowed:
         kafka.before(step, code)
+        with pytest.raises(UsageError, match=f"{acl} m.publisher.outcomes"):
+            kafka.follow()
+        assert kafka.keys(OUTCOMES) == []
+        return
+    kafka.before(f"deliver {OUTCOMES}", KafkaError.NOT_ENOUGH_REPLICAS)
+    kafka.before("sleep", lambda: kafka.before(step, code))
     kafka.follow()
     assert (kafka.keys(OUTCOMES), caplog.text.count(f"{acl} m.publisher.outcomes")) == (["a"], 1)
-    assert ("run only one" in caplog.text, kafka.requests["sleep"]) == ((False, 2) if was_allowed else (True, 0))
+    assert kafka.requests["sleep"] == 2
 
 
 def test_a_replica_behind_a_gap_does_not_stand_for_election(kafka):

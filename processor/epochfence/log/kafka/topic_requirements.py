@@ -3,6 +3,7 @@
 topics/*.yaml has the values for new topics. Managed clusters often impose others, many of which are harmless.
 """
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 from difflib import get_close_matches
 
@@ -97,6 +98,12 @@ class TopicRequirements:
             # A stricter value is fine as long as one replica can still fail.
             return number == float(expected) or float(expected) < number < replication
         return setting in TUNING_SETTINGS and number == float(expected)
+
+
+def expires_before(config: Mapping[str, str], retention_ms: int | None) -> bool:
+    """Whether a topic whose policy includes `delete` may drop a record within this time. None means ever."""
+    needed = _UNLIMITED_RETENTION | ({} if retention_ms is None else {"retention.ms": retention_ms})
+    return any(0 <= float(config.get(setting, -1)) < minimum for setting, minimum in needed.items())
 
 
 def blocks_startup(name: str, attribute: str) -> bool:

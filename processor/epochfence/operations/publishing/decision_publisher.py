@@ -14,7 +14,7 @@ from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 
-from epochfence.errors import LogError
+from epochfence.errors import LogError, UsageError
 from epochfence.log.gap_watch import lost_decisions_error
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config
@@ -185,11 +185,13 @@ class DecisionPublisher:
         return max(first, position.offset)
 
     def _report_gap(self, state: ResumeState, partition: int, first_seq: int, last_seq: int) -> None:
-        """Raise LogError for missing decisions. Only warn if they may be archived and the file had no position."""
+        """Refuse missing decisions, unless they may be archived, the file had no position, and the user allows it."""
         position = state.positions.get(partition)
         if position is not None and position.offset >= state.source_bounds[partition].earliest:
             raise lost_decisions_error(self._topic.source, partition, first_seq)
         gap = f"{self._topics.source}[{partition}]: seq {first_seq} to {last_seq} are archived or deleted"
         if partition in state.saved_partitions:
-            raise LogError(f"{gap}, and may not be published. To continue without them, delete {self.state_path}")
+            raise LogError(f"{gap}, and may not be published: add --skip-archived and delete {self.state_path}")
+        if not self._options.skip_archived:
+            raise UsageError(f"{gap}, and may not be published. To go on without them, add --skip-archived")
         log.warning("decisions may be left out", why=gap, what_to_do="`epochfence audit` also reads the archive")

@@ -66,8 +66,6 @@ class DecisionTopics:
                 f"the log has {pluralize(metadata.partition_count, 'partition')}, "
                 f"but {self.target} has {self._topic.partition_count}: add the missing partitions"
             )
-        if "compact" in self._topic.config.get("cleanup.policy", ""):
-            raise UsageError(f"{self.target} is compacted, and would lose decisions: set its cleanup.policy to delete")
         ids = self._topic.ids
         file_positions = position_file.load(ids)
         return ResumeState(

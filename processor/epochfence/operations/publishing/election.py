@@ -22,7 +22,7 @@ from epochfence.log.kafka.reader import raise_unless_transient
 from epochfence.log.topics import DECISIONS, SCHEMAS, publisher_id, topic_name
 from epochfence.logger import Logger
 from epochfence.operations.publishing.status import PublisherStatus
-from epochfence.operations.publishing.target import warn_of_missing_acl
+from epochfence.operations.publishing.target import unfenced_error
 from epochfence.settings import Settings
 
 log = Logger()
@@ -58,16 +58,13 @@ class Election:
         self._role = Role.JOINING
         self._join_deadline_s = 0.0
         self._has_ever_joined = False
-        self._is_denied = False
         self._is_revoked = False
 
     def poll(self, timeout_s: float = 0) -> Role:
         """Return this publisher's role. Raises ClusterError once it has stopped being active."""
-        if not self._is_denied:
-            self._poll_group(self._consumer or self._join(), timeout_s)
-        role = Role.ACTIVE if self._is_denied else self._role
-        self._status.is_active = role is Role.ACTIVE
-        return role
+        self._poll_group(self._consumer or self._join(), timeout_s)
+        self._status.is_active = self._role is Role.ACTIVE
+        return self._role
 
     def _join(self) -> Consumer:
         self._role = Role.JOINING
@@ -80,12 +77,8 @@ class Election:
     def _poll_group(self, consumer: Consumer, timeout_s: float) -> None:
         message = call_kafka(f"join the group {self._group}", lambda: consumer.poll(timeout_s), self._acl)
         if message is not None and (error := message.error()) is not None:
-            # ACLs from before release 0.8.0 lack the group. One that is lost later is waited for, like any other.
             if error.code() == KafkaError.GROUP_AUTHORIZATION_FAILED and not self._has_ever_joined:
-                warn_of_missing_acl("a second publisher would not wait, so run only one", self._acl)
-                self._is_denied = True
-                self.close()
-                return
+                raise unfenced_error(self._acl)
             raise_unless_transient(error, topic_name(self._prefix, SCHEMAS), message.partition(), self._group)
         if self._is_revoked:
             raise ClusterError(f"this publisher is no longer the active one of the group {self._group}")
@@ -106,8 +99,7 @@ class Election:
 
     def commit_progress(self, progress: Mapping[int, Progress]) -> bool:
         """Return False during a rebalance. Raises ClusterError if the group has removed this member after a freeze."""
-        if self._consumer is None:
-            return True
+        assert self._consumer is not None
         topic = topic_name(self._prefix, DECISIONS)
         offsets = [TopicPartition(topic, partition, *entry) for partition, entry in progress.items()]
         try:
@@ -121,8 +113,7 @@ class Election:
     def fetch_progress(self, partitions: Iterable[int]) -> dict[int, Progress]:
         """Return what an active publisher has last committed."""
         consumer = self._consumer
-        if consumer is None:
-            return {}
+        assert consumer is not None
         wanted = [TopicPartition(topic_name(self._prefix, DECISIONS), partition) for partition in partitions]
         action = f"read the offsets of the group {self._group}"
         committed = call_kafka(action, lambda: consumer.committed(wanted, RESPONSE_TIMEOUT_S), self._acl)

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 class PublisherOptions(NamedTuple):
     is_avro: bool = False
-    with_answers: bool = False  # include tool results in `outcomes`
+    with_answers: bool = False  # include tool results, error messages and notes in `outcomes`
     state: Path | None = None  # the state file. None: one in `state_directory` that is named after the log
     state_directory: Path = Path()
     follow: bool = True
@@ -16,6 +16,7 @@ class PublisherOptions(NamedTuple):
     decisions: bool = False
     with_bodies: bool = False  # include tool arguments and results in `published-decisions`
     archive: Path | None = None  # where `outcomes` finds the decisions that have left the log
+    skip_archived: bool = False  # a new state file may begin without those decisions
     republish: bool = False  # write every outcome in the state file again
 
     def get_state_path(self, prefix: str, decisions_topic_id: str) -> Path:

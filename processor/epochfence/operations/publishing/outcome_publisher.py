@@ -91,7 +91,7 @@ class OutcomePublisher:
         self._stored_ids = self._topic.described_ids
         self._election = Election(settings, bootstrap, status)
         self._is_retry = False
-        self._is_fenced: bool | None = None
+        self._has_ever_fenced = False
 
     def run(self) -> None:
         """Resume from the saved positions, and publish until stopped or, without `follow`, caught up."""
@@ -117,10 +117,7 @@ class OutcomePublisher:
     # ---- reading ----------------------------------------------------------------------------------------------------
 
     def _open_updater(self, store: OutcomeStore, source: SourceLog, within: OutcomeStore | None = None) -> StoreUpdater:
-        archive, follow = self._options.archive, self._options.follow
-        return StoreUpdater(
-            store, source, self._status, self._should_stop, archive=archive, follow=follow, within=within
-        )
+        return StoreUpdater(store, source, self._status, self._should_stop, self._options, within=within)
 
     def _add_results(self, source: SourceLog) -> None:
         """Read the log again, into a second file. The first may know calls and labels that the log has lost."""
@@ -204,7 +201,7 @@ class OutcomePublisher:
 
     def _publish(self, updater: StoreUpdater) -> None:
         reader = updater.reader
-        encoder = OutcomeRecordEncoder(self._topic.max_bytes, self._schema_id)
+        encoder = OutcomeRecordEncoder(self._topic.max_bytes, self._schema_id, with_messages=self._options.with_answers)
         self._status.record_failure("it is taking over")
         with closing(self._open_writer()) as writer:
             partition_count = self._take_over(updater)
@@ -271,9 +268,6 @@ class OutcomePublisher:
                     heads = [head for _, head in batch if head is not None]
                     last_offset, _ = batch[-1]
                     self._store.add_records(heads, topic_id, partition, next_offset=last_offset + 1)
-        except AccessError:
-            consequence = "a call with a reused id may overwrite the record of an archived effect"
-            target.warn_of_missing_acl(consequence, f"READ on the topic {topic}")
         except LogError as error:  # a record has just expired
             raise ClusterError(str(error)) from None
 
@@ -282,20 +276,16 @@ class OutcomePublisher:
         return OutcomeProgress(offsets, self._store.purpose, topic_id, whole_since_ms, partition_count)
 
     def _open_writer(self) -> GaplessWriter:
-        """Fence all earlier publishers, unless the ACLs have never allowed it, like those before release 0.8.0."""
+        """Fence all earlier publishers."""
         arguments = self._settings, self._bootstrap, self._topic.name, self._topic.max_bytes, self._should_stop
         transactional_id = publisher_id(self._settings.topic_prefix, OUTCOMES)
         try:
             writer = GaplessWriter(*arguments, transactional_id=transactional_id)
         except AccessError:
-            if self._is_fenced:
+            if self._has_ever_fenced:
                 raise
-            if self._is_fenced is None:
-                acl = f"WRITE on the transactional id {transactional_id}"
-                target.warn_of_missing_acl("outcomes are not fenced, so run only one publisher", acl)
-            self._is_fenced = False
-            return GaplessWriter(*arguments)
-        self._is_fenced = True
+            raise target.unfenced_error(f"WRITE on the transactional id {transactional_id}") from None
+        self._has_ever_fenced = True
         return writer
 
     def _write_due_calls(self, writer: GaplessWriter, encoder: OutcomeRecordEncoder, partition_count: int) -> None:

@@ -4,8 +4,9 @@
 |---|---|
 | is missing, or was recreated | creates it if necessary, and fills it again |
 | has changed a setting that matters | starts over with the new value |
-| hides its settings | warns, and lowers its guess of `max.message.bytes` whenever a batch is refused |
-| differs from its definition | warns. decision_topics.py also refuses a topic that would destroy decisions |
+| hides its settings | lowers its guess of `max.message.bytes` whenever a batch is refused |
+| would destroy records | refuses it |
+| differs from its definition in another way | warns |
 """
 
 import time
@@ -18,13 +19,13 @@ from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, failed_with,
 from epochfence.log.kafka.errors import NO_RESPONSE_CODES
 from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.topic_metadata import NO_TOPIC_ID, fetch_topic_descriptions, fetch_topic_metadata
-from epochfence.log.kafka.topic_requirements import MESSAGE_LIMIT, TopicRequirements
+from epochfence.log.kafka.topic_requirements import MESSAGE_LIMIT, TopicRequirements, expires_before
 from epochfence.log.kafka.topic_setup import compare_config, ensure_topic
-from epochfence.log.topics import DECISIONS, topic_name
+from epochfence.log.topics import DECISIONS, OUTCOMES, topic_name
 from epochfence.logger import Logger
 from epochfence.operations.publishing.decision_positions import TopicIds
 from epochfence.operations.publishing.gapless_writer import BatchTooLargeError
-from epochfence.operations.publishing.target import get_max_record_bytes, warn_of_missing_acl
+from epochfence.operations.publishing.target import get_max_record_bytes
 from epochfence.settings import Settings
 
 log = Logger()
@@ -45,7 +46,6 @@ class PublishedTopic:
         self._admin = admin
         self._requirements = TopicRequirements.from_settings(settings)
         self._spec = self._requirements.get_spec(name)
-        self._has_warned_of_acl = False
         self.config: dict[str, str] = {}
         self.refresh()
 
@@ -64,24 +64,35 @@ class PublishedTopic:
         self._adopt(self._fetch_config())
 
     def _adopt(self, config: dict[str, str]) -> None:
+        if loss := self._find_loss(config):
+            raise UsageError(f"{self.name} {loss}")
         if config != self.config:
             for difference in compare_config(self.name, self._spec, 1, config, self._requirements).differences:
-                log.warning("the topic may lose data", why=str(difference))
+                log.warning("the topic differs from its definition", why=str(difference))
         self.config = config
         self.max_bytes = get_max_record_bytes(int(config.get(MESSAGE_LIMIT, 0)) or None)
 
+    def _find_loss(self, config: dict[str, str]) -> str | None:
+        policy = config.get("cleanup.policy", "")
+        if self._spec.name != OUTCOMES:
+            is_compacted = "compact" in policy
+            return "is compacted, and would lose decisions: set its cleanup.policy to delete" if is_compacted else None
+        if "delete" in policy and expires_before(config, self._settings.outcomes_retention_ms):
+            return (
+                "would delete outcomes that must stay: run `epochfence topics apply --fix-config`, or set "
+                "outcomes_retention_ms to the topic's retention.ms"
+            )
+        return None
+
     def _fetch_config(self) -> dict[str, str]:
-        """Return the watched settings, or {} if the request is rejected."""
+        """Return the watched settings, or {} if the cluster does not show them. Raises AccessError."""
         resource = ConfigResource(ResourceType.TOPIC, self.name)
         (future,) = self._admin.describe_configs([resource], request_timeout=RESPONSE_TIMEOUT_S).values()
+        acl = f"DESCRIBE_CONFIGS on the topic {self.name}"
         try:
-            entries = wait_for_response(f"ask for the settings of {self.name}", future)
+            entries = wait_for_response(f"ask for the settings of {self.name}", future, acl)
         except AccessError:
-            if not self._has_warned_of_acl:
-                self._has_warned_of_acl = True
-                acl = f"DESCRIBE_CONFIGS on the topic {self.name}"
-                warn_of_missing_acl("cleanup.policy and max.message.bytes are not checked", acl)
-            return {}
+            raise
         except EpochfenceError:
             if not future.done() or any(failed_with(future, code) for code in NO_RESPONSE_CODES):
                 raise

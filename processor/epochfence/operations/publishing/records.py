@@ -6,6 +6,7 @@ always in Avro, a string of JSON.
 
 import io
 import json
+from dataclasses import replace
 from functools import cache
 from typing import Any, NamedTuple
 
@@ -60,9 +61,13 @@ def _parse_head_schema() -> Any:
 
 
 class OutcomeRecordEncoder:
-    """Encodes values of at most `max_bytes` as JSON or, given a `schema_id`, as Confluent-framed Avro."""
+    """Encodes values of at most `max_bytes` as JSON or, given a `schema_id`, as Confluent-framed Avro.
 
-    def __init__(self, max_bytes: int, schema_id: int | None = None) -> None:
+    An error's message or an operator's note may repeat an argument, so `cause` quotes them only `with_messages`.
+    """
+
+    def __init__(self, max_bytes: int, schema_id: int | None = None, *, with_messages: bool = False) -> None:
+        self._with_messages = with_messages
         self._max_bytes = max_bytes
         self._max_clean_bytes = min(max_bytes, _MAX_TEXT_LENGTH)
         self._schema_id = schema_id
@@ -72,6 +77,8 @@ class OutcomeRecordEncoder:
 
     def encode(self, summary: CallSummary) -> bytes:
         """Return the record value. To fit the size limit, omit the tool's result, and then labels and long texts."""
+        if not self._with_messages and (summary.tool_error or summary.undo_error or summary.note):
+            summary = replace(summary, tool_error=None, undo_error=None, note=None)
         data = summary.to_json()
         data["answer"] = None
         data["answer_left_out"] = False

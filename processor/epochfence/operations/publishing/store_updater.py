@@ -12,6 +12,7 @@ from epochfence.log.committed_decision import decode_committed
 from epochfence.log.gap_watch import lost_decisions_error
 from epochfence.log.interface import Bounds, CommittedRecord, get_lookback_offset
 from epochfence.log.kafka.reader import Stopped
+from epochfence.operations.publishing.options import PublisherOptions
 from epochfence.operations.publishing.source_log import SourceLog
 from epochfence.operations.publishing.source_reader import SourceReader
 from epochfence.operations.publishing.status import PublisherStatus
@@ -28,7 +29,7 @@ _ARCHIVED_BATCH_BYTES = 2 << 20
 
 
 class StoreUpdater:
-    """Raises LogError for missing decisions, Stopped, StoreError or ClusterError. The caller closes `reader`.
+    """Raises LogError or UsageError for missing decisions, Stopped, StoreError or ClusterError. Close `reader`.
 
     With `within`, `store` gets only the calls of that other store, and only the decisions that it has read.
     """
@@ -39,9 +40,8 @@ class StoreUpdater:
         log: SourceLog,
         status: PublisherStatus,
         should_stop: Callable[[], bool],
+        options: PublisherOptions,
         *,
-        archive: Path | None,
-        follow: bool,
         within: OutcomeStore | None = None,
     ) -> None:
         self._store = store
@@ -52,7 +52,7 @@ class StoreUpdater:
         self._topic = topic = log.facts.decisions_topic
         bounds = {partition: log.partition(partition).bounds(topic) for partition in log.partitions}
         self.is_log_whole = not any(first for first, _ in bounds.values())
-        positions = self._reach_log(bounds, archive)
+        positions = self._reach_log(bounds, options)
         self.reader = SourceReader(
             log.reader_config,
             topic,
@@ -60,14 +60,15 @@ class StoreUpdater:
             status,
             positions=positions,
             read_from={number: get_lookback_offset(positions[number], first) for number, (first, _) in bounds.items()},
-            follow=follow,
+            follow=options.follow,
         )
         ends = {partition: end for partition, (_, end) in bounds.items()}
         limits = ends if self._limits is None else self._limits
         self.reader.set_goal({partition: min(end, limits.get(partition, 0)) for partition, end in ends.items()})
 
-    def _reach_log(self, bounds: Mapping[int, Bounds], directory: Path | None) -> dict[int, int]:
+    def _reach_log(self, bounds: Mapping[int, Bounds], options: PublisherOptions) -> dict[int, int]:
         """Read from the archive what precedes the log, and return the positions in the log."""
+        directory = options.archive
         saved = self._store.load_positions()
         firsts = {partition: first for partition, (first, _) in bounds.items()}
         is_behind = any(saved.get(partition, 0) < first for partition, first in firsts.items())
@@ -76,6 +77,11 @@ class StoreUpdater:
             {} if archive is None else {number: archive.partition(number).bounds(self._topic) for number in bounds}
         )
         starts = firsts | {number: min(firsts[number], first) for number, (first, _) in archived.items()}
+        if not options.skip_archived and any(start > 0 for number, start in starts.items() if number not in saved):
+            raise UsageError(
+                f"the first decisions of {self._topic} are archived or deleted, so their outcomes would be missing or "
+                "stale: name the whole archive with --archive DIR, or add --skip-archived to go on without them"
+            )
         self._store.begin_partitions(starts, wall_clock_ms())
         self._seqs = self._store.load_seqs()
         for partition, (first, end) in archived.items():
@@ -84,11 +90,9 @@ class StoreUpdater:
             if first <= unread.earliest < unread.high_watermark:
                 self._read_archive(archive, partition, unread)
         positions = self._store.load_positions()
-        remedy = f"name the archive with --archive, or delete {self._store.path} to go on without it"
+        remedy = f"name the whole archive with --archive, or delete {self._store.path} and add --skip-archived"
         if directory is not None:
-            remedy = (
-                f"{directory} lacks it too. Name the whole archive, or delete {self._store.path} and omit --archive"
-            )
+            remedy = f"{directory} lacks it too, so {remedy}"
         for partition, (first, end) in bounds.items():
             if not first <= positions[partition] <= end:
                 raise LogError(

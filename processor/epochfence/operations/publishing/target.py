@@ -5,10 +5,10 @@ from contextlib import closing, contextmanager
 
 from confluent_kafka.admin import AdminClient
 
-from epochfence.errors import AccessError, ClusterError
+from epochfence.errors import AccessError, ClusterError, UsageError
 from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES
-from epochfence.log.kafka.acls_by_role import TOPIC, Acl, find_missing_acls, raise_for_missing_acls
-from epochfence.log.topics import OUTCOMES, topic_name
+from epochfence.log.kafka.acls_by_role import TOPIC, find_missing_acls, raise_for_missing_acls
+from epochfence.log.topics import topic_name
 from epochfence.logger import Logger
 from epochfence.settings import Settings
 from epochfence.wire.registry import Registry
@@ -25,13 +25,16 @@ _REGISTER_TIMEOUT_MS = 60_000  # a registry's first write takes much longer than
 def require_publisher_acls(admin: AdminClient, prefix: str, *, unused_topics: Iterable[str]) -> None:
     unused = {topic_name(prefix, name) for name in unused_topics}
     missing = find_missing_acls(admin, "publisher", prefix, (TOPIC,))
-    optional = Acl(TOPIC, topic_name(prefix, OUTCOMES), "READ")  # earlier releases did not need it
-    required = [acl for acl in missing if acl.operation not in ("CREATE", "DESCRIBE_CONFIGS") and acl != optional]
-    raise_for_missing_acls("publisher", [acl for acl in required if acl.name not in unused])
+    required = [acl for acl in missing if acl.operation != "CREATE" and acl.name not in unused]
+    raise_for_missing_acls("publisher", required)
 
 
-def warn_of_missing_acl(consequence: str, acl: str) -> None:
-    log.warning(consequence, missing_acl=acl, what_to_do="apply `epochfence topics acls --role publisher`, and restart")
+def unfenced_error(acl: str) -> UsageError:
+    """For an ACL that this process has never had. Unlike an AccessError, it is not retried."""
+    return UsageError(
+        f"missing ACL for the publisher role: {acl}. Without it, two publishers could write at once. "
+        "`epochfence topics acls --role publisher` prints what it needs"
+    )
 
 
 @contextmanager
