@@ -308,3 +308,22 @@ def test_a_cluster_that_is_away() -> None:
     )
     assert done.returncode == NO_CLUSTER
     assert len(done.stderr.splitlines()) == 1
+
+
+def test_a_worker_outside_the_group(sandbox: Sandbox) -> None:
+    gone = sandbox.processor(slot="gone")
+    gone.start()
+    gone.wait_ready()
+    assert gone.stop() == 0
+    store = sandbox.directory / "store"
+    with (sandbox.directory / "epochfence.toml").open("a") as file:
+        file.write(f'store_directory = "{store}"\n')
+    blocked = store / f"{sandbox.prefix}@main-1" / "LOCK"
+    blocked.mkdir(parents=True)  # so RocksDB cannot open it
+    processor = sandbox.processor("--workers", "2", *ANY_PORT, parent=True)
+    processor.start()
+    until(lambda: [0, 1, 2, 3] in processor.readies(), "one worker has all partitions", timeout_s=90)
+    assert found(examined(sandbox)) == [
+        ("WARNING", "ABSENT_WORKER", "slot main-1"),
+        ("NOTE", "ABSENT_WORKER", "slot gone-0"),
+    ]

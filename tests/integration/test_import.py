@@ -41,6 +41,8 @@ def test_a_log_moves_to_kafka_and_back(cluster, prefix, tmp_path):
         assert b"set retention_ms before you start it" in said.stdout, said.stderr
         with pytest.raises(UsageError, match="is not empty"):
             ClusterImport(settings, bootstrap)
+        assert b"until they are archived" in run_verb("run", *where, "--metrics-address", "").stderr
+        sandbox.set(retention_ms=86_400_000)
         processor = sandbox.processor()
         processor.start()
         processor.wait_ready()

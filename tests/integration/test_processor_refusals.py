@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from epochfence.system.clock import wall_clock_ms
+from tests.support.logs.builders import call
 from tests.support.processes.processor_process import RunningProcessor
 from tests.support.servers.cluster import Cluster
 from tests.support.servers.sandbox import Sandbox
@@ -118,3 +120,25 @@ def test_a_consumer_that_hangs_at_its_close_does_not_hide_the_refusal(sandbox: S
     assert processor.is_held()
     assert code == LOG
     assert f"{sandbox.prefix}{topic}[" in line
+
+
+# ---- settings that would lose calls -------------------------------------------------------------------------------
+
+
+def test_the_default_retention_never_shortens_that_of_the_log(sandbox: Sandbox) -> None:
+    def decide(call_id: str, total: int, **settings: int) -> None:
+        sandbox.set(**settings)
+        processor = sandbox.processor()
+        processor.start()
+        sandbox.send(call(call_id=sandbox.call_id_in(1, call_id), occurred_at_ms=wall_clock_ms()))
+        sandbox.wait_decided(total, processor)
+        assert processor.stop() == 0
+
+    sandbox.apply()
+    decide("a", 1, retention_ms=2_592_000_000)
+    sandbox.set()
+    for has_preflight in (True, False):
+        code, line = refusal(sandbox.processor(parent=has_preflight))
+        assert (code, "add `retention_ms = 2592000000`" in line) == (USAGE, True)
+    decide("b", 2, retention_ms=86_400_000)
+    decide("c", 3)

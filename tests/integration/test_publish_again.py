@@ -86,7 +86,7 @@ def test_the_upgrade_steps_mend_what_release_0_8_0_has_overwritten_after_an_arch
     assert publish(sandbox, variables=earlier)[0] == 0
     archiver.run(wall_clock_ms(), lambda message: None)
 
-    _, said = publish(sandbox, state="lost")
+    _, said = publish(sandbox, "--skip-archived", state="lost")
     assert ("outcomes are unknown" in said, count_orders(sandbox)) == (True, {"undone": 12}), said
     publish(sandbox, state="lost by 0.8.0", variables=earlier)
     assert count_orders(sandbox)["done"] > 0
@@ -104,6 +104,7 @@ def test_republish_writes_what_a_file_of_release_0_8_0_counts_as_published(sandb
     sandbox.alter("outcomes", "cleanup.policy", "compact,delete")
     for partition in range(4):
         sandbox.delete_records("outcomes", partition, sandbox.end("outcomes", partition))
+    sandbox.alter("outcomes", "cleanup.policy", "compact")
     assert "published 0 records" in publish(sandbox)[1]
     assert "published 12 records" in publish(sandbox, "--republish")[1]
     assert count_orders(sandbox) == {"failed": 12}

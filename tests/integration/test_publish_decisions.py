@@ -214,10 +214,10 @@ def test_a_start_that_would_lose_or_confuse_decisions_is_refused(sandbox):
     topic = sandbox.prefix + TOPIC
     sandbox.admin.create_topics([NewTopic(topic, 1, config={"cleanup.policy": "compact"})])[topic].result(60)
     decide(sandbox, cancellations("a", 10))
-    assert "add the missing partitions" in once(sandbox, exit_code=2)
-    sandbox.add_partitions(TOPIC, 2)
     assert "set its cleanup.policy to delete" in once(sandbox, exit_code=2)
     sandbox.alter(TOPIC, "cleanup.policy", "delete")
+    assert "add the missing partitions" in once(sandbox, exit_code=2)
+    sandbox.add_partitions(TOPIC, 2)
     with socket.socket() as registry:  # it does not listen
         registry.bind(("127.0.0.1", 0))
         config = sandbox.directory / "avro.toml"

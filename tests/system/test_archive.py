@@ -235,6 +235,8 @@ def test_a_wrong_folder_or_age_is_refused(path, tmp_path):
     with FastLog(path, 100) as log:
         log.calls(["payment"])
         log.now_ms += 50 * DAY_MS
+        with pytest.raises(UsageError, match="mount or create it"):
+            log.archive(tmp_path / "not mounted" / "archive", 5)
         log.archive(tmp_path / "archive", 5)
         for folder, days, why in ("typo", 5, "that directory"), (".", 5, "not an archive"), ("archive", 0, "at least"):
             with pytest.raises(UsageError, match=why):
@@ -251,6 +253,7 @@ def test_a_url_is_refused_and_an_archive_under_its_name_can_be_kept(path, tmp_pa
     log = FastLog(path, 100)
     log.ahead_ms -= 100 * DAY_MS
     with log:
+        (tmp_path / "s3:/bucket").mkdir(parents=True)
         archive_more(log, tmp_path / "s3:/bucket/calls", "first")  # where 0.8.0 wrote
         log.calls(["second"])
     options = "--older-than=5d", "--apply", "--trust-clock", f"--log=file:{path}"

@@ -15,6 +15,7 @@ from epochfence.log.file.paths import default_log_path, to_file_address
 from epochfence.logger import Logger
 from epochfence.settings import Settings, load_settings
 from epochfence.text.local_paths import to_local_path
+from epochfence.text.setting_sources import refuse_unread_settings
 
 log = Logger()
 
@@ -50,6 +51,7 @@ def open_cluster(settings: Settings | None = None) -> LogSource:
         settings = load_settings()
     address = settings.log or settings.bootstrap_servers
     if address is None:
+        refuse_unread_settings()
         path = default_log_path()
         if not path.exists():
             raise UsageError(

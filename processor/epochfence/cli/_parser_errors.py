@@ -1,4 +1,4 @@
-"""Prints the argument parser's errors as one plain line, and warns of arguments that it would misread in silence."""
+"""Prints the argument parser's errors as one plain line, and refuses arguments that it would misread in silence."""
 
 import re
 from collections.abc import Iterator
@@ -11,6 +11,7 @@ from typer.core import TyperCommand
 
 from epochfence.cli._path_parameters import refuse_urls
 from epochfence.cli._streams import notify
+from epochfence.errors import UsageError
 
 _ClickUsageError: Any = typer.BadParameter.__base__
 """Typer does not export this class, and its newer releases vendor their own copy of Click."""
@@ -43,7 +44,7 @@ def describe_unknown_command(name: str, context: Any) -> str:
 
 
 class CheckedCommand(TyperCommand):
-    """Refuses a URL as a path, and warns of ignored arguments, before it runs."""
+    """Refuses a URL as a path, and a repeated filter, before it runs."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         with report_parser_errors(ctx):
@@ -53,14 +54,10 @@ class CheckedCommand(TyperCommand):
 
     def invoke(self, ctx: Any) -> Any:
         refuse_urls(self, self._typed_values)
-        for warning in self._find_warnings():
-            notify(warning)
-        return super().invoke(ctx)
-
-    def _find_warnings(self) -> Iterator[str]:
         given = [name for parameter in self._given if not parameter.multiple for name in parameter.opts]
-        if self.name == "undo" and "--wait" in given and "--apply" not in given:
-            yield "--wait does nothing without --apply: add --apply, or remove --wait"
         for name in _FILTERS:
             if given.count(name) > 1:
-                yield f"only the last {name} is used: run the command once for each value"
+                raise UsageError(f"{name} takes one value: run the command once for each")
+        if self.name == "undo" and "--wait" in given and "--apply" not in given:
+            notify("--wait does nothing without --apply: add --apply, or remove --wait")
+        return super().invoke(ctx)

@@ -17,6 +17,7 @@ from epochfence.engine.process.preflight import run_preflight
 from epochfence.engine.process.supervisor import (
     StopFlag,
     build_worker_command,
+    format_client_id,
     report_failure_to_parent,
     report_to_parent,
     supervise,
@@ -57,7 +58,6 @@ def run(
     ),
     is_restart: bool = typer.Option(False, "--again", hidden=True, help="This worker has ended before."),
     store_failures: int = typer.Option(0, hidden=True, help="How often this worker's store has failed recently."),
-    has_siblings: bool = typer.Option(False, "--several", hidden=True, help="Its parent has other workers too."),
     is_child: bool = typer.Option(False, "--child", hidden=True, help="Leave when standard input ends."),
 ) -> None:
     """Run the processor: it reads every event and writes one decision for each, until SIGTERM or Ctrl-C.
@@ -88,8 +88,7 @@ def run(
         worker_args = ["--slot", settings.slot, "--bootstrap-servers", address, "--prefix", settings.topic_prefix]
         if metrics_address is not None:
             worker_args += ["--metrics-address", metrics_address]
-        if workers > 1:
-            worker_args += ["--several"]
+        worker_args += ["--workers", str(workers)]
 
         def build_command(worker_slot: str) -> list[str]:
             index = worker_slot.rpartition("-")[2]
@@ -104,6 +103,8 @@ def run(
 
     reduce_gc_frequency()
     worker_slot = f"{settings.slot}-{worker}"
+    if workers > 1:
+        settings.kafka.setdefault("client.id", format_client_id(workers))
     with (
         report_failure_to_parent() if is_child else nullcontext(),
         serve_worker_status(settings, address, worker_slot, worker) as metrics,
@@ -111,7 +112,7 @@ def run(
             metrics.health, should_stop, earlier_failures=store_failures, is_restart=is_restart
         ),
     ):
-        report = report_to_parent if has_siblings else None
+        report = report_to_parent if is_child and workers > 1 else None
         run_worker(
             settings, address, worker_slot, _announce, should_stop, metrics, is_restart=is_restart, report_status=report
         )

@@ -153,7 +153,7 @@ class Load:
 
     def sign_in(self) -> None:
         """Take a transactional id. Again after a silence: the cluster or the producer may have forgotten the other."""
-        name = {"partitioner": "murmur2_random", "transactional.id": f"{self._prefix}load-{self._name}"}
+        name = {"partitioner": "murmur2_random", "transactional.id": f"{self._prefix}load-{self._name}.sender"}
         self._transactional = Producer({**self._common, **name})
         self._transactional.init_transactions(ACKNOWLEDGED_WITHIN_S)
 

@@ -25,7 +25,8 @@ def run(line):
 @pytest.mark.parametrize(
     ("line", "fix"),
     [
-        ("audit find --tool a --tool b", "only the last --tool"),
+        ("audit find --tool a --tool b", "--tool takes one value"),
+        ("undo --conversation a --conversation b --apply", "--conversation takes one value"),
         ("audit find --tool a --anywhere", "no effect without TEXT"),
         ("audit find a --from 2h", "use --since"),
         ("audit verify --from x.tar.gz", "Unpack it"),

@@ -238,12 +238,12 @@ def test_once_reports_decisions_that_are_cut_off_and_a_stop_does_not(kafka, part
     assert kafka.keys() == ["a"]
 
 
-def test_an_archive_only_warns_for_a_partition_that_the_file_does_not_know(kafka, caplog):
+def test_an_archive_may_be_skipped_for_a_partition_that_the_file_does_not_know(kafka, caplog):
     kafka.cancel("a")
     kafka.publish()
     kafka.cancel("missed", "missed too", "b", partition=1)
     kafka.partition(DECISIONS, 1).first = 2
-    kafka.publish()
+    kafka.publish(skip_archived=True)
     assert kafka.keys() == ["a", "b"]
     assert "m.decisions[1]: seq 1 to 2 are archived" in caplog.text
 

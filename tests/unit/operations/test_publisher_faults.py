@@ -269,9 +269,11 @@ def test_a_body_is_left_out_if_the_topic_has_no_room(kafka, topic, limit, fits):
     assert (b"x" * 20_000 in kafka.records(topic)[-1].value) == fits
 
 
-def test_it_publishes_to_a_topic_whose_settings_it_may_not_see(kafka, topic):
+def test_a_cluster_may_hide_the_topics_settings_but_an_acl_may_not(kafka, topic):
     kafka.cancel("a")
-    kafka.before(f"configs {topic}", KafkaError.TOPIC_AUTHORIZATION_FAILED)
+    kafka.before(f"configs {topic}", KafkaError.TOPIC_AUTHORIZATION_FAILED, KafkaError.UNSUPPORTED_VERSION)
+    with pytest.raises(UsageError, match=f"DESCRIBE_CONFIGS on the topic m.{topic}"):
+        kafka.publish()
     assert kafka.publish() == {f"m.{topic}": 1}
 
 

@@ -45,7 +45,7 @@ def export(
     """Copy the log, or a range of it, into Avro files.
 
     The other `audit` subcommands read these files offline with --from DIR. They contain arguments and payloads, so
-    protect them like the topics. Processors can keep running.
+    only you can read them. Processors can keep running.
 
     If `epochfence import` will not be able to restore the export, standard error says so.
     """

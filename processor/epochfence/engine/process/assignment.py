@@ -34,6 +34,7 @@ from epochfence.engine.decisions_topic import DecisionsTopic
 from epochfence.engine.kafka.ownership import get_owned_partitions
 from epochfence.engine.kafka.transactions import TransactionAbortedError, Transactions
 from epochfence.engine.process.metrics import Metrics
+from epochfence.engine.process.retention_check import require_stated_retention
 from epochfence.engine.process.standby.service import Standby
 from epochfence.engine.snapshots import BackgroundRestores, SnapshotWriter
 from epochfence.engine.startup_recovery import Recovery, RecoveryResult, TableRewrite
@@ -52,6 +53,7 @@ from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.seal import SealHead, parse_metadata_seq
+from epochfence.settings import Settings
 from epochfence.system.heap import trim_heap
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder, SchemaLookup, build_event_decoders, encode_checkpoint
 from epochfence.wire.errors import DecodeError
@@ -149,7 +151,7 @@ class Restorer:
     def __init__(
         self,
         topic_metadata: TopicLayout,
-        parameters: Parameters,
+        settings: Settings,
         schema_lookup: SchemaLookup,
         consumer: Consumer,
         transactions: Transactions,
@@ -164,7 +166,8 @@ class Restorer:
     ) -> None:
         self._topics = topic_metadata
         self._output_topics = (topic_metadata.decisions_topic, topic_metadata.table_topic)
-        self._parameters = parameters
+        self._settings = settings
+        self._parameters = Parameters(settings.retention_ms, settings.max_body_bytes, settings.rules_version)
         self._decoders = build_event_decoders(schema_lookup)
         self._output_decoder = OutputDecoder(schema_lookup)
         self._open_store = open_store
@@ -450,6 +453,7 @@ class Restorer:
     def _create_task(
         self, partition: int, recovered: RecoveryResult, started_at: float, *, is_promoted: bool
     ) -> PartitionTask:
+        require_stated_retention(self._settings, recovered.state.partition.parameters.retention_ms)
         snapshots = SnapshotWriter(partial(self._snapshot_restores.start, partition))
         task = PartitionTask(
             partition, self._topics, self._parameters, self._decoders, recovered.state, snapshots=snapshots

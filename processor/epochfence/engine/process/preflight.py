@@ -5,6 +5,7 @@ from contextlib import suppress
 from confluent_kafka.admin import AdminClient
 
 from epochfence.engine.mirrored_events import find_copy_evidence
+from epochfence.engine.process.retention_check import require_stated_retention
 from epochfence.errors import LogError, UsageError
 from epochfence.log.interface import TopicLayout
 from epochfence.log.kafka.acls_by_role import (
@@ -19,10 +20,11 @@ from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, call_kafka
 from epochfence.log.kafka.broker_requirements import fetch_broker_settings, find_broker_faults
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import RACK, reader_config, sender_config
+from epochfence.log.kafka.partition_count import PartitionCountResolver
 from epochfence.log.kafka.reader import KafkaHistory
 from epochfence.log.kafka.schema_writing import find_missing_schemas, pin_partition_count, write_schemas
 from epochfence.log.kafka.schemas import TopicSchemaLookup
-from epochfence.log.kafka.topic_metadata import describe_topics, fetch_topic_metadata
+from epochfence.log.kafka.topic_metadata import describe_topics, fetch_topic_descriptions, fetch_topic_metadata
 from epochfence.log.kafka.topic_requirements import TopicRequirements
 from epochfence.log.kafka.topic_setup import TopicDifference, compare_topics, format_differences
 from epochfence.log.topics import CALL_TOPICS, SCHEMAS, topic_name
@@ -36,8 +38,8 @@ log = Logger()
 def run_preflight(settings: Settings, bootstrap: str) -> None:
     """Validate the cluster, write missing schemas if the ACLs allow it, and pin the partition count.
 
-    Raises UsageError for an unusable topic, LogError for a copied log, and ClusterError if no broker responds. Other
-    deviations from the expected configuration are logged.
+    Raises UsageError for an unusable topic or a missing retention, LogError for a copied log, and ClusterError if no
+    broker responds. Other deviations from the expected configuration are logged.
     """
     prefix, requirements = settings.topic_prefix, TopicRequirements.from_settings(settings)
     admin, consumer_config = open_admin(settings, bootstrap), reader_config(settings, bootstrap)
@@ -56,6 +58,7 @@ def run_preflight(settings: Settings, bootstrap: str) -> None:
         write_schemas(producer_config, schemas_topic, find_missing_schemas(admin, consumer_config, schemas_topic))
         differences = non_schema_differences
     topic_metadata = fetch_topic_metadata(admin, consumer_config, prefix, reject_copy=True)
+    _check_retention(admin, settings, bootstrap, topic_metadata)
     if settings.refuse_copied_events:
         reject_copied_events(admin, settings, bootstrap, topic_metadata)
     pin_partition_count(admin, sender_config(settings, bootstrap), consumer_config, prefix)
@@ -68,6 +71,14 @@ def run_preflight(settings: Settings, bootstrap: str) -> None:
     topics = call_kafka("list the topics", lambda: admin.list_topics(timeout=RESPONSE_TIMEOUT_S)).topics
     for fault in find_broker_faults(fetch_broker_settings(admin), settings, topics):
         log.warning(fault.message, broker=fault.broker)
+
+
+def _check_retention(admin: AdminClient, settings: Settings, bootstrap: str, topic_metadata: TopicLayout) -> None:
+    """Check one partition before a worker disturbs the group. A worker checks each one that it restores."""
+    (decisions,) = fetch_topic_descriptions(admin, [topic_metadata.decisions_topic])
+    checkpoint = PartitionCountResolver(admin, reader_config(settings, bootstrap), decisions).checkpoint
+    if checkpoint is not None:
+        require_stated_retention(settings, checkpoint.retention_ms)
 
 
 def reject_copied_events(admin: AdminClient, settings: Settings, bootstrap: str, topic_metadata: TopicLayout) -> None:

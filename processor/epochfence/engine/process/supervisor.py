@@ -15,6 +15,7 @@ says how it is ending, because a crash during its exit would hide the exit code.
 """
 
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -237,3 +238,13 @@ def _terminate_all(processes: list[subprocess.Popen[bytes]]) -> None:
 def build_worker_command(arguments: list[str]) -> list[str]:
     """Build a worker's command line. The worker exits when its standard input closes, so pass it a pipe or socket."""
     return [sys.executable, "-m", "epochfence", "run", "--child", *arguments]
+
+
+def format_client_id(worker_count: int) -> str:
+    """Return the Kafka client id of a processor with several workers. From it, `doctor` knows how many to expect."""
+    return f"epochfence-{worker_count}-workers"
+
+
+def parse_worker_count(client_id: str) -> int:
+    match = re.fullmatch(r"epochfence-(\d\d?)-workers", client_id)
+    return int(match[1]) if match else 1

@@ -63,7 +63,6 @@ from epochfence.log.kafka.reconnect import StallDetector
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.kafka.topic_metadata import fetch_min_message_limit, fetch_topic_metadata
 from epochfence.logger import Logger
-from epochfence.protocol.admission import Parameters
 from epochfence.settings import Settings
 from epochfence.system.backoff import backoff_delay
 from epochfence.wire.codec import OutputDecoder
@@ -194,7 +193,7 @@ class Worker:
         )
         self._restorer = Restorer(
             topic_metadata=topics,
-            parameters=Parameters(settings.retention_ms, settings.max_body_bytes, settings.rules_version),
+            settings=settings,
             schema_lookup=self._schema_lookup,
             consumer=self._consumer,
             transactions=transactions,

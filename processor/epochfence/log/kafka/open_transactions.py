@@ -130,6 +130,14 @@ class TransactionInspector:
         by_broker = self._admin.list_transactions(producer_id_filters=sorted(producer_ids))
         return {entry.producer_id: entry.transactional_id for entries in by_broker.values() for entry in entries}
 
+    def list_transactional_ids(self) -> list[str]:
+        """Return the ids that this client may describe. By default, Kafka forgets one a week after its last use."""
+        try:
+            by_broker = self._admin.list_transactions()
+        except (self._kafka_error, OSError) as error:
+            raise CannotAskError(_summarize_error(error)) from None
+        return [entry.transactional_id for entries in by_broker.values() for entry in entries]
+
     def abort_transaction(self, transactional_id: str, is_owner_gone: Callable[[], bool]) -> bool:
         """Have the coordinator abort this id's open transaction, and return whether it had one. Needs WRITE on the id.
 

@@ -117,8 +117,10 @@ class SegmentWriter:
     @contextmanager
     def locked(self) -> Iterator[None]:
         """Create the directory and lock it against other runs. Required by all methods that write."""
+        if not os.path.lexists(self.directory.parent):  # it may be on a volume that is not mounted
+            raise UsageError(f"there is no directory {self.directory.parent} for the archive: mount or create it")
         try:
-            self.directory.mkdir(mode=0o700, parents=True, exist_ok=True)
+            self.directory.mkdir(mode=0o700, exist_ok=True)
             sync_to_disk(self.directory.parent)
             descriptor = os.open(self.directory, os.O_RDONLY | os.O_CLOEXEC)
             try:

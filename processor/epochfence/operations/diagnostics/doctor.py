@@ -42,7 +42,7 @@ from epochfence.operations.consumer_group_lag import (
     fetch_input_offsets,
     get_member_name,
 )
-from epochfence.operations.diagnostics import cluster_health, open_transactions
+from epochfence.operations.diagnostics import absent_workers, cluster_health, open_transactions
 from epochfence.operations.diagnostics.cluster_requirements import check_requirements
 from epochfence.operations.diagnostics.findings import Diagnosis, DiagnosisKind, DoctorReport, Severity
 from epochfence.operations.diagnostics.rejected_inputs import check_rejected_inputs
@@ -142,12 +142,15 @@ def _check_processing(
         inputs = [tp for tp in inputs if tp.topic == topic_metadata.input_topics[0]]
     report.add(check_members(group, description, inputs))
     report.add(check_deleted_inputs(after))
+    expected_slots = absent_workers.list_expected_slots(description.members)
     if description.members:
+        recent_slots = absent_workers.fetch_recent_slots(settings, bootstrap) if listing_error is None else set()
+        report.add(absent_workers.check_absent_workers(partitions_by_member, expected_slots, recent_slots))
         report.add(check_lag(before, after, interval_s, has_record))
     report.add(open_transactions.check_transactions(open_before, open_after, after))
     if listing_error is not None:
         report.add(open_transactions.check_stable_offsets(before, after, interval_s, listing_error))
-    report.add(_check_readiness(settings, set(partitions_by_member)))
+    report.add(_check_readiness(settings, expected_slots.union(partitions_by_member)))
     report.add(check_waiting_calls(settings, bootstrap, wall_clock_ms(), whole_table=whole_table))
     report.add(check_rejected_inputs(settings, bootstrap, wall_clock_ms()))
 
@@ -191,7 +194,7 @@ def _describe_error(error: Exception) -> str:
 def _check_readiness(settings: Settings, slots: set[str]) -> Iterator[Diagnosis]:
     """Query /ready on each local worker, if `metrics_address` is set explicitly.
 
-    `slots` holds the group members' names, which have the form `<settings.slot>-<worker number>`.
+    `slots` holds the workers' names, which have the form `<settings.slot>-<worker number>`.
     """
     if "metrics_address" not in settings.model_fields_set or not settings.metrics_address:
         return
