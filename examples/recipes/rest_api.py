@@ -17,5 +17,5 @@ def ship(order: int, kilos: int) -> dict:
 
 
 if __name__ == "__main__":
-    with Fence.start([ship], name="shop") as fence, fence.step("order-7", step=1, tool_call_id="ship"):
+    with Fence.start([ship], name="shop", tenant=None) as fence, fence.step("order-7", step=1, tool_call_id="ship"):
         print(ship(7, kilos=2))

@@ -24,5 +24,5 @@ def send_ticket(order: int, to: str) -> str:
 
 
 if __name__ == "__main__":
-    with Fence.start([send_ticket], name="shop"):
+    with Fence.start([send_ticket], name="shop", tenant=None):
         print(send_ticket(7, f"guest@{DOMAIN}"))

@@ -18,7 +18,10 @@ def test_a_fence_is_not_ready_while_its_events_get_no_decision(fenced):
     def greet(name: str) -> str:
         return name
 
-    with epochfence.Fence.start([greet], connection=fenced.settings, name=None) as fence, ThreadPoolExecutor() as pool:
+    with (
+        epochfence.Fence.start([greet], connection=fenced.settings, name=None, tenant=None) as fence,
+        ThreadPoolExecutor() as pool,
+    ):
         until(lambda: fence.health().ready, "the reading of the log")
         fenced.processor.stop()
         with fence.step("chat", step=1, tool_call_id="a"):

@@ -153,7 +153,7 @@ class Site:
             with fence.step(name, step=1, tool_call_id="a"), suppress(NotDone):
                 ship("box")
 
-        with Fence.start([ship], name=name, connection=self.settings, close_timeout=1) as fence:
+        with Fence.start([ship], name=name, connection=self.settings, close_timeout=1, tenant=None) as fence:
             until(lambda: fence.health().ready, "the agent is ready")
             yield fence, order
 

@@ -246,7 +246,7 @@ def test_idle_conversations_and_busy_queues_do_not_hold_an_archive_back(sandbox)
         seats.add(this_call().uuid)
 
     async def resume_and_roll_back():
-        async with Fence.open([book], connection=sandbox.settings, name=None) as fence:
+        async with Fence.open([book], connection=sandbox.settings, name=None, tenant=None) as fence:
             with fence.step("trip", step=7, tool_call_id="a"):
                 await book(12)
             return await fence.rollback("trip")

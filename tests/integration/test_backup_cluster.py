@@ -129,7 +129,7 @@ def test_the_drill(cluster, prefix, server, tmp_path):
             said = await asyncio.to_thread(run_verb, "import", url, *new.where, timeout_s=120)
             assert b"Reconcile the calls that were made since then" in said.stdout, said.stderr
             await asyncio.to_thread(start, new)
-            async with Fence.open(bank.tools, connection=connection, name=None):
+            async with Fence.open(bank.tools, connection=connection, name=None, tenant=None):
                 await eventually(lambda: ("doubtful", payments["doubtful"]) in bank.read("refund"), 120)
                 for order in SLOW_ORDERS:
                     with pytest.raises(NotDone, match="flagged for an operator"):

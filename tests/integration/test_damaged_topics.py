@@ -102,7 +102,7 @@ class Deployment:
             self.payments.append(order)
             return order
 
-        with Fence.start([pay], connection=self.settings, name=None):
+        with Fence.start([pay], connection=self.settings, name=None, tenant=None):
             return pay(7)
 
     def decide(self, events, worker):

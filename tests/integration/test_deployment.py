@@ -158,7 +158,10 @@ def test_each_query_of_the_dashboard_and_each_metric_of_the_alerts_has_data(brok
         return "booked"
 
     async def book_until_all_have_data(has_data):
-        async with connect(broker.settings("agent")) as log, Fence.open([book], connection=log, name=None) as fence:
+        async with (
+            connect(broker.settings("agent")) as log,
+            Fence.open([book], connection=log, name=None, tenant=None) as fence,
+        ):
             for seat in range(180):
                 with fence.step(f"trip-{seat}", step=1, tool_call_id="a"):
                     await book(seat)

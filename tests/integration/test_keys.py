@@ -28,7 +28,7 @@ def test_a_key_merges_no_requests_before_or_after_its_expiry(cluster, prefix, tm
         processor.start()
         processor.wait_ready()
         settings = load_settings(bootstrap_servers=cluster.bootstrap_servers, topic_prefix=prefix)
-        with Fence.start([pay], connection=settings, name=None) as fence:
+        with Fence.start([pay], connection=settings, name=None, tenant=None) as fence:
             pay(7, 100)
             with pytest.raises(KeyConflictError, match="cents"):
                 pay(7, 200)

@@ -37,7 +37,7 @@ async def seat(row: int) -> dict[str, int]:
     return {"row": row}
 
 async def agent():
-    async with Fence.open([seat], name="seats") as fence:
+    async with Fence.open([seat], name="seats", tenant=None) as fence:
         with fence.step("trip", step=1, tool_call_id="a"):
             assert await seat(7) == {"row": 7}
     seen = []

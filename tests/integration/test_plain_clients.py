@@ -98,7 +98,10 @@ def test_the_pages_view_equals_the_backend(log, tmp_path):
         assert run_verb("publish", "--once", "--state", str(tmp_path / "state"), *log.options).returncode == 0
 
     async def scene():
-        async with connect(log.settings) as connection, Fence.open([order], connection=connection, name=None) as agent:
+        async with (
+            connect(log.settings) as connection,
+            Fence.open([order], connection=connection, name=None, tenant=None) as agent,
+        ):
             for name in ("good", "declined", "undone", "kept", "rolled back"):
                 with agent.step(name, step=1, tool_call_id="a"), suppress(NotDone, DeclinedError):
                     await order(name)

@@ -185,7 +185,7 @@ async def agent_at_work(broker: SecureBroker) -> None:
     async def seat(row: int) -> int:
         return 12 // row
 
-    async with Fence.open([seat], connection=broker.settings("agent"), name="seats") as fence:
+    async with Fence.open([seat], connection=broker.settings("agent"), name="seats", tenant=None) as fence:
         with fence.step("trip", step=1, tool_call_id="a"):
             assert await seat(6) == 2
         with suppress(ZeroDivisionError, NotDone), fence.step("trip", step=2, tool_call_id="b"):

@@ -55,7 +55,7 @@ class Shop:
 
     async def open(self, *tools, **options):
         options = {"connection": self.settings, "on_attention": self.told.append, "name": None} | options
-        return await self.stack.enter_async_context(Fence.open(tools, **options))
+        return await self.stack.enter_async_context(Fence.open(tools, tenant=None, **options))
 
     async def replica(self, **options):
         return await self.open(add := self.tool(**options)), add
@@ -125,7 +125,9 @@ def test_another_replica_finishes_a_rollback_after_a_crash_before_each_request(p
             return await append(event)
 
         async def crashes(name, requests):
-            async with Fence.open([add := shop.tool(timeout=HELD_BACK_S)], connection=doomed, name=name) as fence:
+            async with Fence.open(
+                [add := shop.tool(timeout=HELD_BACK_S)], connection=doomed, name=name, tenant=None
+            ) as fence:
                 await shop.book(fence, add, [f"{name} a", f"{name} b"], name)
                 left[name] = requests
                 await fence.rollback(name)

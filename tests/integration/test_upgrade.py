@@ -87,7 +87,7 @@ def list_orders():
 async def check_backend(sandbox, outcomes):
     settings = load_settings(bootstrap_servers=sandbox.bootstrap, topic_prefix=sandbox.prefix)
     confirmed = sorted(order for order, outcome in outcomes.items() if outcome == "done")
-    async with Fence.open(upgrade_replica.TOOLS, connection=settings, name=None) as fence:
+    async with Fence.open(upgrade_replica.TOOLS, connection=settings, name=None, tenant=None) as fence:
         await asyncio.to_thread(until, lambda: set(list_orders()) <= set(confirmed), "the last undos")
         with fence.step("old0-timely-0", step=1, tool_call_id="a"):
             assert await upgrade_replica.timely("old0-timely-0") == "booked"

@@ -13,6 +13,8 @@ AGENT = """
 import inspect, sqlite3, sys, threading, time
 from epochfence.agents import Fence, fenced, this_call
 
+ONE_CUSTOMER = {"tenant": None} if hasattr(Fence, "free_key") else {}  # earlier releases have no tenants
+
 def sql(statement, *values):
     with sqlite3.connect("shop.db", timeout=60) as shop:
         shop.execute(statement, values)
@@ -69,7 +71,7 @@ def in_transaction(name, tool, item):
     with fence.transaction(name):
         return tool(item)
 
-with Fence.start([book, visa, lost, queued, slow, seal], name=None) as fence:
+with Fence.start([book, visa, lost, queued, slow, seal], name=None, **ONE_CUSTOMER) as fence:
     print("ready", flush=True)
     for line in sys.stdin:
         try:

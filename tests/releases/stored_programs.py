@@ -171,8 +171,9 @@ async def use_fence(stack, connection):
         await act(name)
         raise own_errors[name]
 
+    options = {"tenant": None} if hasattr(agents.Fence, "free_key") else {}  # earlier releases have no tenants
     fence = await stack.enter_async_context(
-        agents.Fence.open([hang, step, keyed, fail], connection=connection, name=None)
+        agents.Fence.open([hang, step, keyed, fail], connection=connection, name=None, **options)
     )
     answers["key"] = await keyed("key")
     with fence.step("chat", step=1, tool_call_id="a"):

@@ -40,7 +40,7 @@ def book_late(seat: int) -> str:
 
 
 async def main():
-    async with Fence.open([book, book_late], name="bookings", journal="bookings.sqlite") as fence:
+    async with Fence.open([book, book_late], name="bookings", journal="bookings.sqlite", tenant=None) as fence:
         with fence.step("trip", step=1, tool_call_id="a"):
             print(await asyncio.to_thread(book, 11))
         try:

@@ -40,12 +40,12 @@ async def book(seat: int) -> str:
     return "booked"
 
 async def main():
-    async with Fence.open([book]):
+    async with Fence.open([book], tenant=None):
         print(await book(12))
 
 asyncio.run(main())
 try:
-    Fence.start([book])
+    Fence.start([book], tenant=None)
 except UsageError as error:
     print(error)
 """
@@ -74,7 +74,7 @@ def book(seat: int) -> str:
 
 @st.cache_resource
 def the_fence():
-    return Fence.start([book])
+    return Fence.start([book], tenant=None)
 
 with the_fence().step("chat", step=turn, tool_call_id="a"):
     try:
@@ -110,7 +110,7 @@ def book(seat: int) -> str:
     connection.cursor().execute("INSERT INTO seats VALUES (%s)", [seat])
     return "booked"
 
-with Fence.start([book]) as fence, fence.step("trip-7", step=1, tool_call_id="a"):
+with Fence.start([book], tenant=None) as fence, fence.step("trip-7", step=1, tool_call_id="a"):
     print(book(11))
     with transaction.atomic():
         connection.cursor().execute("INSERT INTO seats VALUES (0)")

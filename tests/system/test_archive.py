@@ -483,7 +483,7 @@ def test_the_use_of_a_key_outlives_its_archived_call(path, tmp_path):
         log.now_ms += 19 * DAY_MS
         log.archive(tmp_path / "archive", 5)
         assert not any(is_remembered(log, call_id) for call_id in ["key/pay/7", *OLD])
-    with Fence.start([pay], connection=f"file:{path}") as fence:
+    with Fence.start([pay], connection=f"file:{path}", tenant=None) as fence:
         with pytest.raises(KeyConflictError, match="too old"):
             pay(7)
         assert (list(fence.undo_blocking("key/pay/7").undone), undone) == ([], [])

@@ -361,7 +361,7 @@ def test_the_report_of_a_file_names_it_and_no_broker(tmp_path):
     def book(seat: int) -> int:
         return seat
 
-    with Fence.start([book], connection=f"file:{tmp_path}/shop.epochfence"):
+    with Fence.start([book], connection=f"file:{tmp_path}/shop.epochfence", tenant=None):
         book(1)
     archive = FileSource(tmp_path / "shop.epochfence")
     assert write_pages(archive, make_report(archive), tmp_path / "report.html") == 1

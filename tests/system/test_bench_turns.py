@@ -16,7 +16,7 @@ from bench.turns.counts import round_trips
 from epochfence.agents import Fence
 
 async def main():
-    async with Fence.open([fenced_book], connection=sys.argv[1]) as fence:
+    async with Fence.open([fenced_book], connection=sys.argv[1], tenant=None) as fence:
         print([await round_trips(LoopChat(fence), calls) for calls in (0, 1)])
 
 asyncio.run(main())

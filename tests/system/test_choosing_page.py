@@ -40,7 +40,7 @@ def call(serve, monkeypatch, tmp_path):
 
     tools = [page[name] for name in ("report", "print_labels", "collect_from")]
     try:
-        with page["client"], Fence.start(tools, connection=f"file:{tmp_path}/log") as fence:
+        with page["client"], Fence.start(tools, connection=f"file:{tmp_path}/log", tenant=None) as fence:
             yield in_step
     finally:
         end_processors(tmp_path / "log")

@@ -44,7 +44,7 @@ def test_a_fenced_coroutine_needs_no_thread(monkeypatch) -> None:
         return "booked"
 
     async def main() -> str:
-        async with Fence.open([book], connection=MemoryCluster().connect()) as fence:
+        async with Fence.open([book], connection=MemoryCluster().connect(), tenant=None) as fence:
             monkeypatch.setattr(function_runner._tool_threads, "pool", NoThreads())
             with fence.step("trip", step=1, tool_call_id="a"):
                 return await book()

@@ -13,6 +13,8 @@ TOOLS = """
 from epochfence.agents import Fence, fenced
 from epochfence.agents.adapter import CallIdentity, ModelCall
 
+ONE_CUSTOMER = {"tenant": None} if hasattr(Fence, "free_key") else {}  # earlier releases have no tenants
+
 @fenced(undo=None, key=None)
 def book(seat: int) -> str:
     return f"seat {seat}"
@@ -21,7 +23,7 @@ def book(seat: int) -> str:
 def refund(order: int, **options) -> str:
     return VERSION
 
-with Fence.start([book, refund]) as fence:
+with Fence.start([book, refund], **ONE_CUSTOMER) as fence:
 """
 OLD = """
     VERSION = "old"

@@ -14,7 +14,7 @@ from epochfence import Fence, fenced_idempotent
 def pay(order: int) -> str:
     return Path(__file__).parent.name
 
-with Fence.start([pay], connection=sys.argv[1] or None, name=sys.argv[2] or None):
+with Fence.start([pay], connection=sys.argv[1] or None, name=sys.argv[2] or None, tenant=None):
     print(pay(7))
 """
 

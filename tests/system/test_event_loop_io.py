@@ -24,7 +24,7 @@ async def book(seat: int) -> None:
     raise ConnectionResetError
 
 async def main(journal=None):
-    async with Fence.open([book], connection="file:log", journal=journal, close_timeout=2):
+    async with Fence.open([book], connection="file:log", journal=journal, close_timeout=2, tenant=None):
         with contextlib.suppress(NotDone):
             await book(12)
         await undone.wait()

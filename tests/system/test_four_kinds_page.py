@@ -98,7 +98,7 @@ def count_changes(server):
 @pytest.mark.parametrize(("name", "arguments"), CALLS)
 def test_the_backend_agrees_with_what_the_caller_was_told(page, server, proxy, name, arguments, fault):
     proxy.faults.append(fault)
-    with MemoryFence.start(page["TOOLS"], timeout=1, settle=LATE_S) as fence:
+    with MemoryFence.start(page["TOOLS"], timeout=1, settle=LATE_S, tenant=None) as fence:
         try:
             with fence.step("chat", step=1, tool_call_id="a"):
                 told = page[name](**arguments)
@@ -186,7 +186,7 @@ async def run_fastmcp(fence, tools, script):
 @pytest.mark.parametrize("run", [run_pydantic_ai, run_openai_agents, run_fastmcp])
 def test_the_line_for_a_framework_runs(page, server, run):
     async def main():
-        async with MemoryFence.open(page["TOOLS"]) as fence:
+        async with MemoryFence.open(page["TOOLS"], tenant=None) as fence:
             await run(fence, page["TOOLS"], build_script())
 
     asyncio.run(main())

@@ -31,7 +31,7 @@ def test_holds_marks_and_a_begun_rollback_of_the_earlier_version_go_on(folder):
     assert shop() == {"held", "left", "first", "second", "kit", "part-1"}
 
     async def go_on():
-        async with Fence.open(shared_visas.tools_of(folder), connection=f"file:{folder}/log") as fence:
+        async with Fence.open(shared_visas.tools_of(folder), connection=f"file:{folder}/log", tenant=None) as fence:
             while "first" in shop():
                 await asyncio.sleep(0.05)
             assert shop() == {"held", "left", "kit", "part-1"}, "the begun rollback is finished"

@@ -26,7 +26,7 @@ from tools import ship
 
 from epochfence.agents import Fence, carry
 
-with Fence.start([ship]) as fence:
+with Fence.start([ship], tenant=None) as fence:
     with fence.transaction("order 5"), ThreadPoolExecutor() as pool:
         list(pool.map(carry(ship), ["box 1", "box 2"]))
         raise RuntimeError("the card was declined")  # both boxes are called back
@@ -39,7 +39,7 @@ from tools import ship
 from epochfence.agents import Fence
 
 day, *parcels = sys.argv[1:]
-with Fence.start([ship]) as fence, fence.step(f"dispatch {day}", step=1, tool_call_id="job"):
+with Fence.start([ship], tenant=None) as fence, fence.step(f"dispatch {day}", step=1, tool_call_id="job"):
     for parcel in parcels:
         print(ship(parcel))
 """
@@ -72,7 +72,7 @@ async def greet(name: str) -> str:
 
 
 # %%
-fence = Fence.start([greet])
+fence = Fence.start([greet], tenant=None)
 # %%
 with fence.step("notebook", step=len(greeted), tool_call_id="a"):
     print(await greet("kim"))
@@ -122,7 +122,7 @@ def test_the_fence_names_the_missing_lines_of_a_fastapi_app(host):
     left_open = (
         "\n@app.post('/orders/left/open')\ndef left_open():\n    with FENCE.step('a', step=1, tool_call_id='a'):\n"
     )
-    host.write({"web.py": f"{plain}{left_open}        return ship('lamp')\nFENCE = Fence.start([ship])\n"})
+    host.write({"web.py": f"{plain}{left_open}        return ship('lamp')\nFENCE = Fence.start([ship], tenant=None)\n"})
     with web(host) as post:
         assert (post("1", parcel="desk", paid=True).status_code, post("left/open").status_code) == (500, 200)
     assert "Make the dependency `async def`" in host.logged
@@ -169,6 +169,8 @@ def test_a_short_job_and_then_a_change_of_its_tool(host):
     assert "problem: ship: the call had 'parcel', and the tool has no such parameter now" in host.run(*check).stderr
 
     host.write({"tools.py": RENAMED_TOOL})
-    rollback = "import epochfence, tools; print(epochfence.Fence.start([tools.dispatch]).rollback_blocking(%r))"
+    rollback = (
+        "import epochfence, tools; print(epochfence.Fence.start([tools.dispatch], tenant=None).rollback_blocking(%r))"
+    )
     assert host.run("-c", rollback % "dispatch monday").stdout.count("was undone") == 2
     assert host.shipped == []

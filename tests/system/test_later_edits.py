@@ -46,7 +46,7 @@ def test_a_rollback_restores_only_untouched_files_until_an_operator_forces_it(fo
         ran = run_verb(*shlex.split(command)[1:])
         assert ran.returncode == 0, ran.stderr.decode()
 
-    with Fence.start([write_file], connection=address(folder), on_attention=alerts.append) as fence:
+    with Fence.start([write_file], connection=address(folder), on_attention=alerts.append, tenant=None) as fence:
         for name in ("untouched", "edited", "deleted", "created", "adopted"):
             with fence.step("chat", step=name, tool_call_id="a"):
                 write_file(str(project / name), "the agent's")

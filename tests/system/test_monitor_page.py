@@ -18,7 +18,7 @@ from tools import ship
 from epochfence import Fence
 from epochfence.agents.metrics import FenceCollector
 
-with Fence.start([ship]) as fence, fence.step(sys.argv[1], step=1, tool_call_id="a"):
+with Fence.start([ship], tenant=None) as fence, fence.step(sys.argv[1], step=1, tool_call_id="a"):
     ship("lamp")
     registry = CollectorRegistry()
     multiprocess.MultiProcessCollector(registry)

@@ -360,7 +360,7 @@ def test_the_advice_for_googles_client_sends_one_mail(any_api, monkeypatch, tmp_
     any_api.closes_without_answer = True
     alerts = []
     with (
-        Fence.start([send], connection=f"file:{tmp_path}/log", on_attention=alerts.append) as fence,
+        Fence.start([send], connection=f"file:{tmp_path}/log", on_attention=alerts.append, tenant=None) as fence,
         fence.step("chat", step=1, tool_call_id="a"),
         pytest.raises(NotDone),
     ):

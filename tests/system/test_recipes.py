@@ -116,7 +116,7 @@ def test_a_day_with_rejections_is_the_same_with_and_without_the_fence(backend):
 
     begin_day(backend)
     # With these times, a wait for a deadline or for a call to settle would outlast the test's limit.
-    with MemoryFence.start([backend.tool], timeout=3600, settle=3600) as fence:
+    with MemoryFence.start([backend.tool], timeout=3600, settle=3600, tenant=None) as fence:
         answers = [fenced_call(fence, backend, *one) for one in day]
     assert seen(answers) == without
     assert not fence.alerts
@@ -135,7 +135,7 @@ def test_a_day_with_lost_and_late_requests_has_each_wanted_effect_once(backend):
     assert len(set(backend.effects()) - set(told_done)) == 2, "without the fence, two faults leave a ghost write"
 
     begin_day(backend)
-    with MemoryFence.start([backend.tool], timeout=timeout_of(backend), settle=SETTLE_S) as fence:
+    with MemoryFence.start([backend.tool], timeout=timeout_of(backend), settle=SETTLE_S, tenant=None) as fence:
         answers = {one[0]: fenced_call(fence, backend, *one) for one in day}
     backend.proxy.wait_until_quiet()
     assert not backend.proxy.faults
@@ -150,14 +150,14 @@ def test_a_day_with_lost_and_late_requests_has_each_wanted_effect_once(backend):
         return
     assert (sorted(backend.effects()), fence.alerts) == (told_done, [])
     if backend.tool.__name__ == "transfer":  # its calls in doubt are undone, and the agent asks again
-        with Fence.start([backend.tool], connection=fence.cluster.connect()) as later:
+        with Fence.start([backend.tool], connection=fence.cluster.connect(), tenant=None) as later:
             for number in not_done:
                 fenced_call(later, backend, number, {}, step=2)
     assert sorted(backend.effects()) == wanted
 
 
 def test_a_rejection_whose_answer_is_lost_has_no_effect(backend):
-    with MemoryFence.start([backend.tool], timeout=0.7, settle=0) as fence:
+    with MemoryFence.start([backend.tool], timeout=0.7, settle=0, tenant=None) as fence:
         answer = fenced_call(fence, backend, 20, backend.refusals[0], Fault.LOST_ANSWER)
     assert isinstance(answer, Exception)
     assert backend.effects() == []
@@ -166,7 +166,7 @@ def test_a_rejection_whose_answer_is_lost_has_no_effect(backend):
 
 @pytest.mark.parametrize("is_refunded_by_hand", [False, True])
 def test_a_rollback_refunds_once_although_the_answer_of_the_refund_is_lost(is_refunded_by_hand):
-    with stripe_payment() as backend, MemoryFence.start([backend.tool], settle=0) as fence:
+    with stripe_payment() as backend, MemoryFence.start([backend.tool], settle=0, tenant=None) as fence:
         payment = fenced_call(fence, backend, 20, {})
         fenced_call(fence, backend, 23, {})
         if is_refunded_by_hand:

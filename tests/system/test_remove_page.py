@@ -20,7 +20,7 @@ def send_and_crash(key, parcel, send=warehouse.send):
     send(key, parcel)
     os._exit(1)
 
-with Fence.start([ship]) as fence, fence.step("order", step=1, tool_call_id="a"):
+with Fence.start([ship], tenant=None) as fence, fence.step("order", step=1, tool_call_id="a"):
     ship("lamp")
     warehouse.send = send_and_crash
     ship("vase")

@@ -18,6 +18,8 @@ from typing_extensions import TypedDict
 from epochfence.agents import Fence, fenced
 from tests.support.requests.adapters import on_loop
 
+ONE_CUSTOMER = {"tenant": None} if hasattr(Fence, "free_key") else {}  # earlier releases have no tenants
+
 Pin = Annotated[str, Field(exclude=True)]
 
 @dataclasses.dataclass
@@ -54,7 +56,7 @@ CLASSES = [Plain, Checked, Conditional, Keys, BesideSecret]
 TOOLS = {(cls, kind): build(cls, kind, **options) for cls in CLASSES for kind, options in OPTIONS.items()}
 
 async def main(log, run):
-    async with Fence.open(TOOLS.values(), connection=log) as fence:
+    async with Fence.open(TOOLS.values(), connection=log, **ONE_CUSTOMER) as fence:
         for (cls, kind), tool in TOOLS.items():
             def request(pin):
                 return {"table": 7, "card": {"pin": pin} | ({"token": "abcd"} if cls is BesideSecret else {})}

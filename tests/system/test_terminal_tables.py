@@ -25,7 +25,7 @@ def log_option(tmp_path_factory: pytest.TempPathFactory) -> str:
     address = f"file:{tmp_path_factory.mktemp('terminal')}/log"
 
     async def book_and_roll_back() -> None:
-        async with Fence.open([book]) as fence:
+        async with Fence.open([book], tenant=None) as fence:
             with fence.step("trip", step=1, tool_call_id="a"):
                 await book()
             await fence.rollback("trip")

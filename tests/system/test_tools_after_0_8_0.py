@@ -16,6 +16,8 @@ import json, os, signal, sys
 from epochfence import agents
 from epochfence.agents import Fence, fenced, this_call
 
+ONE_CUSTOMER = {"tenant": None} if hasattr(Fence, "free_key") else {}  # earlier releases have no tenants
+
 def note(*words):
     with open("requests", "a") as file:
         print(json.dumps(words), file=file)
@@ -50,7 +52,7 @@ def mail(to: str) -> str:
     note("mail", to)
     return "sent"
 
-with Fence.start([book, write, pay, mail], connection="file:log.epochfence") as fence:
+with Fence.start([book, write, pay, mail], connection="file:log.epochfence", **ONE_CUSTOMER) as fence:
 """
 EACH_TOOL = """
     print(ask(fence, "trip", 1, book, 12), ask(fence, "trip", 2, write, "plan.md"))

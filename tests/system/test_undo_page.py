@@ -58,7 +58,7 @@ def test_a_note_is_deleted_behind_a_lagging_search_and_under_a_new_id(is_recreat
     def delete(note_id: int) -> None:
         del notes[note_id]
 
-    with MemoryFence.start([create, delete]) as fence:
+    with MemoryFence.start([create, delete], tenant=None) as fence:
         with fence.step("chat", step=1, tool_call_id="a"):
             note_id = create()
             if is_recreated:
@@ -94,7 +94,7 @@ def test_the_undo_of_a_failed_batch_spares_earlier_and_confirmed_members():
     add_members = load("add_members", teams=teams)
 
     async def main():
-        async with MemoryFence.open([add_members]) as fence:
+        async with MemoryFence.open([add_members], tenant=None) as fence:
             with fence.step("chat", step=1, tool_call_id="a"), pytest.raises(NotDone):
                 await asyncio.to_thread(add_members, "blue", ["Ada", "Cy", "Bbo"])
             with fence.step("chat", step=2, tool_call_id="a"):

@@ -21,6 +21,8 @@ import os, signal, sys, threading
 from pathlib import Path
 from epochfence.agents import Fence, fenced, this_call
 
+ONE_CUSTOMER = {"tenant": None} if hasattr(Fence, "free_key") else {}  # earlier releases have no tenants
+
 IS_FIRST = sys.argv[1] == "first"
 all_are_open = threading.Barrier(4, lambda: os.kill(os.getpid(), signal.SIGKILL))
 
@@ -52,7 +54,7 @@ def call(tool):
     with fence.step("chat", step=tools.index(tool), tool_call_id="a"):
         return tool()
 
-with Fence.start(tools, connection="file:log.epochfence") as fence:
+with Fence.start(tools, connection="file:log.epochfence", **ONE_CUSTOMER) as fence:
     if IS_FIRST:
         list(map(call, committed))
         for each in left_open:

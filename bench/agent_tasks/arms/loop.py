@@ -136,7 +136,7 @@ async def open_loop_arm(
         return
     plain = {name: _make_plain(function) for name, function in list_functions(tools, search=True).items()}
     writes = {tool.name: _make_fenced(tool, timeout_s, allow_resend=allow_resend) for tool in tools}
-    async with Fence.open(writes.values(), connection=log) as fence:
+    async with Fence.open(writes.values(), connection=log, tenant=None) as fence:
 
         async def open_fenced(conversation: str, backend: Backend) -> Session:
             return FencedSession(fence, conversation, backend, plain | writes)

@@ -13,13 +13,14 @@ from datetime import datetime
 from os import PathLike
 from typing import Any, NamedTuple
 
-from epochfence.agents.identity.call_identity import list_key_call_ids
+from epochfence.agents.identity.call_identity import TENANT_KIND, list_key_call_ids
 from epochfence.agents.tool_collection import collect_tools
 from epochfence.agents.tool_options import FencedTool
 from epochfence.agents.values.arguments import CallArguments
 from epochfence.agents.values.stored_arguments import StoredArguments
 from epochfence.agents.values.undo_arguments import ArgumentMismatch, MismatchConsequence, recover_arguments
 from epochfence.audit import LogSource, TimeRange, open_cluster, read_decisions
+from epochfence.calls.tenancy.declaration import FormerTenant
 from epochfence.calls.tools import PersonNeeded
 from epochfence.calls.typed_ledger import parse_json_object
 from epochfence.clients.call_ids import for_business_key
@@ -29,6 +30,7 @@ from epochfence.log.file.paths import is_file_address
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.conventions.relations import get_group_kind, is_undo, to_undo_id
+from epochfence.protocol.conventions.tenants import parse_tenant
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.ledgers import LEDGER_PREFIX, parse_ledger_response
 from epochfence.protocol.vocabulary import Verdict
@@ -100,12 +102,13 @@ def check_tools(
     connection: Settings | str | None = None,
     name: str | None = None,
     since: datetime | None = None,
+    former_tenant: FormerTenant = None,
 ) -> ToolCheck:
     """Compare the current tools with the logged calls that are, or may be, still in effect.
 
-    `tools`, `name` and `connection` (an address or settings) are as in `Fence.open`. To check an export, pass the
-    result of `epochfence.audit.open_export` as `log` instead of `connection`. Calls opened before `since` are skipped.
-    The only tool callback that runs is `key`.
+    `tools`, `name`, `former_tenant` and `connection` (an address or settings) are as in `Fence.open`. To check an
+    export, pass the result of `epochfence.audit.open_export` as `log` instead of `connection`. Calls opened before
+    `since` are skipped. The only callback that runs is a tool's `key`.
 
     Raises UsageError if the log has these tools only under a different `name`. Errors from
     `epochfence.audit.read_decisions` propagate.
@@ -135,7 +138,7 @@ def check_tools(
     tools_by_name = {agent_prefix + alias: tool for tool in current_tools.values() for alias in (tool.name, *tool.was)}
     source_log = _open_log(log, connection)
     time_range = TimeRange(None if since is None else int(since.timestamp() * 1000))
-    all_calls = _read_calls(_iter_decisions(source_log, time_range), tools_by_name)
+    all_calls = _read_calls(_iter_decisions(source_log, time_range), tools_by_name, former_tenant)
     agent_calls = [call for call in all_calls if call.runner == (name or "agent")]  # the default of an unnamed fence
     if not agent_calls:
         _reject_wrong_agent_name(all_calls, {tool_name.removeprefix(agent_prefix) for tool_name in tools_by_name})
@@ -190,7 +193,9 @@ def _iter_decisions(source_log: LogSource, time_range: TimeRange) -> Iterator[De
             yield logged.decision
 
 
-def _read_calls(decisions: Iterable[Decision], tools: Mapping[str, FencedTool]) -> list[_StoredCall]:
+def _read_calls(
+    decisions: Iterable[Decision], tools: Mapping[str, FencedTool], former_tenant: FormerTenant
+) -> list[_StoredCall]:
     """Collect the tool calls of all agents, skipping calls that represent transactions or rollbacks."""
     calls: dict[str, _StoredCall] = {}
     undos: dict[str, CallView] = {}
@@ -202,7 +207,7 @@ def _read_calls(decisions: Iterable[Decision], tools: Mapping[str, FencedTool]) 
             continue
         if decision.verdict is Verdict.OPEN and dispatch is not None and get_group_kind(call_id, dispatch.tool) is None:
             ref = CallRef(call_id, dispatch.incarnation)
-            mismatches = _find_mismatches(tools.get(dispatch.tool), call_id, dispatch)
+            mismatches = _find_mismatches(tools.get(dispatch.tool), call_id, dispatch, former_tenant)
             calls[call_id] = _StoredCall(ref, dispatch.tool, dispatch.runner, mismatches, CallView(call_id))
         if call_id in calls:
             calls[call_id].view.take(decision)
@@ -213,7 +218,9 @@ def _read_calls(decisions: Iterable[Decision], tools: Mapping[str, FencedTool]) 
     return list(calls.values())
 
 
-def _find_mismatches(tool: FencedTool | None, call_id: str, dispatch: Dispatch) -> list[ArgumentMismatch]:
+def _find_mismatches(
+    tool: FencedTool | None, call_id: str, dispatch: Dispatch, former_tenant: FormerTenant
+) -> list[ArgumentMismatch]:
     if tool is None:
         return [ArgumentMismatch(MismatchConsequence.ESCALATES, "no tool has this name, or has it in was=")]
     stored = StoredArguments.parse(dispatch.arguments)
@@ -222,26 +229,46 @@ def _find_mismatches(tool: FencedTool | None, call_id: str, dispatch: Dispatch) 
     if tool.undo is not None or tool.lookup is not None:  # the callbacks that read the stored arguments
         mismatches += mismatch_by_parameter.values()
     has_unreadable = any(mismatch.consequence in _BLOCKS_UNDO for mismatch in mismatch_by_parameter.values())
-    if stored.has_all_values and not has_unreadable and _has_key_changed(tool, values, call_id, dispatch.tool):
+    tenant = parse_tenant(dispatch.arguments)
+    if tool.key is not None and tenant is not None and _has_shared_changed(tool, call_id, tenant, former_tenant):
+        mismatches.append(ArgumentMismatch(MismatchConsequence.RUNS_AGAIN, "shared= has changed, and so has the key"))
+    elif stored.has_all_values and not has_unreadable and _has_key_changed(tool, values, call_id, dispatch):
         reason = "key= is new, has been removed, or gives another key for these values"
         mismatches.append(ArgumentMismatch(MismatchConsequence.RUNS_AGAIN, reason))
     return mismatches
 
 
-def _has_key_changed(tool: FencedTool, values: dict[str, Any], call_id: str, stored_name: str) -> bool:
+def _get_key_prefix(*parts: str) -> str:
+    """Build an id from a dummy key and strip the key, leaving the prefix that such keyed calls have in common."""
+    return for_business_key(*parts, "x").removesuffix("x")
+
+
+def _has_shared_changed(tool: FencedTool, call_id: str, tenant: str, former_tenant: FormerTenant) -> bool:
+    """A tenant's own key has an id without its name only if it goes back to a call from before there were tenants."""
+    if call_id.startswith(_get_key_prefix(TENANT_KIND)):
+        return bool(tool.shared)
+    may_be_former = callable(former_tenant) or tenant == former_tenant
+    is_first_run = call_id.startswith("key/") and not call_id.startswith(_get_key_prefix("again"))
+    return is_first_run and not tool.shared and not may_be_former
+
+
+def _has_key_changed(tool: FencedTool, values: dict[str, Any], call_id: str, dispatch: Dispatch) -> bool:
     """Return whether the current `key` would map these arguments to a different call_id.
 
     Returns False if the call_id does not reveal its key, as with a later run of a key or a very long id.
     """
-    # Build an id from a dummy key and strip the key, leaving the prefix shared by this tool's keyed calls.
-    had_key = call_id.startswith(for_business_key(stored_name, "x").removesuffix("x"))
+    stored_name = dispatch.tool
+    namespace = (parse_tenant(dispatch.arguments) or "") if call_id.startswith(_get_key_prefix(TENANT_KIND)) else ""
+    had_key = bool(namespace) or call_id.startswith(_get_key_prefix(stored_name))
     if tool.key is None:
         return had_key
     if not had_key:
         return call_id.startswith("step/")  # the id of a call that certainly had no key
     try:
         arguments = CallArguments(tool, values, stored_name)
-        return call_id not in list_key_call_ids(arguments, tool.key, former_names=[], model_call=None)
+        return call_id not in list_key_call_ids(
+            arguments, tool.key, former_names=[], model_call=None, namespace=namespace
+        )
     except UsageError:  # the key needs a value that the log does not have
         return False
 

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+from epochfence.agents.event_loop_bridge import Query
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import call_descriptions
 from epochfence.agents.scope.accessors import current_conversation
@@ -46,17 +47,20 @@ def recall_tool(fence: Fence, *, blocking: bool = False) -> Callable[[str], Any]
     """
 
     async def recall(mark: str) -> str:
-        fetch = partial(_fetch_call_details, fence, current_conversation(), mark)
-        return await fence._bridge.run(fetch, RECALL_TOOL_NAME)
+        return await fence._bridge.run(_prepare_query(fence, mark), RECALL_TOOL_NAME)
 
     def recall_blocking(mark: str) -> str:
-        fetch = partial(_fetch_call_details, fence, current_conversation(), mark)
-        return fence._bridge.run_blocking(fetch, RECALL_TOOL_NAME)
+        return fence._bridge.run_blocking(_prepare_query(fence, mark), RECALL_TOOL_NAME)
 
     tool: Callable[[str], Any] = recall_blocking if blocking else recall
     tool.__name__ = tool.__qualname__ = RECALL_TOOL_NAME
     tool.__doc__ = _DESCRIPTION
     return tool
+
+
+def _prepare_query(fence: Fence, mark: str) -> Query[str]:
+    conversation = current_conversation()
+    return fence._bridge.in_conversation(conversation, partial(_fetch_call_details, fence, conversation, mark))
 
 
 async def _fetch_call_details(fence: Fence, conversation: str | None, mark: str) -> str:

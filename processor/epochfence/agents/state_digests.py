@@ -25,6 +25,8 @@ from epochfence.system.threads import digest_threads
 
 UNREAD = "unread"
 """Stored in place of a digest if the state could not be read. It matches no state."""
+CONTEXT_BOUND = "context-bound"
+"""Stored in place of a digest if `before` reads another state for its caller than it does for an undo."""
 ABSENT = "absent"
 """The state of a record for which `before` raises "not found"."""
 _SHA256 = "sha256"

@@ -8,11 +8,12 @@ fails in the first read, before the tool has had any effect.
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable
-from contextvars import Context, ContextVar
+from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from typing import Any
 
-from epochfence.agents.scope.call_sites import IS_IN_UNDO
+from epochfence.agents.scope.call_sites import CURRENT_SCOPE, IS_IN_UNDO
+from epochfence.agents.tenants import UNDO_TENANT
 from epochfence.agents.tool_options import FencedTool
 from epochfence.agents.values.shapes import has_omitted_fields
 from epochfence.agents.values.stored_arguments import StoredArguments
@@ -38,7 +39,7 @@ class UnsuitableBeforeError(UsageError):
     def __init__(self, tool: FencedTool, problem: str) -> None:
         super().__init__(
             f"{tool.name} was not started: its before= also runs before an undo, in any process, but {problem}. "
-            f"Let it use only logged arguments and clients of its own, or {OPT_OUT_ADVICE}"
+            f"Let it use only logged arguments, this_call().tenant and clients of its own, or {OPT_OUT_ADVICE}"
         )
 
 
@@ -91,12 +92,12 @@ class StateReader:
                 raise UnsuitableBeforeError(self.tool, f"it reads the context variable {variable.name!r}") from error
             raise
 
-    async def read(self) -> bytes:
+    async def read(self, *, as_caller: bool = False) -> bytes:
         """Return the serialized state. Raises what `before` raises, or PersonNeeded if it lacks an argument."""
         args = build_undo_arguments(self.tool.parameters, self.arguments)
         args.withhold({"self", *self.tool.unlogged, *self.tool.contexts})
         read = partial(run_and_capture, self._call_before, args)
-        state, error = await asyncio.create_task(read(), context=self._create_context())
+        state, error = await asyncio.create_task(read(), context=self._create_context(as_caller=as_caller))
         if args.decode_error is not None:  # even if `before` has caught it
             raise args.decode_error
         if error is not None:
@@ -104,16 +105,18 @@ class StateReader:
         assert state is not None
         return state
 
-    def _create_context(self) -> Context:
-        context = Context()
+    def _create_context(self, *, as_caller: bool) -> Context:
+        context = copy_context() if as_caller else Context()
+        context.run(CURRENT_SCOPE.set, None)
         context.run(READING_CALL.set, self._call)
         context.run(IS_IN_UNDO.set, True)
+        context.run(UNDO_TENANT.set, self._call.tenant)
         context.run(NESTING_DEPTH.set, NESTING_DEPTH.get())
         return context
 
     async def _call_before(self, args: dict[str, Any]) -> Any:
         read = partial(call_function, with_serialized_result(self.tool))
-        with use_dedicated_threads(owner=self.tool):
+        with use_dedicated_threads(owner=self.tool, tenant=self._call.tenant):
             if self._loop is None or self._loop is asyncio.get_running_loop():
                 return await read(args)
             return await LoopBoundFunction(read, self._loop)(args)

@@ -5,10 +5,11 @@ lost in a connection reset.
 """
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 
+from epochfence.calls.request import Request
 from epochfence.calls.run_state import ExecutionContext
 from epochfence.calls.tools import Effect, Tool
 from epochfence.clients.cluster_retries import retry_delays_s
@@ -63,7 +64,7 @@ async def poll_lookup(
     return None
 
 
-def build_lookup_argument(call: ToolRun, before: bytes | None, labels: Mapping[str, str]) -> Effect:
+def build_lookup_argument(call: ToolRun, before: bytes | None, request: Request) -> Effect:
     """Build the argument of `lookup`. `before` is the state of the call's data before the tool started."""
     key = call.idempotency_key
     arguments = call.arguments or b""
@@ -80,7 +81,17 @@ def build_lookup_argument(call: ToolRun, before: bytes | None, labels: Mapping[s
         deadline_s=call.deadline_s,
         attempt=1,
     )
-    effect = Effect(call.call_id, arguments, key, answer=None, before=before, labels=labels, is_last=False, run=run)
+    effect = Effect(
+        call.call_id,
+        arguments,
+        key,
+        answer=None,
+        before=before,
+        labels=request.labels,
+        is_last=False,
+        run=run,
+        tenant=request.tenant,
+    )
     if isinstance(call, ExecutionContext):
         return replace(effect, check_last=call.run.raise_if_too_late)
     return effect

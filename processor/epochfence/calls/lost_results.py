@@ -48,7 +48,7 @@ async def execute_with_lookup(request: Request, context: ExecutionContext, old_v
         # definite rejection of the first attempt, one is enough, unless it is a 404 from a read that may lag.
         result = await poll_lookup(
             request.tool,
-            build_lookup_argument(context, old_value, request.labels),
+            build_lookup_argument(context, old_value, request),
             deadline_s=execution.deadline_s,
             may_appear_later=may_appear_later(error, earlier_in_doubt=is_retry),
             should_continue=lambda: not execution.is_late,
@@ -83,7 +83,7 @@ async def complete_by_lookup(
             deadline_s=deadline_s,
             attempt=1,
         )
-        effect = build_lookup_argument(first_attempt, None if start is None else start.before, request.labels)
+        effect = build_lookup_argument(first_attempt, None if start is None else start.before, request)
         try:
             result = await poll_lookup(
                 request.tool, effect, deadline_s=deadline_s, may_appear_later=True, should_continue=lambda: True

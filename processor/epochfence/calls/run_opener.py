@@ -115,6 +115,7 @@ class RunOpener:
     async def _is_our_call(self, state: CallState) -> bool:
         """Whether the stored call is ours: byte for byte, or else by the identity's own comparison."""
         if not isinstance(state, Cancelled) and not self._runs.has_deduplication_key:  # a key ignores arguments
+            await self._services.tenants.require_own(state, self._request.tenant)
             call = await self._call_log.fetch_tool_call(state.call_id, state.incarnation)
             if (call.tool, call.arguments) == (self._request.tool.name, self._request.arguments):
                 return True
@@ -141,6 +142,7 @@ class RunOpener:
         if may_differ_by_chance and isinstance(response.state, Permit):
             # With no deduplication key to derive it from, the idempotency key may be random, and the only difference.
             # Compete again with the stored one, in case its sender never started the tool.
+            await self._services.tenants.require_own(response.state, self._request.tenant)
             stored_event = await self._call_log.fetch_tool_call(call_id, response.state.incarnation)
             if stored_event.tool == event.tool and self._request.has_values_of(stored_event.arguments):
                 self._request.arguments = stored_event.arguments or b""  # their digests may differ

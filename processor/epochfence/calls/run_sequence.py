@@ -56,7 +56,8 @@ class RunSequence:
         if not self._is_key_sent_to_backend:
             return True
         if not execution.has_recorded_key_use:
-            execution.has_recorded_key_use = await used_keys.try_record_start(self._call_log, execution.ref, requester)
+            record = used_keys.try_record_start(self._call_log, execution.ref, requester, execution.tenant)
+            execution.has_recorded_key_use = await record
         return execution.has_recorded_key_use
 
     async def withdraw_key_use(self, failure: Failed) -> None:
@@ -104,6 +105,12 @@ class RunSequence:
         self._update_resumed_from(action, outcome, None if failure is None else failure.kind)
         is_undone = failure is None and has_no_effect(earlier.effective_state)
         self.undone_previous_run_id = outcome.call_id if is_undone else None
+
+    async def skip_foreign_run(self, outcome: RunOutcome) -> None:
+        """Leave a run of a shared key that another tenant has made without an effect. Nothing of it is inherited."""
+        own_lineage = self.resumed_from
+        await self.advance(RunAction.NEXT_RUN, EarlierRun(outcome))
+        self.resumed_from = own_lineage
 
     def _update_resumed_from(self, action: RunAction, outcome: RunOutcome, failure_kind: NoEffectKind | None) -> None:
         """Set `resumed_from` when a tool asks for input, and keep it until a later run has started the tool."""

@@ -82,7 +82,7 @@ class RecentUndos:
             self._expire(committed.timestamp_ms)
 
     async def find_in_flight(
-        self, tool: Tool, targets: Sequence[Target], request: ComparableRequest | None
+        self, tool: Tool, targets: Sequence[Target], request: ComparableRequest | None, namespaces: Sequence[str]
     ) -> CallRef | None:
         """Return a call on one of the targets whose undo may still land. The reader must be current."""
         scope = tool.target_scope or tool.name
@@ -90,7 +90,7 @@ class RecentUndos:
             await self._load_skipped(scope)
         if not self._undos:
             return None
-        all_targets = [*targets, *self._targets.list_rehashed_targets(tool, request)]
+        all_targets = [*targets, *self._targets.list_rehashed_targets(tool, request, namespaces)]
         call_ids = {call_id for target in all_targets for call_id in self._targets.find_possible_blockers(target)}
         for undo in [self._undos[call_id] for call_id in sorted(call_ids)]:
             call_id = undo.ref.call_id

@@ -10,8 +10,8 @@ the undo's span uses them as its parent.
 import re
 import sys
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
-from typing import Any
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any, cast
 
 from epochfence.protocol.conventions.relations import SPAN_ID, TRACE_ID
 
@@ -50,6 +50,15 @@ def span(
             current_span.set_attribute("error.type", type(error).__name__)
             current_span.set_status(trace.StatusCode.ERROR)
             raise
+
+
+def continue_current_span() -> AbstractContextManager[object]:
+    """Return a block in which the span that is current now is current again, for code in another context."""
+    trace = _get_trace_module()
+    if trace is None:
+        return nullcontext()
+    block = trace.use_span(trace.get_current_span(), record_exception=False, set_status_on_exception=False)
+    return cast(AbstractContextManager[object], block)
 
 
 def annotate_span(*, is_error: bool = False, **attributes: str) -> None:

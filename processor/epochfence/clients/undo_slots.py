@@ -4,19 +4,21 @@ A slot comes with a reserved thread, so an undo that holds one can start immedia
 releases its slot, but its thread counts against the tool's thread limit until it returns.
 """
 
-import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from epochfence.clients.function_runner import reserved_thread
+from epochfence.system.bulkhead import Bulkhead
 
 
 class UndoSlots:
     def __init__(self, concurrency: int) -> None:
-        self._slots = asyncio.Semaphore(concurrency)
+        self._slots = Bulkhead(concurrency)
 
     @asynccontextmanager
-    async def acquire(self) -> AsyncIterator[None]:
+    async def acquire(self, tenant: str | None = None) -> AsyncIterator[None]:
         """Wait for a slot and a thread. In the block, `call_function` uses that thread."""
-        async with self._slots, reserved_thread(self):
-            yield
+        with self._slots.request(self, depth=0, tenant=tenant) as slot:
+            await slot.wait()
+            async with reserved_thread(self, tenant):
+                yield

@@ -1,12 +1,15 @@
-"""Per-tool concurrency limits, so that a stalled backend blocks only its own tool.
+"""Per-tool concurrency limits, so that a stalled backend blocks only its own tool, and only its own tenant.
 
 Callers queue here rather than in the thread pool. That lets them check, after getting a slot, that the function should
 still run, and then start it immediately. Each nesting depth has separate slots, so a tool that waits for a nested call
 cannot deadlock.
+
+A tenant gets another slot only while it holds fewer than are free. So one whose calls hang takes half of the slots, the
+next a quarter, and a tenant that holds none gets any that is free. Waiting tenants take turns.
 """
 
 import asyncio
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Callable, Hashable
 from typing import Any, Self
 from weakref import WeakValueDictionary
@@ -15,22 +18,61 @@ MAX_THREADS_PER_TOOL = 256
 
 
 class _Compartment:
-    def __init__(self) -> None:
+    def __init__(self, size: int) -> None:
+        self._size = size
         self.holders: set[ThreadSlot] = set()
-        self.waiters: OrderedDict[ThreadSlot, None] = OrderedDict()
+        self._held_by_tenant: Counter[str | None] = Counter()
+        self._queues: OrderedDict[str | None, OrderedDict[ThreadSlot, None]] = OrderedDict()
 
-    def grant_free_slots(self) -> None:
-        while self.waiters and len(self.holders) < MAX_THREADS_PER_TOOL:
-            slot, _ = self.waiters.popitem(last=False)
+    @property
+    def free_count(self) -> int:
+        return self._size - len(self.holders)
+
+    def add(self, slot: "ThreadSlot", *, has_priority: bool) -> None:
+        queue = self._queues.setdefault(slot.tenant, OrderedDict())
+        queue[slot] = None
+        if has_priority:
+            queue.move_to_end(slot, last=False)
+        self._grant_free_slots()
+
+    def remove(self, slot: "ThreadSlot") -> None:
+        if slot in self.holders:
+            self.holders.remove(slot)
+            self._held_by_tenant[slot.tenant] -= 1
+            if not self._held_by_tenant[slot.tenant]:
+                del self._held_by_tenant[slot.tenant]
+            self._grant_free_slots()
+        elif slot in self._queues.get(slot.tenant, ()):
+            self._leave_queue(slot)
+
+    def _leave_queue(self, slot: "ThreadSlot") -> None:
+        queue = self._queues[slot.tenant]
+        del queue[slot]
+        if not queue:
+            del self._queues[slot.tenant]
+
+    def _grant_free_slots(self) -> None:
+        while (slot := self._find_next()) is not None:
+            self._queues.move_to_end(slot.tenant)
+            self._leave_queue(slot)
             self.holders.add(slot)
+            self._held_by_tenant[slot.tenant] += 1
             slot.granted.set_result(None)
+
+    def _find_next(self) -> "ThreadSlot | None":
+        if self.free_count > 0:
+            for tenant, queue in self._queues.items():
+                if tenant is None or self._held_by_tenant[tenant] < self.free_count:
+                    return next(iter(queue))
+        return None
 
 
 class ThreadSlot:
     """A pending or granted permit to use one thread. As a context manager, it is released on exit."""
 
-    def __init__(self, compartment: _Compartment) -> None:
+    def __init__(self, compartment: _Compartment, tenant: str | None) -> None:
         self._compartment = compartment
+        self.tenant = tenant
         self.granted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.is_overdue: Callable[[], bool] | None = None  # set by a holder whose function has a deadline
 
@@ -40,7 +82,11 @@ class ThreadSlot:
 
     @property
     def are_all_holders_overdue(self) -> bool:
-        return all(slot.is_overdue is not None and slot.is_overdue() for slot in self._compartment.holders)
+        """Judges the holders that this slot waits for: only its own tenant's, if other slots are free."""
+        holders = self._compartment.holders
+        if self._compartment.free_count > 0:
+            holders = {slot for slot in holders if slot.tenant == self.tenant}
+        return all(slot.is_overdue is not None and slot.is_overdue() for slot in holders)
 
     async def wait(self, timeout_s: float | None = None) -> bool:
         """Wait for the slot and return whether it is held. After a timeout, it stays in the queue."""
@@ -51,9 +97,7 @@ class ThreadSlot:
     def release(self, *_: object) -> None:
         """Free the slot or leave the queue. Idempotent, and usable as a future's done callback."""
         self.is_overdue = None
-        self._compartment.holders.discard(self)
-        self._compartment.waiters.pop(self, None)
-        self._compartment.grant_free_slots()
+        self._compartment.remove(self)
 
     def release_after(self, jobs: "list[asyncio.Future[Any]]") -> None:
         """Release once all jobs finish. A thread cannot be cancelled, so it keeps its slot even if nobody awaits it."""
@@ -70,20 +114,20 @@ class ThreadSlot:
 
 
 class Bulkhead:
-    """Hands out slots per tool and nesting depth. State is separate for each event loop, so no lock is needed."""
+    """Hands out `size` slots per tool and nesting depth. Each event loop has its own, so no lock is needed."""
 
-    def __init__(self) -> None:
+    def __init__(self, size: int | None = None) -> None:
+        self._size = size
         self._compartments: WeakValueDictionary[Hashable, _Compartment] = WeakValueDictionary()
 
-    def request(self, tool: Hashable, depth: int, *, has_priority: bool = False) -> ThreadSlot:
+    def request(
+        self, tool: Hashable, depth: int, *, tenant: str | None = None, has_priority: bool = False
+    ) -> ThreadSlot:
         """Take a slot if one is free, and otherwise join the queue."""
         key = id(asyncio.get_running_loop()), tool, depth
         compartment = self._compartments.get(key)
         if compartment is None:
-            compartment = self._compartments[key] = _Compartment()
-        slot = ThreadSlot(compartment)
-        compartment.waiters[slot] = None
-        if has_priority:
-            compartment.waiters.move_to_end(slot, last=False)
-        compartment.grant_free_slots()
+            compartment = self._compartments[key] = _Compartment(self._size or MAX_THREADS_PER_TOOL)
+        slot = ThreadSlot(compartment, tenant)
+        compartment.add(slot, has_priority=has_priority)
         return slot

@@ -13,6 +13,7 @@ from functools import partial
 from typing import ParamSpec, TypeVar
 
 from epochfence.errors import translate_thread_start_error
+from epochfence.system.contexts import keep_in_empty_context
 from epochfence.system.django_connections import close_old_connections
 from epochfence.system.thread_pool import ThreadPool
 
@@ -21,7 +22,7 @@ Params = ParamSpec("Params")
 
 _MAX_THREADS = 256
 
-NESTING_DEPTH: ContextVar[int] = ContextVar("epochfence_depth", default=0)
+NESTING_DEPTH = keep_in_empty_context(ContextVar[int]("epochfence_depth", default=0))
 """How many user functions, each running in one of these threads, enclose the current code."""
 
 

@@ -16,6 +16,7 @@ import re
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from email.message import Message
 from itertools import count
@@ -505,7 +506,7 @@ async def _check_repeat_by_key(harness: _Harness) -> None:
 
     async def ask_for_seat(driver: Driver, times: int) -> Script:
         script = Script(*harness.bookings(*[1] * times))
-        async with Fence.open([book], connection=harness.cluster.connect()) as fence:
+        async with Fence.open([book], connection=harness.cluster.connect(), tenant=None) as fence:
             await driver.turn(fence, {"book": book}, script)
         return script
 
@@ -515,3 +516,31 @@ async def _check_repeat_by_key(harness: _Harness) -> None:
     _assert_model_saw(in_another_conversation, "seat 1 is yours")
     _assert_model_saw(in_another_conversation, _NOTHING_NEW)
     _assert_equal(harness.attempted_seats, [1], "starts")
+
+
+@_scenario("two tenants never meet")
+async def _check_tenants(harness: _Harness) -> None:
+    customer = ContextVar[str]("customer")
+    booked_for = []
+
+    @fenced(undo=None, key="seat")
+    async def book(seat: int) -> str:
+        """Book a seat."""
+        booked_for.append(this_call().tenant)
+        return f"seat {seat} is for {this_call().tenant}"
+
+    async def ask_for_seat(tenant: str, conversation: str, script: Script) -> Script:
+        customer.set(tenant)
+        async with Fence.open([book], connection=harness.cluster.connect(), tenant=customer.get) as fence:
+            await harness.create_driver(conversation).turn(fence, {"book": book}, script)
+        return script
+
+    await ask_for_seat("acme", "trip-7", Script(*harness.bookings(1)))
+    script = await ask_for_seat("birch", "trip-8", Script(*harness.bookings(1)))
+    _assert_model_saw(script, "seat 1 is for birch")
+    _assert_model_saw(script, _NOTHING_NEW, times=0)
+    intruder = Script(*harness.bookings(2))
+    with suppress(Exception):  # a framework may wrap the refusal, or show it to the model
+        await ask_for_seat("birch", "trip-7", intruder)
+    _assert_model_saw(intruder, "acme", times=0)
+    _assert_equal(booked_for, ["acme", "birch"], "starts")

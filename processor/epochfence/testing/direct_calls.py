@@ -13,6 +13,7 @@ from typing import Any, cast
 
 from epochfence.agents.scope.call_numbering import CallNumbering
 from epochfence.agents.scope.call_sites import CallIdentity, CallScope, enter_scope
+from epochfence.agents.tenants import require_valid_tenant
 from epochfence.agents.tool_options import FENCE_OVERRIDES, FencedTool
 from epochfence.calls.run_state import ExecutionContext
 from epochfence.clients.lazy_results import await_fully
@@ -23,7 +24,7 @@ class DirectCall(ExecutionContext):
     """The value of `this_call()` for a call that is not logged."""
 
     @classmethod
-    def new(cls, tool: FencedTool) -> "DirectCall":
+    def new(cls, tool: FencedTool, tenant: str | None = None) -> "DirectCall":
         """Create a call with a unique idempotency key."""
         call_id = f"test/{tool.name}/{uuid.uuid4()}"
         return cls(
@@ -36,6 +37,7 @@ class DirectCall(ExecutionContext):
             deadline_s=time.monotonic() + tool.timeout_ms / 1000,
             attempt=1,
             run=cast(Any, None),  # needed only by a real fence and by `heartbeat`, which is overridden
+            tenant=tenant,
         )
 
     def heartbeat(self) -> None:
@@ -44,6 +46,11 @@ class DirectCall(ExecutionContext):
 
 class PassThroughFence:
     """A fake fence that accepts every tool and calls its function directly."""
+
+    tenant: str | None = None
+
+    def _try_find_tenant(self) -> str | None:
+        return self.tenant
 
     def has(self, tool: FencedTool) -> bool:
         return True
@@ -55,12 +62,12 @@ class PassThroughFence:
         return False
 
     async def call_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
-        with self.intercept_calls(DirectCall.new(tool)):
+        with self.intercept_calls(DirectCall.new(tool, self.tenant)):
             return await await_fully(tool.function(*args, **named))
 
     def call_plain_function(self, tool: FencedTool, args: tuple[Any, ...], named: dict[str, Any]) -> Any:
         """Call a sync tool in the caller's thread. If it returns a coroutine, that runs as part of the same call."""
-        call = DirectCall.new(tool)
+        call = DirectCall.new(tool, self.tenant)
         with self.intercept_calls(call):
             result = tool.function(*args, **named)
         return self._await_in_call(call, result) if inspect.iscoroutine(result) else result
@@ -76,11 +83,13 @@ class PassThroughFence:
 
 
 @contextmanager
-def unfenced() -> Iterator[None]:
+def unfenced(*, tenant: str | None = None) -> Iterator[None]:
     """Make fenced tools behave as ordinary functions for the duration of the block, in all threads.
 
     Results and exceptions pass through unchanged, and each call gets a `this_call()` with a new key. Calls inside a
     step or transaction of an open fence are still fenced.
+
+    `tenant` is the value of `this_call().tenant`.
 
     Example:
 
@@ -97,7 +106,9 @@ def unfenced() -> Iterator[None]:
             book(12)
         assert list(seats.values()) == [12]
     """
+    require_valid_tenant("tenant=", tenant)
     pass_through = PassThroughFence()
+    pass_through.tenant = tenant
     FENCE_OVERRIDES.append(pass_through)
     try:
         yield

@@ -40,7 +40,9 @@ class Replica:
         tools, with_transaction = tools_of(setup["shop"], setup["timeout_s"], setup["without"], lambda: self._fence)
         tools += mail_tools(setup["shop"], setup["timeout_s"], setup["in_doubt"])
         journal = self._folder / f"journal-{self._slot}"
-        async with Fence.open(tools, journal=journal, on_attention=self._tell_a_person, name=None) as self._fence:
+        async with Fence.open(
+            tools, journal=journal, on_attention=self._tell_a_person, name=None, tenant=None
+        ) as self._fence:
             if setup["late_start_share"]:
                 self._delay_starts(setup["late_start_share"])
             options = {"restore": "nothing"} if setup["without"] == "restoring" else {}

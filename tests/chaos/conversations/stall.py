@@ -103,7 +103,7 @@ class Stall:
         early = self._orders[: len(self._orders) // 10]
         late = self._orders[len(early) :]
         async with (
-            Fence.open(self._tools.values(), connection=log, name=None) as self._fence,
+            Fence.open(self._tools.values(), connection=log, name=None, tenant=None) as self._fence,
             asyncio.timeout(_PATIENCE_S),
         ):
             await asyncio.gather(*(self._call("ship", order) for order in early))

@@ -103,7 +103,7 @@ class Scenario(FleetScenario):
         on_attention = with_all_clear(self._open_alert, self._close_alert)
         async with (
             machine.connect(self.cluster) as connection,
-            Fence.open(replica.tools, connection=connection, on_attention=on_attention) as replica.fence,
+            Fence.open(replica.tools, connection=connection, on_attention=on_attention, tenant=None) as replica.fence,
         ):
             self.cluster.delay_answers(connection)
             self._replicas[slot] = replica

@@ -88,7 +88,9 @@ class ReusedIds:
                 watchers = {}
                 for log in sorted({request.log for request in self._requests}):
                     connection = self._logs[log].connect()
-                    opening = Fence.open([self._tool(log)], connection=connection, on_attention=self.alerts.append)
+                    opening = Fence.open(
+                        [self._tool(log)], connection=connection, on_attention=self.alerts.append, tenant=None
+                    )
                     watchers[log] = await stack.enter_async_context(opening)
                 for request in self._requests:
                     await self._play(request, watchers[request.log])
@@ -119,7 +121,7 @@ class ReusedIds:
         paint = self._tool(request.log)
         async with (
             machine.connect(self._logs[request.log]) as connection,
-            Fence.open([paint], connection=connection, on_attention=self.alerts.append) as fence,
+            Fence.open([paint], connection=connection, on_attention=self.alerts.append, tenant=None) as fence,
         ):
             try:
                 heard = await _call(fence, paint, request, self._hides_text)

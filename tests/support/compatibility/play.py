@@ -66,7 +66,9 @@ async def observe(app: App, caller: Caller, program: Program) -> Outcome:
     alerts = []
     waited_s = 0.0
     for _ in range(program.deliveries):
-        async with Fence.open(app.tools, connection=cluster.connect(), on_attention=alerts.append) as app.fence:
+        async with Fence.open(
+            app.tools, connection=cluster.connect(), on_attention=alerts.append, tenant=None
+        ) as app.fence:
             began_s = app.now_s()
             answers.append(await deliver(app.fence, caller, program.repeats))
             waited_s += app.now_s() - began_s

@@ -78,7 +78,7 @@ def in_a_fence(*tools: Any) -> Callable[[Callable[[Fence], Awaitable[None]]], No
     def play(scene: Callable[[Fence], Awaitable[None]]) -> None:
         async def played() -> None:
             cluster = MemoryCluster()
-            async with Fence.open(tools, connection=cluster.connect()) as fence:
+            async with Fence.open(tools, connection=cluster.connect(), tenant=None) as fence:
                 await scene(fence)
             assert cluster.prove().holds
 

@@ -112,7 +112,7 @@ def test_a_log_that_is_away_is_an_error_of_the_protocol(connected: Any) -> None:
     book, cluster = Seats().booking(), MemoryCluster()
 
     async def scene() -> None:
-        opening = Fence.open([book], connection=cluster.connect(), answer_timeout_ms=5_000)
+        opening = Fence.open([book], connection=cluster.connect(), answer_timeout_ms=5_000, tenant=None)
         async with opening as fence, connected(fence, {"book": book}) as session:
             cluster.stop_processor()
             with pytest.raises(McpError, match="book") as raised:

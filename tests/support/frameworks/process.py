@@ -68,7 +68,9 @@ async def main(framework: str, folder: Path, log: str, kill: str) -> None:
     begun = folder / "begun"
     timeout = 30 if kill == "after" else 3  # a busy machine may need some seconds for a call that ends in time
     conversation = conversation_on(framework, KeptSeats(folder, kill), folder=folder, timeout=timeout, name=framework)
-    async with Fence.open([conversation.book], connection=settings, journal=folder / "journal", name=None) as fence:
+    async with Fence.open(
+        [conversation.book], connection=settings, journal=folder / "journal", name=None, tenant=None
+    ) as fence:
         if kill == "after":
             die_with_the_answer(fence)
         asks = [("call_0", {"seat": 12})]

@@ -26,7 +26,7 @@ async def release(shop, source, module="app"):
     vars(app).update(fenced=fenced, this_call=this_call, ran=shop.started, undone=shop.undone, asyncio=asyncio)
     try:
         exec(HEAD + source, vars(app))
-        async with Fence.open([app.tool], connection=shop.cluster.connect()) as fence:
+        async with Fence.open([app.tool], connection=shop.cluster.connect(), tenant=None) as fence:
             yield fence, app
     finally:
         del sys.modules[module]

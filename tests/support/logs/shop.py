@@ -57,7 +57,9 @@ class Shop:
 
     async def open(self, *tools, **options):
         """A replica, until the end of the scene."""
-        return await self.stack.enter_async_context(Fence.open(tools, connection=self.cluster.connect(), **options))
+        return await self.stack.enter_async_context(
+            Fence.open(tools, connection=self.cluster.connect(), **{"tenant": None} | options)
+        )
 
     async def replica(self, **options):
         add = self.tool(**options)
@@ -69,7 +71,7 @@ class Shop:
         opened, never = asyncio.get_running_loop().create_future(), asyncio.Event()
 
         async def live():
-            async with Fence.open(tools, connection=connection, **options) as fence:
+            async with Fence.open(tools, connection=connection, **{"tenant": None} | options) as fence:
                 opened.set_result(fence)
                 await never.wait()
 

@@ -28,7 +28,7 @@ def book(number: int) -> str:
     return "booked"
 
 def start():
-    return Fence.start([book], journal="journal", name=pathlib.Path.cwd().name)
+    return Fence.start([book], journal="journal", name=pathlib.Path.cwd().name, tenant=None)
 
 def ask(fence):
     with fence.step(str(pathlib.Path.cwd()), step=1, tool_call_id="a"):
@@ -63,7 +63,7 @@ def book(number: int) -> str:
     seat.touch()
     os.kill(os.getpid(), signal.SIGKILL)
 
-with Fence.start([book], name=pathlib.Path.cwd().name) as fence:
+with Fence.start([book], name=pathlib.Path.cwd().name, tenant=None) as fence:
     if sys.argv[1] == "dies":
         with fence.step(str(pathlib.Path.cwd()), step=1, tool_call_id="a"):
             book(12)

@@ -94,7 +94,7 @@ class Agent:
                 return await append(event)
 
             connection.append = counted_append
-            async with Fence.open([send], connection=connection, name=self._folder.name) as fence:
+            async with Fence.open([send], connection=connection, name=self._folder.name, tenant=None) as fence:
                 while True:
                     with fence.step(self._folder.name, step=1, tool_call_id="a"):
                         try:

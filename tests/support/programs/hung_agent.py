@@ -53,7 +53,7 @@ def get_stuck(fence):
 
 
 async def main():
-    async with Fence.open([write], close_timeout=1, name=None) as fence:
+    async with Fence.open([write], close_timeout=1, name=None, tenant=None) as fence:
         await asyncio.to_thread(get_stuck, fence)
 
 
@@ -61,11 +61,11 @@ logging.basicConfig(level=logging.INFO)
 if MODE == "async":
     asyncio.run(main())
 elif MODE == "next":
-    with Fence.start([write], name=None):
+    with Fence.start([write], name=None, tenant=None):
         while list(Path().glob("*.effect")):
             time.sleep(0.05)
 else:
-    fence = Fence.start([write], close_timeout=1, name=None)
+    fence = Fence.start([write], close_timeout=1, name=None, tenant=None)
     get_stuck(fence)
     if MODE == "blocked-loop":
         fence._bridge.call_soon(hang)

@@ -87,7 +87,7 @@ async def main(path, bootstrap, prefix):
     async with (
         connect(load_settings(bootstrap_servers=bootstrap, topic_prefix=prefix)) as connection,
         bank.serve_mails(connection),
-        Fence.open(bank.tools, connection=connection, name=None),
+        Fence.open(bank.tools, connection=connection, name=None, tenant=None),
     ):
         customers = *map(pay_slowly, SLOW_ORDERS), *(serve_a_customer() for _ in range(4))
         await asyncio.gather(bank.pay("doubtful"), *customers, return_exceptions=True)

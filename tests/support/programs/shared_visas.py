@@ -10,6 +10,8 @@ from pathlib import Path
 
 from epochfence.agents import Fence, fenced
 
+ONE_CUSTOMER = {"tenant": None} if hasattr(Fence, "free_key") else {}  # earlier releases have no tenants
+
 CRASHED = 7
 
 
@@ -40,7 +42,7 @@ def tools_of(folder: Path, dies_at: str = "") -> list:
 
 async def main(folder: Path) -> None:
     visa, part, kit = tools = tools_of(folder, dies_at="second")
-    async with Fence.open(tools, connection=f"file:{folder}/log") as fence:
+    async with Fence.open(tools, connection=f"file:{folder}/log", **ONE_CUSTOMER) as fence:
         for name in ("held", "left"):
             with fence.step(f"owner of {name}", step=1, tool_call_id="a"):
                 await visa(name)

@@ -32,7 +32,7 @@ def book(leg: str) -> str:
 def mail(to: str) -> None: ...
 
 
-with Fence.start([book, mail], name=folder.name, journal=folder / "journal") as fence:
+with Fence.start([book, mail], name=folder.name, journal=folder / "journal", tenant=None) as fence:
     seats.touch()
     if "books" in steps:
         with fence.step(folder.name, step=1, tool_call_id="a"):

@@ -94,14 +94,14 @@ class _Conversation:
         cluster = MemoryCluster()
         async with AsyncExitStack() as process:
             self.fence = await process.enter_async_context(
-                Fence.open(self.tools.values(), connection=cluster.connect())
+                Fence.open(self.tools.values(), connection=cluster.connect(), tenant=None)
             )
             accident = await self.turn("none")
             for _ in range(turns):
                 between = self.chance.choice(_BETWEEN)
                 if between == "restart" or accident == "crash":
                     await process.aclose()
-                    opening = Fence.open(self.tools.values(), connection=cluster.connect())
+                    opening = Fence.open(self.tools.values(), connection=cluster.connect(), tenant=None)
                     self.fence = await process.enter_async_context(opening)
                 elif between == "rollback":
                     with suppress(UnknownConversationError):

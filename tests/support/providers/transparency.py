@@ -176,7 +176,10 @@ async def _orders(chat, provider, history_of, requests, seed, *, is_fenced, fail
         if is_fenced:
             order = fenced(undo=None, key=None, in_doubt=chance.choice(["undo", "finish"]))(order)
             cluster = MemoryCluster()
-            fences = [await stack.enter_async_context(Fence.open([order], connection=cluster.connect())) for _ in "ab"]
+            fences = [
+                await stack.enter_async_context(Fence.open([order], connection=cluster.connect(), tenant=None))
+                for _ in "ab"
+            ]
         stored = []
         waiter = Waiter(provider)
         for turn, request in enumerate(requests):
@@ -225,7 +228,7 @@ def retry_of_unstored_turns(framework, provider, history):
         stored = []
         for turn, request in enumerate(["Bring nothing.", "Bring cake.", "Bring tea.", "Bring tea.", "Bring tea."]):
             for _ in range(2 if turn in (1, 3) else 1):
-                async with Fence.open([order], connection=cluster.connect()) as fence:
+                async with Fence.open([order], connection=cluster.connect(), tenant=None) as fence:
                     full = await chat.turn(fence, order, waiter, deepcopy(stored), request, _name_turn(turn))
             if history == "full":
                 stored = full

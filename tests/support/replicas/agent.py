@@ -68,7 +68,7 @@ class Agent:
     async def open(self, cluster):
         async with (
             self._machine.connect(cluster) as connection,
-            Fence.open(self._tools.values(), connection=connection) as self.fence,
+            Fence.open(self._tools.values(), connection=connection, tenant=None) as self.fence,
         ):
             yield self
 

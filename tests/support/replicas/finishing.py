@@ -243,7 +243,7 @@ class _Run:
         async def live():
             async with (
                 machine.connect(self.cluster) as connection,
-                Fence.open([send], connection=connection, on_attention=alarm) as fence,
+                Fence.open([send], connection=connection, on_attention=alarm, tenant=None) as fence,
             ):
                 opened.set_result(fence)
                 await self._ends.wait()

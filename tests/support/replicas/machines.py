@@ -7,13 +7,14 @@ from contextlib import asynccontextmanager
 
 from epochfence.clients.start_rights import AbandonedStartRights
 from epochfence.protocol.ledgers import is_ledger_request
+from epochfence.system.contexts import keep_in_empty_context
 from epochfence.testing import VirtualTimeLoop
 
 NETWORK_S = 0.005
 SECONDS = ("current", "lagging", "new")
 """The kinds of a second replica. A new one starts from a snapshot, at the moment when it is needed."""
 VIEW_LAG_S = 0.7
-_MACHINE = contextvars.ContextVar("_MACHINE", default=None)
+_MACHINE = keep_in_empty_context(contextvars.ContextVar("_MACHINE", default=None))
 
 
 class Machine:

@@ -136,7 +136,7 @@ class _Outage:
         async def live():
             async with (
                 machine.connect(self._cluster) as connection,
-                Fence.open([ship], connection=connection, journal=self._journal) as self._fence,
+                Fence.open([ship], connection=connection, journal=self._journal, tenant=None) as self._fence,
             ):
                 opened.set()
                 await self._ends.wait()

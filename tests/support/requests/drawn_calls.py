@@ -14,6 +14,8 @@ from pydantic import BaseModel
 from epochfence.agents import Fence, fenced
 from tests.support.requests import drawn_values
 
+ONE_CUSTOMER = {"tenant": None} if hasattr(Fence, "free_key") else {}  # earlier releases have no tenants
+
 events = defaultdict(list)
 
 
@@ -68,7 +70,9 @@ def build_tools(seed, drawn):
 async def main(log, kind, seed_count, variant, then=""):
     drawn = [getattr(drawn_values, f"draw_with_{kind}")(seed) for seed in range(int(seed_count))]
     tools = [build_tools(seed, value) for seed, value in enumerate(drawn)]
-    async with Fence.open([tool for by_kind in tools for tool in by_kind.values()], connection=log) as fence:
+    async with Fence.open(
+        [tool for by_kind in tools for tool in by_kind.values()], connection=log, **ONE_CUSTOMER
+    ) as fence:
         for seed, by_kind in enumerate(tools):
             for name, tool in by_kind.items():
                 try:

@@ -17,6 +17,8 @@ from epochfence.agents import Fence, fenced
 from tests.support.requests import adapters
 from tests.support.requests.models import draw
 
+ONE_CUSTOMER = {"tenant": None} if hasattr(Fence, "free_key") else {}  # earlier releases have no tenants
+
 OPTIONS = {"key": {"key": "table"}, "doubt": {"in_doubt": "finish", "settle": 0}}
 STEPS = {
     # scenario: the (request, chat, reply) of each phase
@@ -61,7 +63,7 @@ async def main(log, phase, *specs):
     pairs = [spec.split(":") for spec in specs]
     drawn = {seed: draw(int(seed)) for _, seed in pairs}
     cases = [Case(adapter, seed, drawn[seed], scenario) for adapter, seed in pairs for scenario in STEPS]
-    async with Fence.open([case.tool for case in cases], connection=log) as fence:
+    async with Fence.open([case.tool for case in cases], connection=log, **ONE_CUSTOMER) as fence:
         print(json.dumps({case.name: await case.play(fence, phase) for case in cases}))
 
 

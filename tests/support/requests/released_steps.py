@@ -8,6 +8,8 @@ from pydantic import BaseModel, Field, SecretStr
 
 from epochfence.agents import Fence, fenced
 
+ONE_CUSTOMER = {"tenant": None} if hasattr(Fence, "free_key") else {}  # earlier releases have no tenants
+
 
 class Order(BaseModel):
     amount: Decimal
@@ -42,7 +44,7 @@ async def pay_once(table: int, order: AnyOrder) -> None:
 
 
 async def main(log):
-    async with Fence.open([pay, pay_once], connection=log) as fence:
+    async with Fence.open([pay, pay_once], connection=log, **ONE_CUSTOMER) as fence:
         for table, order in enumerate(ORDERS):
             with fence.step("chat", step=table, tool_call_id="a"):
                 await pay(table, order)

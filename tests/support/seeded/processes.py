@@ -10,12 +10,13 @@ from collections.abc import Callable, Coroutine, Iterable
 from typing import Any
 
 from epochfence.clients.start_rights import AbandonedStartRights
+from epochfence.system.contexts import keep_in_empty_context
 from epochfence.testing import VirtualTimeLoop
 from epochfence.testing.virtual_time import NothingWillComeError
 from tests.support.seeded.chance import Chance
 
 _DISK_S = 0.002
-_WHOSE: "contextvars.ContextVar[Process | None]" = contextvars.ContextVar("_WHOSE", default=None)
+_WHOSE = keep_in_empty_context(contextvars.ContextVar("_WHOSE", default=None))
 
 
 class Process:

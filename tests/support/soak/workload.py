@@ -179,7 +179,7 @@ class Workload:
         alerts = with_all_clear(self._resolve, self._note_all_clear)
         tools = {self._plain, *self._tools.values()}
         async with Fence.open(
-            tools, connection=connection, journal=journal, on_attention=alerts, name=None
+            tools, connection=connection, journal=journal, on_attention=alerts, name=None, tenant=None
         ) as self._fence:
             yield self._fence
 

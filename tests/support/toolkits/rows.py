@@ -106,7 +106,7 @@ async def judge_row(tool, row, backend, *, declares_failed):
                 return False
         return tool.success in str(result)
 
-    async with MemoryFence.open([write]) as fence:
+    async with MemoryFence.open([write], tenant=None) as fence:
         for step in (1, 2):
             has_succeeded = await ask(step)
             await asyncio.sleep(_RECOVERY_S)

@@ -25,7 +25,7 @@ class LazyProxy:
 @pytest.fixture
 def fence():
     warn_of_argument.cache_clear()
-    with MemoryFence.start([book]) as fence:
+    with MemoryFence.start([book], tenant=None) as fence:
         yield fence
 
 

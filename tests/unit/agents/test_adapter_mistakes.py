@@ -17,7 +17,7 @@ def book(seat: int) -> None: ...
 
 @pytest.fixture
 def fence():
-    with MemoryFence.start([book]) as fence:
+    with MemoryFence.start([book], tenant=None) as fence:
         yield fence
 
 

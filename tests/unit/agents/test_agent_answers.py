@@ -77,7 +77,7 @@ def test_a_model_is_told_what_it_would_be_told_without_the_fence(
 
     async def scene() -> None:
         behind = fenced(undo=None, key=None)(book)
-        async with Fence.open([behind], connection=MemoryCluster().connect()) as fence:
+        async with Fence.open([behind], connection=MemoryCluster().connect(), tenant=None) as fence:
             told = await framework(behind, fence, options)
         assert told == await framework(book, None, options)
 
@@ -98,7 +98,7 @@ def test_a_tool_is_refused_where_nothing_says_which_conversation_this_is(
     async def scene() -> None:
         for key in (None, lambda arguments: "order 1"):
             behind = fenced(undo=None, key=key)(book)
-            async with Fence.open([behind], connection=MemoryCluster().connect()) as fence:
+            async with Fence.open([behind], connection=MemoryCluster().connect(), tenant=None) as fence:
                 with pytest.raises(UsageError, match=what_to_do):
                     await framework(behind, fence, {}, None)
         assert starts == []
@@ -116,7 +116,7 @@ def test_a_run_that_asks_for_something_else_is_another_call_although_the_model_r
         return f"seat {seat}"
 
     async def scene() -> None:
-        async with Fence.open([book], connection=MemoryCluster().connect()) as fence:
+        async with Fence.open([book], connection=MemoryCluster().connect(), tenant=None) as fence:
             for seat in (12, 13, 12):
                 model = on_openai_agents.scripted([[("call_0", {"seat": seat})], "done"])
                 agent = OpenAIAgent("clerk", model=model, tools=[fenced_tool(book, fence)])

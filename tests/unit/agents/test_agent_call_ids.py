@@ -104,7 +104,7 @@ def call_ids_of(framework: Callable[..., Any], case: str) -> list[str]:
     async def scene() -> None:
         agent = "clerk" if case == "in a named fence" else None
         tools = [book, fenced_two] if function is fenced_two else [book]
-        async with Fence.open(tools, connection=MemoryCluster().connect(), name=agent) as fence:
+        async with Fence.open(tools, connection=MemoryCluster().connect(), name=agent, tenant=None) as fence:
             await framework(fence, function, name)
 
     run(scene())

@@ -32,7 +32,9 @@ class Agent:
     async def process(self, **options: Any) -> AsyncIterator[Fence]:
         """The agent's program, from its start to its end. `options`: the fence's."""
         tools = [self.conversation.book]
-        async with Fence.open(tools, connection=self.cluster.connect(), journal=self.journal, **options) as fence:
+        async with Fence.open(
+            tools, connection=self.cluster.connect(), journal=self.journal, tenant=None, **options
+        ) as fence:
             yield fence
         assert self.cluster.prove().holds
 
@@ -182,7 +184,7 @@ def test_one_tool_call_id_for_two_tools_of_a_message() -> None:
     async def scene() -> None:
         calls = [{"name": name, "args": {}, "id": "call_0"} for name in ("north", "south")]
         model = ScriptedModel(messages=iter([AIMessage("", tool_calls=calls), AIMessage("done")]))
-        async with Fence.open([north, south], connection=MemoryCluster().connect()) as fence:
+        async with Fence.open([north, south], connection=MemoryCluster().connect(), tenant=None) as fence:
             agent: Any = create_agent(
                 model, [tool(north), tool(south)], checkpointer=InMemorySaver(), middleware=[FenceMiddleware(fence)]
             )
@@ -208,7 +210,7 @@ def test_equal_calls_of_two_parallel_sub_agents() -> None:
         return await seats.take(seat, wait=0, fails=False)
 
     async def scene() -> None:
-        async with Fence.open([book], connection=MemoryCluster().connect()) as fence:
+        async with Fence.open([book], connection=MemoryCluster().connect(), tenant=None) as fence:
             tool = fenced_tool(book, fence)
             invoke = tool.on_invoke_tool
 

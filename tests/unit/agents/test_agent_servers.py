@@ -53,7 +53,7 @@ def test_a_client_that_says_no_key_has_a_call_for_each_request(connected: Connec
         seats = Seats()
         book = booking(seats)
         async with (
-            Fence.open([book], connection=MemoryCluster().connect()) as fence,
+            Fence.open([book], connection=MemoryCluster().connect(), tenant=None) as fence,
             connected(fence, book, name) as client,
         ):
             for _ in range(2):
@@ -69,7 +69,7 @@ def test_a_call_that_such_a_client_cancels_is_undone(connected: Connected) -> No
         seats = Seats()
         book = booking(seats)
         async with (
-            Fence.open([book], connection=MemoryCluster().connect()) as fence,
+            Fence.open([book], connection=MemoryCluster().connect(), tenant=None) as fence,
             connected(fence, book, "book") as client,
         ):
             with pytest.raises((MCPError, TimeoutError)):
@@ -86,7 +86,7 @@ def test_where_the_fence_cannot_be_reached_no_tool_has_answered(connected: Conne
         seats, cluster = Seats(), MemoryCluster()
         book = booking(seats)
         async with (
-            Fence.open([book], connection=cluster.connect(), answer_timeout_ms=5_000) as fence,
+            Fence.open([book], connection=cluster.connect(), answer_timeout_ms=5_000, tenant=None) as fence,
             connected(fence, book, "book") as client,
         ):
             cluster.stop_processor()
@@ -125,7 +125,7 @@ def test_a_client_hears_what_it_would_hear_without_the_fence(connected: Connecte
 
     async def scene() -> None:
         behind = fenced(undo=None, key=None)(book)
-        async with Fence.open([behind], connection=MemoryCluster().connect()) as fence:
+        async with Fence.open([behind], connection=MemoryCluster().connect(), tenant=None) as fence:
             said = []
             for tool in (book, behind):
                 async with connected(fence, tool, "book") as client:
@@ -161,7 +161,7 @@ def test_a_client_reads_an_error_only_if_it_would_without_the_fence(connected, e
         fenced_book = fenced(undo=lambda undo: None)(book)
         for tool, tools in ((book, []), (fenced_book, [fenced_book])):
             async with (
-                Fence.open(tools, connection=MemoryCluster().connect()) as fence,
+                Fence.open(tools, connection=MemoryCluster().connect(), tenant=None) as fence,
                 connected(fence, tool, "book") as client,
             ):
                 text = str(await client.session.call_tool("book", {}))

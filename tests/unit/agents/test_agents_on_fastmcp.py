@@ -166,7 +166,7 @@ def test_a_background_task_is_fenced_or_refused_by_name(has_key: bool, meta: Any
     book = seats.booking(key=(lambda args: args["seat"]) if has_key else None, timeout=60)
 
     async def scene() -> list[str]:
-        async with Fence.open([book], connection=MemoryCluster().connect()) as fence:
+        async with Fence.open([book], connection=MemoryCluster().connect(), tenant=None) as fence:
             server = FastMCP("seats", middleware=[FenceMiddleware(fence)])
             server.add_extension(tasks.TasksExtension())
             server.tool(book, task=True)

@@ -254,7 +254,7 @@ def test_a_program_without_an_event_loop_restores_rewinds_and_takes_back() -> No
         held.add(seat)
         return f"seat {seat} is yours", {"row": seat}
 
-    with Fence.start([book], connection=MemoryCluster().connect()) as fence:
+    with Fence.start([book], connection=MemoryCluster().connect(), tenant=None) as fence:
         script = Script(books(1), books(2), books(3), Ask("take_back", {"number": 1}, "call_back"))
         tools = [tool(response_format="content_and_artifact")(book), take_back_tool(fence, blocking=True)]
         middleware = [FenceMiddleware(fence)]

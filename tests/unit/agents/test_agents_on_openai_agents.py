@@ -112,7 +112,7 @@ def test_a_run_ends_if_the_log_is_away_two_sub_agents_below() -> None:
 
     async def scene() -> None:
         cluster = MemoryCluster()
-        async with Fence.open([book], connection=cluster.connect(), answer_timeout_ms=5_000) as fence:
+        async with Fence.open([book], connection=cluster.connect(), answer_timeout_ms=5_000, tenant=None) as fence:
             agent, scripts = agent_with(fence, {"book": book}, Script(books(1))), []
             for name in ("middle", "outer"):
                 scripts.append(Script(Ask("helper", {"input": "a seat"}, f"call_{name}")))

@@ -183,6 +183,6 @@ def test_a_tool_does_not_start_after_its_deadline_in_a_loop_that_was_blocked():
         with fence.step("trip", step=1, tool_call_id="a"), pytest.raises(NotDone):
             await ship()
 
-    with Fence.start([ship], connection=MemoryCluster().connect()) as fence:
+    with Fence.start([ship], connection=MemoryCluster().connect(), tenant=None) as fence:
         asyncio.run(main())
     assert not started

@@ -26,7 +26,7 @@ def test_each_try_and_the_undo_have_the_uuid_by_which_the_audit_finds_the_call()
             raise ConnectionResetError
 
     async def scenario():
-        async with Fence.open([pay], connection=cluster.connect()) as fence:
+        async with Fence.open([pay], connection=cluster.connect(), tenant=None) as fence:
             for step in range(2):
                 with fence.step("chat", step=step, tool_call_id="a"):
                     await pay(1)

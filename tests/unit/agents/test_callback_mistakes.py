@@ -9,6 +9,7 @@ import pytest
 from epochfence.agents import carry, fenced, this_call
 from epochfence.agents.runtime_tools import to_runtime_tool
 from epochfence.calls import Effect
+from epochfence.calls.tenancy.tenants import Tenants
 from epochfence.errors import UsageError
 from tests.support.logs.shop import scene
 
@@ -19,7 +20,7 @@ def release(undo): ...
 def run_undo(undo):
     tool = fenced(undo=undo, name="book")(lambda: None).__fenced__
     effect = Effect("call", b"{}", "key", b'{"result":{}}', before=None, labels={}, is_last=True, run=SimpleNamespace())
-    asyncio.run(to_runtime_tool(tool, "").undo(effect))
+    asyncio.run(to_runtime_tool(tool, "", Tenants()).undo(effect))
 
 
 @pytest.mark.parametrize("work", [release, partial(release, None), map(release, [1]), (release(seat) for seat in [1])])

@@ -145,7 +145,7 @@ def test_the_log_names_the_authors_line_of_a_failure_in_a_library(in_doubt, capl
     )
 
     async def main():
-        async with Fence.open([order, searched], connection=MemoryCluster().connect()) as fence:
+        async with Fence.open([order, searched], connection=MemoryCluster().connect(), tenant=None) as fence:
             for step, tool in enumerate((order, searched)):
                 with suppress(NotDone), fence.step("chat", step=step, tool_call_id="a"):
                     await tool()

@@ -92,7 +92,7 @@ def test_dishka_without_an_event_loop():
 
     provider = dishka.Provider(scope=dishka.Scope.REQUEST)
     provider.provide(unit_of_work)
-    fence = Fence.start([book], connection=MemoryCluster().connect())
+    fence = Fence.start([book], connection=MemoryCluster().connect(), tenant=None)
     with fence, suppress(ExceptionGroup), dishka.make_container(provider)() as request:
         request.get(str)
         book()

@@ -38,7 +38,7 @@ def test_the_event_loop_computes_no_digest_and_calls_still_differ_by_their_secre
         charged.append(card)
 
     async def scene():
-        async with Fence.open([charge], connection=MemoryCluster().connect()) as fence:
+        async with Fence.open([charge], connection=MemoryCluster().connect(), tenant=None) as fence:
             for _ in range(2):
                 with fence.step("order", step=1, tool_call_id="a"):
                     await charge("4242")
@@ -62,7 +62,7 @@ def test_neither_does_it_for_a_nested_secret_a_key_or_a_tool_with_a_resource(thr
         charged.append(card.number.get_secret_value())
 
     async def scene():
-        async with Fence.open([charge], connection=MemoryCluster().connect()) as fence:
+        async with Fence.open([charge], connection=MemoryCluster().connect(), tenant=None) as fence:
             for _ in range(2):
                 with fence.step("order", step=1, tool_call_id="a"):
                     await charge(Card(number="4242"))
@@ -82,7 +82,7 @@ def test_no_call_on_a_resource_overtakes_one_that_waits_for_its_digest():
         done.append(number)
 
     async def scene():
-        async with Fence.open([pay], connection=MemoryCluster().connect()) as fence:
+        async with Fence.open([pay], connection=MemoryCluster().connect(), tenant=None) as fence:
             with fence.step("order", step=1, tool_call_id="a"):
                 await asyncio.gather(*map(pay, range(6), [Card(number="4242"), None] * 3))
 

@@ -73,7 +73,7 @@ class Till:
 async def open_with_keys(shop, tool, keys):
     connection = await shop.stack.enter_async_context(shop.cluster.connect())
     connection.digest_keys = tuple(keys.split())
-    return await shop.stack.enter_async_context(Fence.open([tool], connection=connection))
+    return await shop.stack.enter_async_context(Fence.open([tool], connection=connection, tenant=None))
 
 
 @pytest.fixture

@@ -63,7 +63,7 @@ def test_secrets_in_a_set_stay_out_of_a_stored_error(monkeypatch):
         return refusals[-1]
 
     async def main():
-        async with MemoryFence.open([revoke]) as fence:
+        async with MemoryFence.open([revoke], tenant=None) as fence:
             with fence.step("chat", step=1, tool_call_id="a"), pytest.raises(ValueError, match="s3cr3t"):
                 await revoke({SecretStr("s3cr3t")})
 

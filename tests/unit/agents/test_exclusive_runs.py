@@ -50,7 +50,7 @@ async def test_a_call_that_opens_long_after_its_entry(shop, button, delay_s):
         return await append(event)
 
     connection.append = delay_openings
-    chat.fence = await shop.stack.enter_async_context(Fence.open([chat.book], connection=connection))
+    chat.fence = await shop.stack.enter_async_context(Fence.open([chat.book], connection=connection, tenant=None))
     run = await chat.start(Model(books(1)))
     await (chat.send(Model(books(1))) if button == "resend" else chat.roll_back())
     await expect_superseded(run)

@@ -53,7 +53,11 @@ class Shop:
         async with (
             self.cluster.connect() as self.connection,
             Fence.open(
-                [self.charge, self.invoice, self.mail], name="shop", connection=self.connection, on_attention=self.tell
+                [self.charge, self.invoice, self.mail],
+                name="shop",
+                connection=self.connection,
+                on_attention=self.tell,
+                tenant=None,
             ) as fence,
         ):
             yield fence
@@ -115,7 +119,7 @@ def test_an_unlogged_argument_does_not_reach_the_log_in_the_message_of_an_error(
         raise ConnectionError(f"no answer for card {card}")
 
     async def scene():
-        async with cluster.connect() as connection, Fence.open([charge], connection=connection) as fence:
+        async with cluster.connect() as connection, Fence.open([charge], connection=connection, tenant=None) as fence:
             with fence.step("c1", step=1, tool_call_id="a"), pytest.raises(NotDone):
                 await charge(4711, "4242424242424242")
 

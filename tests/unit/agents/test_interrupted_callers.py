@@ -37,7 +37,7 @@ def test_an_interrupted_caller_is_a_cancelled_one(interruption, block, stands):
 
     earlier = signal.signal(signal.SIGUSR1, interrupt)
     try:
-        with Fence.start([book], connection=MemoryCluster().connect()) as fence:
+        with Fence.start([book], connection=MemoryCluster().connect(), tenant=None) as fence:
             if block == "transaction":
                 place = fence.transaction("trip")
             else:

@@ -220,7 +220,7 @@ async def test_equal_steps_on_two_logs_have_different_uuids(shop, in_doubt):
     mail = Mail()
     send = mail.tool(key=None, in_doubt=in_doubt)
     await shop.ask(await shop.open(send), send, 7, "ada@", step=1)
-    async with Fence.open([send], connection=MemoryCluster().connect()) as fence:
+    async with Fence.open([send], connection=MemoryCluster().connect(), tenant=None) as fence:
         await shop.ask(fence, send, 7, "ada@", step=1)
         assert len(mail.sent) == 2
         await fence.rollback("trip")

@@ -37,6 +37,7 @@ SETS = {
 }
 OTHER_VALUES = {
     "recheck": False,
+    "shared": True,
     "undo": repr,
     "resource": repr,
     "before": repr,

@@ -28,7 +28,7 @@ async def test_a_returned_call_is_told_only_to_a_history_that_has_lost_it(shop):
 async def test_the_next_process_is_told_unless_the_fence_has_closed_well(shop, fails):
     book = Seats().booking()
     with suppress(RuntimeError):
-        async with Fence.open([book], connection=shop.cluster.connect()) as fence:
+        async with Fence.open([book], connection=shop.cluster.connect(), tenant=None) as fence:
             await fence.missed("trip")
             await shop.ask(fence, book, 1)
             if fails:

@@ -113,7 +113,7 @@ async def test_the_escalated_calls_are_those_that_an_operator_must_resolve(shop)
 async def test_an_escalated_call_counts_after_a_restart_with_a_journal_until_it_is_resolved(shop, lines):
     journal = MemoryJournal()
     add = shop.tool(undo=None, resource=None, before=None)
-    async with Fence.open([add], connection=shop.cluster.connect(), journal=journal) as fence:
+    async with Fence.open([add], connection=shop.cluster.connect(), journal=journal, tenant=None) as fence:
         await shop.ask(fence, add, "a", lands=1)
         await asyncio.sleep(60)
         assert counts(fence) == (0, 0, 1)
@@ -134,13 +134,13 @@ async def test_a_new_replica_is_ready_once_it_knows_the_earlier_calls(shop, has_
     registry.register(FenceCollector())
     options = {"name": uuid4().hex, "journal": MemoryJournal() if has_journal else None}
     add = shop.tool(undo=None, resource=None, before=None)
-    async with Fence.open([add], connection=shop.cluster.connect(), **options) as fence:
+    async with Fence.open([add], connection=shop.cluster.connect(), tenant=None, **options) as fence:
         await shop.ask(fence, add, "a", lands=1)
         await asyncio.sleep(60)
     connection = await shop.stack.enter_async_context(shop.cluster.connect())
     connection.read = partial(read_slowly, connection.read)
 
-    fence = await shop.stack.enter_async_context(Fence.open([add], connection=connection, **options))
+    fence = await shop.stack.enter_async_context(Fence.open([add], connection=connection, tenant=None, **options))
 
     def value(name, **labels):
         return registry.get_sample_value(f"epochfence_agent_{name}", {"agent": options["name"], **labels})
@@ -211,7 +211,7 @@ async def test_a_close_keeps_its_time_and_the_next_replica_does_the_rest(shop, t
     shop.undo_fails = lambda undo: trouble == "failing undo"
     tasks_before = asyncio.all_tasks()
     with pytest.raises(KeyError):  # noqa: PT012 - the block's own error must get through the close
-        async with Fence.open([add], connection=shop.cluster.connect(), close_timeout=seconds) as fence:
+        async with Fence.open([add], connection=shop.cluster.connect(), close_timeout=seconds, tenant=None) as fence:
             await shop.ask(fence, add, "a", lands=7)
             asking = asyncio.create_task(shop.ask(fence, add, "b", takes=1000 if trouble == "hung tool" else 1))
             await asyncio.sleep(0.5)
@@ -236,7 +236,7 @@ async def test_a_close_keeps_its_time_and_the_next_replica_does_the_rest(shop, t
 @scene
 async def test_a_close_with_enough_time_leaves_nothing(shop, lines):
     add = shop.tool()
-    async with Fence.open([add], connection=shop.cluster.connect(), close_timeout=20) as fence:
+    async with Fence.open([add], connection=shop.cluster.connect(), close_timeout=20, tenant=None) as fence:
         await shop.ask(fence, add, "a", lands=7)
         asking = asyncio.create_task(shop.ask(fence, add, "b", takes=2))
         await asyncio.sleep(1)
@@ -264,7 +264,7 @@ def test_abandoned_work_reports_no_end_while_its_thread_runs(hangs):
     async def main():
         cluster = MemoryCluster()
         async with cluster.connect() as connection:
-            async with Fence.open([charge], connection=connection, close_timeout=0.1) as fence:
+            async with Fence.open([charge], connection=connection, close_timeout=0.1, tenant=None) as fence:
                 with fence.step("chat", step=1, tool_call_id="a"):
                     calling = asyncio.gather(asyncio.to_thread(charge, 1), return_exceptions=True)
                 await asyncio.to_thread(has_begun.wait)

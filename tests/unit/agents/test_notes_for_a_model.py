@@ -162,7 +162,7 @@ async def test_a_refused_undo_is_not_tried_again_until_someone_asks(shop):
 async def test_a_refused_undo_does_not_hold_up_the_end_of_a_later_program(shop, lives_s):
     await refused_undo(shop, *await shop.replica())
     clock = asyncio.get_running_loop().time
-    async with Fence.open([shop.tool()], connection=shop.cluster.connect()):
+    async with Fence.open([shop.tool()], connection=shop.cluster.connect(), tenant=None):
         await asyncio.sleep(lives_s)
         closing_s = clock()
     assert (clock() - closing_s < 5, shop.changed) == (True, {"a": 1})

@@ -28,7 +28,7 @@ def collect_advice(tool_options, fence_options, field="what_to_do"):
     warn_of_argument.cache_clear()
     with capture_logs() as events, suppress(NotDone, TypeError):
         book = declare(**tool_options)
-        with MemoryFence.start([book], **fence_options) as fence:
+        with MemoryFence.start([book], tenant=None, **fence_options) as fence:
             with fence.step("trip", step=1, tool_call_id="a"):
                 book(1)
             fence.rollback_blocking("trip")

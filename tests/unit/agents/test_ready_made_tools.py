@@ -219,7 +219,7 @@ async def opened(kind, shop, **options):
     framework, _, kind = kind.partition(" ")
     async with shop.stack:
         made, turn = await MAKERS[framework](kind, shop, **options)
-        async with Fence.open([made], connection=MemoryCluster().connect()) as fence:
+        async with Fence.open([made], connection=MemoryCluster().connect(), tenant=None) as fence:
             yield fence, turn
 
 
@@ -306,7 +306,7 @@ def test_a_tool_of_langchain_without_an_event_loop(kind):
     shop, script = Shop(), asks_for(1, 1)
     original = asyncio.run(tool_of_langchain(kind, shop))
     made = shop.fenced(original)
-    with Fence.start([made], connection=MemoryCluster().connect()) as fence:
+    with Fence.start([made], connection=MemoryCluster().connect(), tenant=None) as fence:
         agent_of_langchain(fence, made, script).invoke({"messages": ["please"]}, on_thread())
     assert (shop.starts, script.times_read("seat 1 is yours")) == ([1], 2)
     assert "yours" in original.invoke({"seat": 2, "card": ""}), "the original needs no fence"
@@ -317,7 +317,7 @@ def test_the_retries_of_langchain_do_not_start_a_tool_without_a_key_again():
     made = fenced(tool(shop.book), undo=lambda undo: None)
 
     async def scene():
-        async with Fence.open([made], connection=MemoryCluster().connect()) as fence:
+        async with Fence.open([made], connection=MemoryCluster().connect(), tenant=None) as fence:
             agent = agent_of_langchain(fence, made, script, ToolRetryMiddleware(initial_delay=0))
             await agent.ainvoke({"messages": ["please"]}, on_thread())
 

@@ -136,7 +136,7 @@ async def test_the_alert_names_force_without_error_messages_too(shop, wiki):
     write = wiki.tool()
     async with shop.cluster.connect() as connection:
         connection.error_messages = False
-        async with Fence.open([write], connection=connection, on_attention=wiki.alerts.append) as fence:
+        async with Fence.open([write], connection=connection, on_attention=wiki.alerts.append, tenant=None) as fence:
             await shop.ask(fence, write, "new")
             wiki.put(EDIT)
             await fence.rollback("trip")
@@ -169,7 +169,7 @@ async def test_only_force_overwrites_the_edit(shop, wiki, action, options, text,
 @scene
 async def test_an_undo_that_is_forced_while_no_agent_runs_is_run_by_the_next(shop, wiki):
     write = wiki.tool()
-    async with Fence.open([write], connection=shop.cluster.connect()) as fence:
+    async with Fence.open([write], connection=shop.cluster.connect(), tenant=None) as fence:
         await shop.ask(fence, write, "new")
         wiki.put(EDIT)
         await fence.rollback("trip")
@@ -233,7 +233,7 @@ async def test_a_tool_that_does_not_recheck_reads_once_and_overwrites(shop, wiki
 @scene
 async def test_a_result_that_was_stored_without_the_check_is_undone_as_before(shop, wiki):
     write = wiki.tool(recheck=False)
-    async with Fence.open([write], connection=shop.cluster.connect()) as fence:
+    async with Fence.open([write], connection=shop.cluster.connect(), tenant=None) as fence:
         await shop.ask(fence, write, "new")
     fence, _ = await wiki.open(shop)
 
@@ -475,7 +475,7 @@ def test_a_memory_fence_fails_the_test_for_a_read_that_keeps_failing(wiki):
     write = wiki.tool()
 
     async def play():
-        async with MemoryFence.open([write]) as fence:
+        async with MemoryFence.open([write], tenant=None) as fence:
             with fence.step("trip", step=1, tool_call_id="a"):
                 await write("new")
             wiki.read_faults = [RuntimeError("no session")] * 100
@@ -532,6 +532,7 @@ async def test_every_read_has_the_same_arguments_and_the_same_call(shop, in_doub
 
     def before(args):
         reads.append((list(args["names"]), this_call().uuid, USER.get(None)))
+        return len(uuids)
 
     @fenced(resource=lambda args: "team", before=before, undo=lambda undo: None, in_doubt=in_doubt)
     async def add(names: list[str]) -> None:
@@ -575,10 +576,10 @@ async def test_the_digest_is_keyed_and_survives_a_rotation(shop, wiki, later_key
     write = wiki.tool()
     async with shop.cluster.connect() as connection:
         connection.digest_keys = ("first",)
-        async with Fence.open([write], connection=connection) as fence:
+        async with Fence.open([write], connection=connection, tenant=None) as fence:
             await shop.ask(fence, write, "new")
         connection.digest_keys = later_keys
-        async with Fence.open([write], connection=connection) as fence:
+        async with Fence.open([write], connection=connection, tenant=None) as fence:
             report = await fence.rollback("trip")
 
     assert find_after(shop).startswith("key-")

@@ -391,12 +391,12 @@ def test_a_call_that_was_under_way_is_restored_once_and_its_undo_is_told(framewo
     book = seats.booking(in_doubt="finish", max_timeout=10)
 
     async def turn_of_a_new_process(cluster):
-        async with Fence.open([book], connection=cluster.connect()) as fence:
+        async with Fence.open([book], connection=cluster.connect(), tenant=None) as fence:
             await driver.turn(fence, {"book": book}, script)
 
     async def scene():
         cluster = MemoryCluster()
-        async with Fence.open([book], connection=cluster.connect()) as fence:
+        async with Fence.open([book], connection=cluster.connect(), tenant=None) as fence:
             await driver.turn(fence, {"book": book}, Script())
             saved = await driver.save()
             with suppress(TimeoutError):
@@ -408,7 +408,7 @@ def test_a_call_that_was_under_way_is_restored_once_and_its_undo_is_told(framewo
         for _ in range(2):
             await turn_of_a_new_process(cluster)
             assert (script.times_read("seat 1 is yours"), script.times_read("is done now")) == (1, 0)
-        async with Fence.open([book], connection=cluster.connect()) as fence:
+        async with Fence.open([book], connection=cluster.connect(), tenant=None) as fence:
             await fence.rollback("trip-7")
         await turn_of_a_new_process(cluster)
         assert script.times_read("taken back") == 1

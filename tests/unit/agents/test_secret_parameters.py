@@ -56,7 +56,7 @@ def build_tool(name, annotation, **options):
 
 
 def open_fence(tool):
-    with MemoryFence.start([tool]):
+    with MemoryFence.start([tool], tenant=None):
         pass
 
 
@@ -130,7 +130,10 @@ def test_a_secret_among_kwargs_is_refused_before_the_call_starts(arguments, tmp_
     refused = fenced_create(undo=repr)(add)
     mended = fenced_create(undo=repr, unlogged=list(arguments), name="mended")(add)
     log = f"file:{tmp_path}/log"
-    with Fence.start([refused, mended], connection=log) as fence, fence.step("chat", step=1, tool_call_id="a"):
+    with (
+        Fence.start([refused, mended], connection=log, tenant=None) as fence,
+        fence.step("chat", step=1, tool_call_id="a"),
+    ):
         with pytest.raises(UsageError, match=f'unlogged="{min(arguments)}"') as caught:
             refused(**arguments)
         assert added == []

@@ -187,7 +187,7 @@ def test_a_plain_function_leaves_the_threads_of_the_log_free(monkeypatch):
         return threads._client_threads.pool.submit(lambda: "free").result(timeout=30)
 
     async def main():
-        async with Fence.open([Seats().booking()], connection=MemoryCluster().connect()) as fence:
+        async with Fence.open([Seats().booking()], connection=MemoryCluster().connect(), tenant=None) as fence:
             loop = ToolLoop(fence, "trip", [user("one")], [look], turn="m1")
             return await loop.call("look", {}, response_id="r", tool_call_id="a")
 

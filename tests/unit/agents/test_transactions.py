@@ -368,7 +368,7 @@ def test_a_thread_beside_a_stream_s_transaction_must_declare_its_side():
             yield await asyncio.to_thread(carry(ship), "by the generator")
 
     async def read():
-        async with Fence.open([ship], connection=MemoryCluster().connect()) as fence:
+        async with Fence.open([ship], connection=MemoryCluster().connect(), tenant=None) as fence:
             stream = progress(fence)
             await anext(stream)
             with pytest.raises(MisplacedError, match=r"carry.*fence\.step"):
@@ -524,7 +524,7 @@ def test_a_plain_tool_whose_thread_the_block_stops_waiting_for_is_undone(to_thre
         has_ended.set()
 
     async def trip():
-        async with Fence.open([book], connection=MemoryCluster().connect()) as fence:
+        async with Fence.open([book], connection=MemoryCluster().connect(), tenant=None) as fence:
             async with fence.transaction("trip"):
                 slow = asyncio.create_task(to_thread(book_slowly))
                 await asyncio.to_thread(has_started.wait, 60)
@@ -561,7 +561,7 @@ def test_carry_covers_a_coroutine_that_a_plain_callable_returns(is_callable_obje
         return book(seat)
 
     with (
-        MemoryFence.start([book]) as fence,
+        MemoryFence.start([book], tenant=None) as fence,
         suppress(KeyError),
         fence.transaction("trip"),
         ThreadPoolExecutor() as pool,

@@ -23,7 +23,7 @@ def book(seat: int) -> None: ...
 
 def test_mocks_are_not_judged():
     warn_of_argument.cache_clear()
-    with MemoryFence.start([book]) as fence, capture_logs() as logs:
+    with MemoryFence.start([book], tenant=None) as fence, capture_logs() as logs:
         loop = ToolLoop(fence, "trip", [], [book], turn="m1")
         loop.call_blocking("book", {"seat": 1}, response_id=MagicMock().id, tool_call_id="a")
         check_options(since_ms=MagicMock(), tool=Mock())

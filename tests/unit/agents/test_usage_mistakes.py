@@ -28,9 +28,9 @@ NAMES = {value.__name__: value for value in (Fence, MemoryFence, fenced, reserve
     [
         ("with fence.transaction('trip'): pass", UsageError, "`async with fence.transaction("),
         ("fence.rollback_blocking('trip')", UsageError, "`await fence.rollback("),
-        ("async with MemoryFence.open(book): pass", TypeError, "write [reserve]"),
-        ("async with MemoryFence.open(['book']): pass", UsageError, "not of strings"),
-        ("async with MemoryFence.open([reserve]): pass", UsageError, "omit it"),
+        ("async with MemoryFence.open(book, tenant=None): pass", TypeError, "write [reserve]"),
+        ("async with MemoryFence.open(['book'], tenant=None): pass", UsageError, "not of strings"),
+        ("async with MemoryFence.open([reserve], tenant=None): pass", UsageError, "omit it"),
         ("fence.delay_next('bok')", UsageError, "Did you mean 'book'?"),
         ("fenced(timeout='30s')", UsageError, "a number of seconds"),
         ("fenced(in_doubt='finish')", UsageError, "Pass undo=FUNCTION"),
@@ -51,15 +51,15 @@ NAMES = {value.__name__: value for value in (Fence, MemoryFence, fenced, reserve
         ("fenced(refused=(ValueError, KeyError))", UsageError, "use no_effect="),
         ("fenced(no_effect=404)", UsageError, "lambda error:"),
         ("fenced(max_attempts=0)", UsageError, "max_attempts=1"),
-        ("async with MemoryFence.open(__import__('json')): pass", TypeError, "[json.FUNCTION, "),
+        ("async with MemoryFence.open(__import__('json'), tenant=None): pass", TypeError, "[json.FUNCTION, "),
         ("with fence.step(print, step=1, tool_call_id='a'): book(1)", UsageError, "str(conversation_id)"),
-        ("Fence.start([book], connection=object())", UsageError, 'connection="file:PATH"'),
+        ("Fence.start([book], connection=object(), tenant=None)", UsageError, 'connection="file:PATH"'),
         # Python words these itself.
-        ("with Fence.open([book]): pass", TypeError, None),
-        ("await Fence.open([book])", TypeError, None),
-        ("Fence.open([book]).step", AttributeError, None),
+        ("with Fence.open([book], tenant=None): pass", TypeError, None),
+        ("await Fence.open([book], tenant=None)", TypeError, None),
+        ("Fence.open([book], tenant=None).step", AttributeError, None),
         ("async with fence.step('a', step=1, tool_call_id='b'): pass", TypeError, None),
-        ("Fence.open([book], conection='file:a')", TypeError, None),
+        ("Fence.open([book], conection='file:a', tenant=None)", TypeError, None),
         ("fenced(timout=5)", TypeError, None),
         ("book(sit=1)", TypeError, None),
         ("async with fence.transaction('t') as t: t.commit()", AttributeError, None),
@@ -69,7 +69,7 @@ NAMES = {value.__name__: value for value in (Fence, MemoryFence, fenced, reserve
 )
 def test_a_mistake_gets_its_fix(statement, error, fix):
     async def main():
-        async with MemoryFence.open([book]) as fence:
+        async with MemoryFence.open([book], tenant=None) as fence:
             names = NAMES | {"fence": fence, "book": book, "ToolLoop": ToolLoop}
             exec(f"async def mistake():\n    {statement}", names)
             with pytest.raises(error, match=fix and re.escape(fix)):
@@ -80,7 +80,7 @@ def test_a_mistake_gets_its_fix(statement, error, fix):
 
 def test_an_injector_detects_only_the_supported_protocols():
     async def main():
-        context = MemoryFence.open([book])
+        context = MemoryFence.open([book], tenant=None)
         assert not inspect.isawaitable(context)
         assert not isinstance(context, AbstractContextManager)
         async with context as fence:
@@ -111,7 +111,7 @@ def collect_advice(options):
 
     async def main():
         tool = fenced(**options)(fail)
-        async with Fence.open([tool], connection=MemoryCluster().connect()) as fence:
+        async with Fence.open([tool], connection=MemoryCluster().connect(), tenant=None) as fence:
             with fence.step("a", step=1, tool_call_id="b"), pytest.raises(NotDone):
                 await tool(1)
 
@@ -127,7 +127,7 @@ def test_input_that_has_no_effect_is_explained():
 
     async def main():
         tool = fenced(undo=lambda undo: None, timeout=1, max_attempts=3)(slow)
-        async with Fence.open([tool], connection=MemoryCluster().connect()) as fence:
+        async with Fence.open([tool], connection=MemoryCluster().connect(), tenant=None) as fence:
             with fence.step("a", step=1, tool_call_id="b"), pytest.raises(NotDone, match="timeout=1 ") as raised:
                 await tool()
             assert "timeout=" not in str(raised.value)
@@ -148,7 +148,7 @@ def test_a_rollback_to_an_invalid_bookmark_undoes_nothing(from_start):
     async def hold() -> None: ...
 
     async def main():
-        async with Fence.open([hold], connection=MemoryCluster().connect()) as fence:
+        async with Fence.open([hold], connection=MemoryCluster().connect(), tenant=None) as fence:
             with fence.step("a", step=1, tool_call_id="b"):
                 await hold()
             bookmark = (await fence.missed("a")).bookmark
@@ -174,7 +174,7 @@ def test_each_rejected_lookup_result_is_logged_with_the_fix():
         raise ConnectionResetError
 
     async def main():
-        async with Fence.open([hold], connection=MemoryCluster().connect()) as fence:
+        async with Fence.open([hold], connection=MemoryCluster().connect(), tenant=None) as fence:
             with fence.step("a", step=1, tool_call_id="b"), pytest.raises(NotDone):
                 await hold()
 
@@ -185,7 +185,7 @@ def test_each_rejected_lookup_result_is_logged_with_the_fix():
 
 
 def test_a_step_that_decorates_a_coroutine_function_is_named_as_a_cause():
-    with MemoryFence.start([book]) as fence:
+    with MemoryFence.start([book], tenant=None) as fence:
 
         @fence.step("trip", step=1, tool_call_id="a")
         async def handle():
@@ -198,7 +198,7 @@ def test_a_step_that_decorates_a_coroutine_function_is_named_as_a_cause():
 def test_a_log_is_not_called_a_database_of_another_program(tmp_path):
     path = tmp_path / "agent.db"
     with pytest.raises(UsageError, match="The log and the journal need separate files"):
-        Fence.start([book], connection=f"file:{path}", journal=path)
+        Fence.start([book], connection=f"file:{path}", journal=path, tenant=None)
 
 
 @pytest.mark.parametrize(
@@ -213,7 +213,7 @@ def test_a_log_is_not_called_a_database_of_another_program(tmp_path):
 def test_a_loop_fails_if_its_list_of_messages_was_abandoned(habit, options, fails):
     messages = [{"role": "user", "content": "Seat 1"}]
     reply = {"role": "assistant", "content": "Done"}
-    with MemoryFence.start([book]) as fence:
+    with MemoryFence.start([book], tenant=None) as fence:
         loop = ToolLoop(fence, "trip", messages, [book], turn="m1", **options)
         loop.restore_blocking()
         loop.call_blocking("book", {"seat": 1}, response_id="r", tool_call_id="a")

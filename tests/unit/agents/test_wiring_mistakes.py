@@ -22,7 +22,7 @@ def book(seat: int) -> None:
 @pytest.fixture
 def fence():
     warn_of_argument.cache_clear()
-    with MemoryFence.start([book]) as fence:
+    with MemoryFence.start([book], tenant=None) as fence:
         yield fence
 
 

@@ -42,7 +42,7 @@ def test_the_advice_for_joined_names_keeps_every_secret_unlogged(names):
     ],
 )
 def test_a_fence_says_what_to_list(tools, fix):
-    with pytest.raises(UsageError, match=fix), MemoryFence.start(tools):
+    with pytest.raises(UsageError, match=fix), MemoryFence.start(tools, tenant=None):
         pass
 
 
@@ -54,5 +54,5 @@ def test_the_probe_takes_one_tool():
 def test_fenced_tool_takes_one_tool():
     from epochfence.agents.openai_agents import fenced_tool
 
-    with MemoryFence.start([book]) as fence, pytest.raises(UsageError, match="for tool in tools"):
+    with MemoryFence.start([book], tenant=None) as fence, pytest.raises(UsageError, match="for tool in tools"):
         fenced_tool([book], fence)

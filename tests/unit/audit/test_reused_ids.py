@@ -42,7 +42,7 @@ async def repeat_a_step(shop, endings, hours=0.05):
         return "ordered"
 
     for ending in endings:
-        async with Fence.open([order], connection=shop.cluster.connect()) as fence:
+        async with Fence.open([order], connection=shop.cluster.connect(), tenant=None) as fence:
             with fence.step("trip", step=1, tool_call_id="a"), suppress(RefusedError, NotDone):
                 await order()
             (call,) = await fence.calls_of("trip")

@@ -88,7 +88,9 @@ def staged():
     reserve, book, ship, enrol, charge, pay = make_tools(lambda: note(this_call()))
 
     async def scenario():
-        async with Fence.open([reserve, book, ship, enrol, charge, pay], connection=cluster.connect()) as fence:
+        async with Fence.open(
+            [reserve, book, ship, enrol, charge, pay], connection=cluster.connect(), tenant=None
+        ) as fence:
             for step, (tool, *arguments) in enumerate(
                 [(reserve, 1), (book,), (ship, 7), (ship, 7), (enrol, CARD), (charge, CARD), (charge, CARD), (pay,)], 1
             ):

@@ -49,7 +49,7 @@ def send_mails(*calls, **options):
         return "sent"
 
     async def scenario():
-        async with Fence.open([mail], connection=cluster.connect()) as fence:
+        async with Fence.open([mail], connection=cluster.connect(), tenant=None) as fence:
             for step, (conversation, arguments, is_down) in enumerate(calls):
                 backend["is_down"] = is_down
                 with fence.step(conversation, step=step, tool_call_id="a"), suppress(NotDone):

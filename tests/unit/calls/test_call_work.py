@@ -27,7 +27,7 @@ def test_a_call_needs_three_events_and_three_tasks(in_doubt, seats):
 
     async def scene():
         loop = asyncio.get_running_loop()
-        async with cluster.connect() as connection, Fence.open([reserve], connection=connection) as fence:
+        async with cluster.connect() as connection, Fence.open([reserve], connection=connection, tenant=None) as fence:
             await ask(fence, "first", -1)
             with (
                 mock.patch.object(cluster, "append", wraps=cluster.append) as events,

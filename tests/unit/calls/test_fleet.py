@@ -36,7 +36,12 @@ async def replicas(cluster, count, new_tool, lag_s=0, **options):
             connection = await stack.enter_async_context(cluster.connect())
             if lag_s:
                 let_lag(connection, lag_s)
-            opened.append((await stack.enter_async_context(Fence.open([tool], connection=connection, **options)), tool))
+            opened.append(
+                (
+                    await stack.enter_async_context(Fence.open([tool], connection=connection, tenant=None, **options)),
+                    tool,
+                )
+            )
         yield opened
 
 

@@ -60,7 +60,9 @@ class Hall:
 
             connection.append = append_slowly
             tools = [self.tool, *more_tools]
-            async with Fence.open(tools, connection=connection, on_attention=self._alert, **options) as fence:
+            async with Fence.open(
+                tools, connection=connection, on_attention=self._alert, tenant=None, **options
+            ) as fence:
                 yield fence
 
     async def _alert(self, story):

@@ -38,7 +38,7 @@ async def replica_whose_caller_has_left(shop, send, late, alarms):
 
     connection.append = append_late
     options = {"connection": connection, "on_attention": alarms.append, "answer_timeout_ms": 4_000}
-    fence = await shop.stack.enter_async_context(Fence.open([send], **options))
+    fence = await shop.stack.enter_async_context(Fence.open([send], tenant=None, **options))
     with pytest.raises(FenceAwayError):
         await shop.ask(fence, send, 7, step=1)
     is_back.set()

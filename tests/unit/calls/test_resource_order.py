@@ -20,7 +20,7 @@ async def order_of_calls(gap, steps):
         with fence.step(f"order {number}", step=1, tool_call_id="a"):
             await pay(number)
 
-    async with Fence.open([pay], connection=MemoryCluster().connect()) as fence:
+    async with Fence.open([pay], connection=MemoryCluster().connect(), tenant=None) as fence:
         with fence.step("order", step=1, tool_call_id="a"):
             for number in range(6):
                 tasks.append(asyncio.create_task(pay(number) if steps == "one" else own_step(number)))
@@ -43,7 +43,7 @@ def test_a_call_that_is_cancelled_at_any_moment_gives_up_its_place():
             await asyncio.sleep(1)
             return number
 
-        async with Fence.open([pay], connection=MemoryCluster().connect()) as fence:
+        async with Fence.open([pay], connection=MemoryCluster().connect(), tenant=None) as fence:
             with fence.step("order", step=1, tool_call_id="a"):
                 first, second, third = (asyncio.create_task(pay(number)) for number in range(3))
                 for _ in range(iterations):

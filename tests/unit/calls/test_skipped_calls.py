@@ -72,7 +72,7 @@ class Depot:
 )
 def test_late_answers_share_a_search_that_finds_the_equal_calls(parcels, pause_s, reading_s, readings):
     async def scenario():
-        async with Fence.open([depot.ship], connection=depot.cluster.connect()) as fence:
+        async with Fence.open([depot.ship], connection=depot.cluster.connect(), tenant=None) as fence:
             for parcel in range(CALLS):
                 await depot.order(fence, parcel, "lost")
                 await asyncio.sleep(1)
@@ -80,7 +80,10 @@ def test_late_answers_share_a_search_that_finds_the_equal_calls(parcels, pause_s
             depot.is_down = False
             await depot.order(fence, 2, "before the restart")
         await asyncio.sleep(1)
-        async with depot.cluster.connect() as connection, Fence.open([depot.ship], connection=connection) as fence:
+        async with (
+            depot.cluster.connect() as connection,
+            Fence.open([depot.ship], connection=connection, tenant=None) as fence,
+        ):
             await asyncio.sleep(1)
             depot.count_readings(connection, reading_s)
             for parcel in parcels:

@@ -33,7 +33,7 @@ def test_command_lines(tmp_path, monkeypatch, command, wrong, right, fix):
     monkeypatch.setenv("EPOCHFENCE_LOG", f"file:{tmp_path}/log")
     monkeypatch.setattr("epochfence.cli.undo.configure_logs", lambda: None)
     monkeypatch.setattr("epochfence.cli.watch.StopFlag", lambda: lambda: False)  # keep pytest's signal handlers
-    with Fence.start([book], name="shop") as fence, fence.step("trip", step=1, tool_call_id="a"):
+    with Fence.start([book], name="shop", tenant=None) as fence, fence.step("trip", step=1, tool_call_id="a"):
         book()
     assert fix in run(wrong)
     assert fix not in run(right)

@@ -141,7 +141,7 @@ def test_the_fenced_calls_have_the_events_that_a_fence_sends(tmp_path: Path) -> 
         return seat
 
     async def call_once() -> None:
-        async with Fence.open([reserve_seat], connection=f"file:{tmp_path}/log") as fence:
+        async with Fence.open([reserve_seat], connection=f"file:{tmp_path}/log", tenant=None) as fence:
             with fence.step("thread", step=1, tool_call_id="call_1"):
                 await reserve_seat("1A")
 

@@ -41,7 +41,7 @@ def test_only_the_next_call_meets_the_fault_and_is_undone(fault):
     seats = Seats()
 
     async def scene():
-        async with MemoryFence.open([seats.book]) as fence:
+        async with MemoryFence.open([seats.book], tenant=None) as fence:
             getattr(fence, fault)(seats.book)
             with step(fence), pytest.raises(NotDone):
                 await seats.book(1)
@@ -59,7 +59,7 @@ def test_a_finishing_call_survives_the_fault(fault):
     seats = Seats(in_doubt="finish", idempotent=True)
 
     async def scene():
-        async with MemoryFence.open([seats.book]) as fence:
+        async with MemoryFence.open([seats.book], tenant=None) as fence:
             getattr(fence, fault)("book")
             with step(fence):
                 return await seats.book(1)
@@ -70,7 +70,7 @@ def test_a_finishing_call_survives_the_fault(fault):
 
 def test_a_plain_tool_is_late_on_the_real_clock_and_gets_its_options_back():
     seats = Seats(undo=None, key=lambda args: args["seat"])
-    with unfenced(), MemoryFence.start([seats.book_plain], timeout=0.5, settle=0) as fence:
+    with unfenced(), MemoryFence.start([seats.book_plain], timeout=0.5, settle=0, tenant=None) as fence:
         fence.delay_next(seats.book_plain)
         with pytest.raises(NotDone):
             seats.book_plain(1)
@@ -84,7 +84,7 @@ def test_a_broken_undo_fails_the_test_with_its_exception(rolls_back):
     seats = Seats(undo=lambda undo: undo.args["saet"])
 
     async def scene():
-        async with MemoryFence.open([seats.book]) as fence:
+        async with MemoryFence.open([seats.book], tenant=None) as fence:
             if not rolls_back:
                 fence.lose_next_answer(seats.book)
             with step(fence):
@@ -97,7 +97,7 @@ def test_a_broken_undo_fails_the_test_with_its_exception(rolls_back):
 
 
 def test_a_fault_that_meets_no_call_fails_the_test():
-    fence = MemoryFence.start([Seats().book])
+    fence = MemoryFence.start([Seats().book], tenant=None)
     with pytest.raises(UsageError, match=r"not a tool of this fence.*book"):
         fence.delay_next("boko")
     fence.delay_next("book")

@@ -244,7 +244,11 @@ def test_a_before_that_raises_for_a_missing_record_is_no_fault(options):
 def test_the_fence_neither_starts_nor_undoes_a_call_whose_before_raises(no_effect, error):
     rows = {}
     tool = fence_deletion(rows, no_effect=no_effect)
-    with MemoryFence.start([tool]) as fence, fence.step("chat", step=1, tool_call_id="a"), pytest.raises(error):
+    with (
+        MemoryFence.start([tool], tenant=None) as fence,
+        fence.step("chat", step=1, tool_call_id="a"),
+        pytest.raises(error),
+    ):
         tool("b")
     assert (rows, list(fence.alerts)) == ({}, [])
 

@@ -61,7 +61,7 @@ def test_an_answer_is_lost_after_the_work(function, seats):
     book = fenced(undo=None, key=None)(function)
 
     async def main():
-        async with MemoryFence.open([book]) as fence:
+        async with MemoryFence.open([book], tenant=None) as fence:
             fence.lose_next_answer(book)
             with fence.step("chat", step=1, tool_call_id="a"), pytest.raises(NotDone):
                 await book(12)

@@ -66,7 +66,7 @@ def test_a_processor_that_is_away_does_nothing(away: str) -> None:
 
 
 async def call_once(tool, *, rolls_back=False, then_s=0):
-    async with Fence.open([tool], connection=MemoryCluster().connect()) as fence:
+    async with Fence.open([tool], connection=MemoryCluster().connect(), tenant=None) as fence:
         with fence.step("trip", step=1, tool_call_id="a"):
             calling = tool() if inspect.iscoroutinefunction(tool) else asyncio.to_thread(tool)
             (answer,) = await asyncio.gather(calling, return_exceptions=True)

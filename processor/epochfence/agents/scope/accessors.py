@@ -83,7 +83,7 @@ def raise_fatal_errors_as(away: type[FenceAwayError], superseded: type[Supersede
 
 
 def carry(function: Function) -> Function:
-    """Bind a function to the current step, transaction or fenced tool, so that another thread can run it there.
+    """Bind a function to the current step, transaction or fenced tool, and to its tenant, for another thread.
 
     A thread does not inherit the context of the code that starts it. Without this, its calls are refused.
     For a generator, carry the function that iterates over it.
@@ -114,7 +114,8 @@ def carry(function: Function) -> Function:
             "carry() was called outside of any step, transaction or fenced tool, and has nothing to carry. Call it "
             "inside the block, before starting the thread"
         )
-    scope = current_scope._replace(blocks=())  # disables the check that the caller is still inside the `with` blocks
+    # Without blocks, nothing checks that the caller is still inside the `with` statements.
+    scope = current_scope._replace(blocks=(), tenant=current_scope.tenant or current_scope.fence._try_find_tenant())
 
     @wraps(function)
     async def async_wrapper(*args: Any, **kwargs: Any) -> Any:

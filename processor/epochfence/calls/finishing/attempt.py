@@ -136,7 +136,7 @@ class ToolAttempt:
         with suppress(NoEffect):
             return await poll_lookup(
                 tool,
-                build_lookup_argument(self._context, self._before_state, self._caller.request.labels),
+                build_lookup_argument(self._context, self._before_state, self._caller.request),
                 deadline_s=asyncio.get_running_loop().time() + max_effect_delay_ms / 1000,
                 may_appear_later=should_retry_empty_lookup,
                 should_continue=may_poll_again,  # asked before each repeat, after an empty or a failed lookup

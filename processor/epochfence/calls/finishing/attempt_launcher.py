@@ -188,4 +188,5 @@ class AttemptLauncher:
             deadline_s=self._execution.deadline_s,
             attempt=attempt_number,
             run=self._execution,
+            tenant=self._execution.tenant,
         )

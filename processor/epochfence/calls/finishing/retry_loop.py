@@ -238,7 +238,7 @@ class RetryLoop:
             self._lookups.schedule_at(self._call.call_log.now_ms() + math.ceil(lookup_delay_s * 1000))
             return
         context = self._launcher.build_context(self._state_cache.snapshot.attempts.started_count)
-        lookup_argument = build_lookup_argument(context, self._state_cache.before_state, self.caller.request.labels)
+        lookup_argument = build_lookup_argument(context, self._state_cache.before_state, self.caller.request)
         try:
             result = await self.caller.waiter.wait_for(
                 self._lookups.run(lookup_argument, context.attempt), self.caller.deadline_s

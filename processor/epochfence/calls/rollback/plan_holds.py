@@ -78,7 +78,7 @@ def find_hold_blocker(holds: HoldState | None) -> Blocker | None:
         return None
     if ORIGINAL_CALLER in holds.holders:
         return Blocker(NotUndoneReason.HELD_BY_OPENER)
-    return Blocker(NotUndoneReason.HELD, min(holder.call_id for holder in holds.holders))
+    return Blocker(NotUndoneReason.HELD)
 
 
 def find_permanent_blocker(loaded: LoadedCall) -> Blocker | None:

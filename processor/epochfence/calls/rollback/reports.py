@@ -15,8 +15,8 @@ class NotUndoneReason(Enum):
     """Why a call's effect may remain. Each value is a message template for `Blocker.detail`."""
 
     NO_UNDO = "no undo"
-    HELD = "another call or transaction has got its answer by its key, and still holds it ({})"
-    """Another caller reused the result through a deduplication key, and relies on it. The detail is its call_id."""
+    HELD = "another call or transaction has got its answer by its key, and still holds it"
+    """Another caller reused the result through a deduplication key, and relies on it."""
     HELD_BY_OPENER = "another call or conversation has made it, and still holds it"
     """The caller that is rolled back only reused the result. The original caller still relies on it."""
     PART_OF_KEYED_CALL = "its outer call {} has a key, and is taken back only as a whole"

@@ -15,7 +15,10 @@ from epochfence.calls.skipped_calls import SkippedCalls
 from epochfence.calls.tools import PersonNeeded, Tool
 from epochfence.calls.unfinished_call import UnfinishedCall
 from epochfence.clients.compensator import Compensator
+from epochfence.logger import Logger
 from epochfence.protocol.conventions import ledgers
+
+log = Logger()
 
 
 class LaterCallFinder:
@@ -61,7 +64,8 @@ class LaterCallFinder:
         get_call_or_raise_if_obsolete()
         for later_id in dict.fromkeys(later_ids):
             if await self._call_log.may_have_effect(later_id) is not False:  # None: the call has expired
-                raise PersonNeeded(f"an equal call was made since ({later_id}), and the undo could remove its effect")
+                log.warning("an undo has spared an equal call", call_id=call.call_id, equal_call_id=later_id)
+                raise PersonNeeded("an equal call was made since, and the undo could remove its effect")
 
     async def _find_registered(self, call: UnfinishedCall, target: Target, since_ms: int) -> list[str]:
         later_ids = []

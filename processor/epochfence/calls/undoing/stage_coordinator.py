@@ -13,6 +13,7 @@ anew, or if the undo is not due yet because an earlier failure is still backing 
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from functools import partial
 
@@ -23,7 +24,6 @@ from epochfence.calls.undoing.undo_lease import LeaseUnconfirmedError, UndoLease
 from epochfence.calls.unfinished_call import UnfinishedCall
 from epochfence.clients.cluster_retries import retry_delays_s
 from epochfence.clients.compensator import NoAnswer
-from epochfence.clients.undo_slots import UndoSlots
 from epochfence.protocol.conventions.ledgers import UndoLeaseEntry
 from epochfence.system.asyncio_compat import timeout
 
@@ -37,12 +37,18 @@ _REPORTER_GRACE_MS = 3_000
 
 
 class StageCoordinator:
-    """Serves one undo attempt. `slots` limits concurrent undos, and `lock_resources` locks the data to restore."""
+    """Serves one undo attempt. `acquire_slot` limits concurrent undos. `lock_resources` locks the data to restore."""
 
-    def __init__(self, guard: UndoGuard, slots: UndoSlots, tool: Tool, lock_resources: AsyncCallback | None) -> None:
+    def __init__(
+        self,
+        guard: UndoGuard,
+        acquire_slot: Callable[[], AbstractAsyncContextManager[None]],
+        tool: Tool,
+        lock_resources: AsyncCallback | None,
+    ) -> None:
         self._guard = guard
         self._call_log = guard.call_log
-        self._slots = slots
+        self._acquire_slot = acquire_slot
         self._lock_resources = lock_resources
         self._lease = UndoLease(guard, tool, has_resources=lock_resources is not None)
         self.report_doubt = self._lease.report_doubt
@@ -118,7 +124,7 @@ class StageCoordinator:
             return await self._lease.compare_and_append(done_entry)
         if self._lock_resources is not None:
             await self._lock_resources()
-        async with self._slots.acquire():
+        async with self._acquire_slot():
             self._guard.raise_if_undo_not_needed()
             if not await self._lease.acquire(base_entry):
                 return False

@@ -5,6 +5,7 @@ come from a person or another program. So `key=`, which only deduplicates the fe
 
 - An older record has the same name. Call B to create README.md fails, and its undo deletes the file of call A.
 - A newer record has the same id. Row 7 of call A is undone, call B gets row 7, and the undo of call A runs again.
+- Another tenant's record has the same name. Each has a page "home", and the undo restores the wrong one.
 """
 
 from contextlib import suppress
@@ -43,6 +44,22 @@ async def check_undo_spares_equal_call(session: ProbeSession) -> None:
     await session.expect_restored(session.start_state, "call A cannot be undone after the undo of an equal call")
     if skip_reason:
         raise CheckSkippedError(skip_reason)
+
+
+async def check_undo_spares_other_tenant(session: ProbeSession) -> None:
+    own = await session.send_repeated_call()
+    own_state = await session.wait_for_effect(advice.REUSED_KEY_FIX)
+    other = await session.open_call(tenant=session.other_tenant)
+    await session.send(other, description="is sent for the other tenant")
+    await session.wait_out_lag()
+    if not other.has_succeeded or await session.observe() == own_state:
+        raise CheckFailedError("an equal call for the other tenant has no effect of its own that observe shows")
+    await session.undo(other, with_result=True)
+    await session.expect_restored(
+        own_state, "the undo for the other tenant has not removed exactly that tenant's effect"
+    )
+    await session.undo(own, with_result=True)
+    await session.expect_restored(session.start_state, "call A cannot be undone after the other tenant's call")
 
 
 async def _undo_second_calls(session: ProbeSession, state: Any, overrides: Arguments | None, description: str) -> None:

@@ -13,8 +13,10 @@ from typing import Any, cast
 
 from epochfence.agents.durations import to_seconds
 from epochfence.agents.runtime_tools import build_runtime_tools
+from epochfence.agents.tenants import require_valid_tenant
 from epochfence.agents.tool_collection import collect_tools
 from epochfence.agents.tool_options import FencedTool
+from epochfence.calls.tenancy.tenants import Tenants
 from epochfence.clients.bodies import NoBodyError
 from epochfence.errors import MisplacedError, UsageError
 from epochfence.logger import Logger
@@ -64,6 +66,8 @@ async def probe(
     context: Any = None,
     limit: float | timedelta | None = None,
     network: bool = True,
+    tenant: str | None = None,
+    other_tenant: str | None = None,
 ) -> ProbeReport:
     """Check a tool's `undo`, `lookup`, `idempotent` and `settle`. **This makes real writes: use a test backend.**
 
@@ -76,6 +80,8 @@ async def probe(
     - `limit`: seconds until a function counts as hanging. Default: `(max_timeout or timeout) + settle`, at least 5.
     - `network`: whether to fail each network exchange of the tool, its undo and its lookup in turn. That takes up to
       sixteen calls for each.
+    - `tenant`: the value of `this_call().tenant` and `undo.tenant`. An undo gets no context variables.
+    - `other_tenant`: a second one, for which the same call is made. `observe` must then show the data of both.
 
     It uses the real clock, and needs no fence. Raises UsageError if the tool is not fenced.
 
@@ -98,6 +104,10 @@ async def probe(
     _require_function("observe", observe)
     if reset is not None:
         _require_function("reset", reset)
+    require_valid_tenant("tenant=", tenant)
+    require_valid_tenant("other_tenant=", other_tenant)
+    if other_tenant is not None and tenant in (None, other_tenant):
+        raise UsageError('other_tenant= needs a different tenant=, as in tenant="acme", other_tenant="birch"')
     session = ProbeSession(
         invoker,
         _require_mapping("arguments", arguments),
@@ -106,6 +116,8 @@ async def probe(
         refused_overrides=None if refused is None else _require_mapping("refused", refused),
         other_overrides=None if other is None else _require_mapping("other", other),
         hang_timeout_s=_resolve_hang_timeout_s(invoker, limit),
+        tenant=tenant,
+        other_tenant=other_tenant,
     )
     if not network:
         session.results.add_skip(ProbeCheck.NETWORK_FAULTS, "network=False")
@@ -129,6 +141,8 @@ def probe_blocking(
     context: Any = None,
     limit: float | timedelta | None = None,
     network: bool = True,
+    tenant: str | None = None,
+    other_tenant: str | None = None,
 ) -> ProbeReport:
     """Run `probe` from synchronous code. Also accepts async tools. **This makes real writes.**"""
     if find_running_loop() is not None:
@@ -143,6 +157,8 @@ def probe_blocking(
         context=context,
         limit=limit,
         network=network,
+        tenant=tenant,
+        other_tenant=other_tenant,
     )
     return run_in_new_loop(coroutine)
 
@@ -180,6 +196,10 @@ def _find_skip_reason(session: ProbeSession, check: ProbeCheck) -> str | None:
         return "the tool has no undo"
     if check.startswith("lookup-") and tool.lookup is None:
         return "the tool has no lookup"
+    if check is ProbeCheck.UNDO_SPARES_OTHER_TENANT and tool.shared:
+        return "the tool is shared"
+    if check is ProbeCheck.UNDO_SPARES_OTHER_TENANT and session.other_tenant is None:
+        return "if the agent has tenants, give tenant= and other_tenant="
     if check is ProbeCheck.ONE_EFFECT_PER_KEY and not tool.idempotent:
         return "the tool is not declared idempotent"
     if check is ProbeCheck.REFUSAL and session.refused_overrides is None:
@@ -212,7 +232,7 @@ def _require_fence_opens(tool: FencedTool) -> None:
     """Validate the tool as `Fence.open` would."""
     try:
         collect_tools([cast(Any, SimpleNamespace(__fenced__=tool))])
-        build_runtime_tools(tool, agent_prefix="")
+        build_runtime_tools(tool, agent_prefix="", tenants=Tenants())
     except (UsageError, NoBodyError) as error:
         raise CheckFailedError(f"Fence.open would refuse the tool: {error}") from error
 

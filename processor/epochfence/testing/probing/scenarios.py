@@ -20,7 +20,11 @@ from epochfence.clients.tool_errors.error_results import is_error_result
 from epochfence.clients.tool_errors.returned_errors import ToolReportedError
 from epochfence.stories.probe_report import ProbeCheck
 from epochfence.testing.probing import advice
-from epochfence.testing.probing.bystanders import check_undo_spares_equal_call, check_undo_spares_newer_record
+from epochfence.testing.probing.bystanders import (
+    check_undo_spares_equal_call,
+    check_undo_spares_newer_record,
+    check_undo_spares_other_tenant,
+)
 from epochfence.testing.probing.calls import ProbedCall
 from epochfence.testing.probing.exchanges import Traffic
 from epochfence.testing.probing.session import CheckFailedError, CheckSkippedError, NotStartedError, ProbeSession
@@ -338,4 +342,5 @@ SCENARIOS = (
         check_undo_spares_newer_record,
         (ProbeCheck.UNDO_WITH_ANSWER, ProbeCheck.UNDO_TWICE, ProbeCheck.UNDO_SPARES_EQUAL_CALL),
     ),
+    ProbeScenario(ProbeCheck.UNDO_SPARES_OTHER_TENANT, check_undo_spares_other_tenant, (ProbeCheck.UNDO_WITH_ANSWER,)),
 )

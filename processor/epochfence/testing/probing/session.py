@@ -86,7 +86,11 @@ class ProbeSession:
         refused_overrides: Arguments | None,
         other_overrides: Arguments | None,
         hang_timeout_s: float,
+        tenant: str | None = None,
+        other_tenant: str | None = None,
     ) -> None:
+        self._tenant = tenant
+        self.other_tenant = other_tenant
         self.tool = invoker.tool
         self.settle_s = self.tool.settle_ms / 1000
         self.max_lag_s = self.settle_s + min(self.tool.timeout_ms / 1000, _MAX_LAG_PAST_SETTLE_S)
@@ -330,17 +334,17 @@ class ProbeSession:
 
     # ---- Calls -------------------------------------------------------------------------------------------------------
 
-    async def open_call(self, overrides: Arguments | None = None) -> ProbedCall:
+    async def open_call(self, overrides: Arguments | None = None, *, tenant: str | None = None) -> ProbedCall:
         """Create a call and capture its arguments and `before` state, without running the tool.
 
-        Raises NotStartedError if `before` fails.
+        `tenant` replaces the probe's own. Raises NotStartedError if `before` fails.
         """
         arguments = self._arguments | (overrides or {})
 
         async def prepare() -> ProbedCall:
             call_arguments = await invoke_and_intercept(self._invoker, arguments, call=None)
             self._masks.append(call_arguments.redact)
-            call = ProbedCall(call_arguments, self._keyed_calls, self._state_changes)
+            call = ProbedCall(call_arguments, self._keyed_calls, self._state_changes, tenant=tenant or self._tenant)
             await call.prepare()
             return call
 

@@ -27,6 +27,7 @@ from types import ModuleType
 from typing import Any
 from unittest.mock import patch
 
+from epochfence.system.contexts import keep_in_empty_context
 from epochfence.testing.probing.exchanges import BAD_GATEWAY_RESPONSE, CLOSE_HEADER, Traffic
 
 _Function = Callable[..., Any]
@@ -36,7 +37,7 @@ _HEAD_BYTES = 512
 _DRAIN_BYTES = 1 << 16
 _DRAIN_TIMEOUT_S = 1.0
 
-_CURRENT_TRAFFIC: ContextVar[Traffic | None] = ContextVar("epochfence_probed_traffic", default=None)
+_CURRENT_TRAFFIC = keep_in_empty_context(ContextVar[Traffic | None]("epochfence_probed_traffic", default=None))
 _active_traffic: list[Traffic] = []
 _patches = ExitStack()
 _patch_lock = threading.Lock()

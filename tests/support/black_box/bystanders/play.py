@@ -66,7 +66,7 @@ class Bystanders(FleetScenario):
         }
         async with (
             machine.connect(self._cluster) as connection,
-            Fence.open(tools.values(), connection=connection, **options) as fence,
+            Fence.open(tools.values(), connection=connection, tenant=None, **options) as fence,
         ):
             self._replicas[slot] = SimpleNamespace(machine=machine, fence=fence, tools=tools)
             await asyncio.Future()

@@ -17,9 +17,9 @@ from tests.support.black_box.defaults.shop import RefusedError, Shop, declare_to
 from tests.support.black_box.fleet import FleetScenario, run_scenario
 from tests.support.replicas.machines import Machine, outside
 
-_REST_S = 900
+REST_S = 900
 """Longer than a crashed call needs to be undone."""
-_PATIENCE_S = 86_400
+PATIENCE_S = 86_400
 _TASK_RETRIES = 3
 
 
@@ -48,10 +48,10 @@ class DefaultsScenario(FleetScenario):
         asyncio.get_running_loop().set_exception_handler(lambda _, context: self._fault("error", repr(context)))
         self._cluster = MemoryCluster()
         try:
-            async with self._cluster.connect(), asyncio.timeout(_PATIENCE_S):
+            async with self._cluster.connect(), asyncio.timeout(PATIENCE_S):
                 self._tasks = [outside(self._supervise(slot)) for slot in range(2)]
                 await asyncio.gather(*map(self._chat, self.plan.chats), *map(self._retry_task, self.plan.tasks))
-                await asyncio.sleep(_REST_S)
+                await asyncio.sleep(REST_S)
                 self.faults += find_faults(self.shop, self.answers, self.removals, set(self.alerts.values()))
                 self.faults += self._find_needless_failures()
         except TimeoutError:
@@ -70,11 +70,11 @@ class DefaultsScenario(FleetScenario):
             yield "an alert without a fault", str(self.alerts)
 
     async def _live(self, slot, machine):
-        tools = declare_tools(self.shop)
+        tools = declare_tools(lambda _: self.shop)
         on_attention = with_all_clear(self._open_alert, self._close_alert)
         async with (
             machine.connect(self._cluster) as connection,
-            Fence.open(tools.values(), connection=connection, on_attention=on_attention) as fence,
+            Fence.open(tools.values(), connection=connection, on_attention=on_attention, tenant=None) as fence,
         ):
             self._replicas[slot] = Replica(machine, fence, tools)
             await asyncio.Future()
@@ -83,6 +83,9 @@ class DefaultsScenario(FleetScenario):
         """A client sends its request again if the replica crashes."""
         while not await self._on_replica(slot, work):
             slot = 1 - slot
+
+    def _get_conversation(self, name):
+        return name
 
     # ---- the task queue ---------------------------------------------------------------------------------------------
 
@@ -98,12 +101,13 @@ class DefaultsScenario(FleetScenario):
 
     async def _run_task(self, task, retries, told, replica):
         try:
-            with replica.fence.step(task.id, step=retries, tool_call_id="a"):
-                await replica.tools[task.order.tool](**task.order.arguments)
+            with replica.fence.step(self._get_conversation(task.id), step=retries, tool_call_id="a"):
+                result = await replica.tools[task.order.tool](**task.order.arguments)
         except (NotDone, RefusedError, KeyConflictError) as error:
             self._note(f"{task.id} gets {error!r}")
             told.append(NOT_DONE)
         else:
+            self._note(f"{task.id} gets {result}")
             told.append(DONE)
 
     # ---- the chat server --------------------------------------------------------------------------------------------
@@ -124,7 +128,7 @@ class DefaultsScenario(FleetScenario):
             while turn.id not in self._stored_turns[chat]:
                 await self._on_replica(turn.replica, run)
             if turn.is_page_edited:
-                await asyncio.sleep(_REST_S)  # the guide's limit: no call on the page is in doubt
+                await asyncio.sleep(REST_S)  # the guide's limit: no call on the page is in doubt
                 self.shop.edit_as_person(chat, f"edit after {turn.id}")
             if turn.fate == "removed later":
                 await self._remove(chat, turn, after)
@@ -144,7 +148,7 @@ class DefaultsScenario(FleetScenario):
 
     async def _remove(self, chat, turn, after):
         async def roll_back(replica):
-            report = await replica.fence.rollback(chat, after_turn=after)
+            report = await replica.fence.rollback(self._get_conversation(chat), after_turn=after)
             self._note(f"turn {turn.id} is rolled back: {report}")
             not_undone = {call.call_id for call in report.not_undone}
             self.removals[turn.id] = Removal(turn.orders, asyncio.get_running_loop().time(), not_undone)
@@ -158,7 +162,7 @@ class DefaultsScenario(FleetScenario):
             return  # a client has resent a turn that has ended
         request = {"role": "user", "content": f"Request {turn.id}"}
         messages = [*(dict(message) for earlier in stored.values() for message in earlier), dict(request)]
-        loop = ToolLoop(replica.fence, chat, messages, replica.tools, turn=turn.id, after=after)
+        loop = ToolLoop(replica.fence, self._get_conversation(chat), messages, replica.tools, turn=turn.id, after=after)
         with suppress(SupersededError):
             answers = await self._converse(loop, messages, turn)
             await loop.end_turn()  # first, as in docs/guides/restoring.md: a superseded run must store nothing
@@ -169,7 +173,9 @@ class DefaultsScenario(FleetScenario):
     async def _converse(self, loop, messages, turn):
         """The model makes each of the turn's orders that has no answer after the user's message."""
         while True:
+            known_count = len(messages)
             await loop.restore()
+            self._note(f"turn {turn.id} goes on with {messages[known_count - 1 :]}")
             self._begun_turns.add(turn.id)
             await asyncio.sleep(turn.thinks_s)
             answers = [Answer(turn.id, order, _read_answer(messages, order), True) for order in turn.orders]

@@ -23,14 +23,15 @@ class Effect(NamedTuple):
 
 
 class Shop:
-    """`effects` has the payments, mails and tickets that stand, and every write of a page."""
+    """`effects` has the payments, mails and tickets that stand, and every write of a page. Answers have `mark`."""
 
-    def __init__(self, plan, note):
+    def __init__(self, plan, note, mark=""):
+        self._mark = mark
         self._chance = random.Random(f"shop {plan.seed}")
         self._fault_rate = plan.fault_rate
         self._note = note
         self.effects = []
-        self.pages = defaultdict(str)
+        self.pages = defaultdict(lambda: mark)
         self.overwritten_edits = []
         """A person's texts that an undo has replaced."""
 
@@ -45,20 +46,20 @@ class Shop:
         self._note(f"{tool}{arguments} of {call.call_id}: {fate}")
         await asyncio.sleep(0.1)
         if fate == "refused":
-            raise RefusedError
+            raise RefusedError(self._mark)
         if fate == "lands late":
             loop.call_later(self._chance.uniform(1, 35), self._apply, effect)
         elif fate != "request lost":
             self._apply(effect)
         await asyncio.sleep(33 if fate == "answer late" else 0.1)
         if fate == "error returned":
-            return {"error": "bad gateway"}
+            return {"error": f"bad gateway {self._mark}"}
         if fate not in ("healthy", "answer late"):
-            raise ConnectionResetError
-        return {"done": arguments}
+            raise ConnectionResetError(self._mark)
+        return {"done": arguments, "for": self._mark}
 
     def _apply(self, effect):
-        if effect.tool == "pay" and any(earlier.uuid == effect.uuid for earlier in self.effects):
+        if effect.tool in ("pay", "redeem") and any(earlier.uuid == effect.uuid for earlier in self.effects):
             return  # its idempotency key
         self.effects.append(effect)
         if effect.tool == "write_page":
@@ -82,32 +83,34 @@ class Shop:
         self.pages[page] = text
 
 
-def declare_tools(shop):
-    """Return one replica's tools, by name."""
+def declare_tools(shop_of):
+    """Return one replica's tools, by name. `shop_of` gets a tenant."""
 
     @fenced_idempotent(key="invoice", no_effect=RefusedError)
     async def pay(invoice: int, cents: int) -> dict:
-        return await shop.request("pay", invoice=invoice, cents=cents)
+        return await shop_of(this_call().tenant).request("pay", invoice=invoice, cents=cents)
 
     async def delete_ticket(undo):
-        await shop.delete_ticket(undo.uuid)
+        await shop_of(undo.tenant).delete_ticket(undo.uuid)
 
     @fenced_create(undo=delete_ticket, no_effect=RefusedError)
     async def open_ticket(title: str) -> dict:
-        return await shop.request("open_ticket", title=title)
+        return await shop_of(this_call().tenant).request("open_ticket", title=title)
 
     async def read_page(args):
-        return shop.pages[args["name"]]
+        return shop_of(this_call().tenant).pages[args["name"]]
 
     async def restore_page(undo):
-        await shop.restore_page(undo.args["name"], undo.before)
+        await shop_of(undo.tenant).restore_page(undo.args["name"], undo.before)
 
-    @fenced_overwrite(resource=lambda args: args["name"], before=read_page, undo=restore_page, no_effect=RefusedError)
+    @fenced_overwrite(
+        resource=lambda args: args["name"], before=read_page, undo=restore_page, no_effect=RefusedError, shared=False
+    )
     async def write_page(name: str, text: str) -> dict:
-        return await shop.request("write_page", name=name, text=text)
+        return await shop_of(this_call().tenant).request("write_page", name=name, text=text)
 
     @fenced_irreversible(key=("order", "number"), no_effect=RefusedError)
     async def send_receipt(order: int, number: int, text: str) -> dict:
-        return await shop.request("send_receipt", order=order, number=number, text=text)
+        return await shop_of(this_call().tenant).request("send_receipt", order=order, number=number, text=text)
 
     return {tool.__name__: tool for tool in (pay, open_ticket, write_page, send_receipt)}

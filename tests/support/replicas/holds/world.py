@@ -136,7 +136,7 @@ class Replica:
     async def _open(self):
         async with (
             self.machine.connect(self._world.cluster) as connection,
-            Fence.open(self._tools.values(), connection=connection) as self.fence,
+            Fence.open(self._tools.values(), connection=connection, tenant=None) as self.fence,
         ):
             yield
 

@@ -12,6 +12,7 @@ import hashlib
 import json
 from collections.abc import Sequence
 
+from epochfence.agents.event_loop_bridge import Query, Value
 from epochfence.agents.fence import Fence
 from epochfence.agents.frameworks.openai_agents.missing import Item
 from epochfence.agents.history.provider_messages import get_text
@@ -29,12 +30,13 @@ class AdditionStore:
 
     def __init__(self, fence: Fence, conversation: str) -> None:
         self._loop_bridge = fence._bridge  # runs coroutines on the event loop that owns the log client
+        self._conversation = conversation
         agent_prefix = fence.in_log("")
         self._ledger = fence._bridge.runtime.log.ledger(ledgers.history_additions(agent_prefix, conversation))
 
     async def load(self) -> list[HistoryAddition]:
         """Return the additions, oldest first."""
-        return await self._loop_bridge.run(self._read, _ERROR_SUBJECT)
+        return await self._run(self._read)
 
     async def discard(self, history_digest: str) -> None:
         """Write a tombstone for the additions at this digest, when a new turn starts with an old turn's input."""
@@ -62,7 +64,10 @@ class AdditionStore:
         return item
 
     async def _append(self, addition: HistoryAddition) -> None:
-        await self._loop_bridge.run(lambda: self._ledger.append(addition, keep_ms=_RETENTION_MS), _ERROR_SUBJECT)
+        await self._run(lambda: self._ledger.append(addition, keep_ms=_RETENTION_MS))
+
+    async def _run(self, query: Query[Value]) -> Value:
+        return await self._loop_bridge.run(self._loop_bridge.in_conversation(self._conversation, query), _ERROR_SUBJECT)
 
     async def _read(self) -> list[HistoryAddition]:
         additions: list[HistoryAddition] = []
