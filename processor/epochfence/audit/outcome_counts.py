@@ -99,11 +99,14 @@ class OutcomeFilter(NamedTuple):
     undoing_or_escalated: bool = False
     cause: str | None = None
     """Only escalated calls with this cause key. `CallIndex` does not know causes, and selects all escalated calls."""
+    tenant: str | None = None
+    """Only this tenant's calls. `CallIndex` does not know tenants, so give it only that tenant's decisions."""
 
     def matches(self, call: CallView) -> bool:
         return (
             (self.tool is None or matches_tool_name(call.tool, self.tool))
             and self.state in (None, call.state)
+            and self.tenant in (None, call.tenant)
             and (call.is_unchecked or not self.outcome_unknown)
             and (call.is_finished or not self.recovered)
             and (call.state in (State.BEING_UNDONE, State.NEEDS_A_PERSON) or not self.undoing_or_escalated)

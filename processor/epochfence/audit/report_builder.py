@@ -13,7 +13,7 @@ which the decisions repeat, so a stalled processor does not inflate them. Those 
 import heapq
 from collections.abc import Iterable
 
-from epochfence.audit.archive import Decided, LogSource, read_decisions
+from epochfence.audit.archive import Decided, LogSource
 from epochfence.audit.call_in_range import CallInRange
 from epochfence.audit.escalated_calls import EscalatedCalls, find_tools_without_undo
 from epochfence.audit.export_reading import get_live_log
@@ -22,6 +22,7 @@ from epochfence.audit.missing_data import describe_missing_data
 from epochfence.audit.outcome_counts import CallIndex
 from epochfence.audit.report import Report, SlowCall, sort_call_lists
 from epochfence.audit.report_problems import ProblemCounter, count_successes_after_undo
+from epochfence.audit.tenant_decisions import read_tenant_decisions
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.ledgers import is_ledger_decision
@@ -38,17 +39,18 @@ def make_report(
     within: TimeRange = ALL_TIME,
     *,
     now_ms: int | None = None,
+    tenant: str | None = None,
 ) -> Report:
     """Build the report for a time range of a live or exported log, over the given partitions or all of them.
 
     Waits are measured up to the end of the range or `now_ms`, whichever is earlier. Without either, they end at the
-    last decision.
+    last decision. With `tenant`, only that tenant's calls count.
 
     Raises ClusterError if the cluster is unreachable, LogError if a decision is missing or corrupt, and UsageError for
     a log from a newer protocol version or an empty time range.
     """
     partition_ids = tuple(archive.partitions if partitions is None else partitions)
-    report = Report(archive.prefix, partition_ids, asked=within.checked())
+    report = Report(archive.prefix, partition_ids, asked=within.checked(), tenant=tenant)
     report.lacks = describe_missing_data(archive, partition_ids, within)
     live_log = get_live_log(archive)
     report.file_name = live_log.path.name if isinstance(live_log, FileSource) else None
@@ -56,7 +58,7 @@ def make_report(
     tallies = [_PartitionTally(report, partition) for partition in partition_ids]
     with CallIndex() as call_index:
         for tally in tallies:
-            for record in read_decisions(archive, tally.partition, within):
+            for record in read_tenant_decisions(archive, tally.partition, within, tenant):
                 tally.add(record)
                 call_index.add(record.decision)
         report.outcomes = call_index.count_by_tool()
@@ -83,6 +85,8 @@ def add_earlier_escalations(archive: LogSource, report: Report) -> None:
     escalated.refresh()
     listed_ids = {unresolved.call.call_id for unresolved in report.may_stand}
     for summary in escalated.summaries:
+        if report.tenant not in (None, summary.tenant):
+            continue
         call_id = summary.undo_call_id or summary.call_id  # a rollback is decided under an id of its own
         partition = partition_for_key(key_of(call_id), archive.facts.partition_count)
         if summary.changed_at_ms < since_ms and call_id not in listed_ids and partition in report.partitions:

@@ -19,6 +19,7 @@ from epochfence.audit.archive import LogSource, read_decisions
 from epochfence.audit.outcome_counts import CallIndex, OutcomeFilter
 from epochfence.audit.successors import read_successors
 from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS, build_summaries, fetch_input_events, read_summaries
+from epochfence.audit.tenant_decisions import read_tenant_decisions
 from epochfence.audit.text_matcher import TextMatcher
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange, fetch_offset_bounds
 from epochfence.errors import UsageError
@@ -81,7 +82,7 @@ def find_calls(
             matches = chain(_scan_for_text(log, TextMatcher(text), within), uuid_matches)
             candidates = _pick_newest_matches(index, log, matches, call_filter, within, read_limit, anywhere=anywhere)
         else:
-            _index_call_states(index, log, within)
+            _index_call_states(index, log, within, call_filter.tenant)
             candidates = _Candidates(*index.find_newest(call_filter, read_limit))
     since_ms = max(0, min((timestamp_ms for _, timestamp_ms in candidates.newest), default=0) - MAX_CLOCK_SKEW_MS)
     call_ids = [call_id for call_id, _ in candidates.newest]
@@ -116,14 +117,14 @@ def _pick_newest_matches(
         newest = index.find_newest_matches(limit, whole_word=whole_word)
     else:
         # Too many to read, so filter in SQL. A matching call may have reached its state after the range ended.
-        _index_call_states(index, log, TimeRange(within.since_ms))
+        _index_call_states(index, log, TimeRange(within.since_ms), call_filter.tenant)
         newest, total = index.find_newest(call_filter, limit, whole_word=whole_word)
     return _Candidates(newest, total, partial_matches)
 
 
-def _index_call_states(index: CallIndex, log: LogSource, within: TimeRange) -> None:
+def _index_call_states(index: CallIndex, log: LogSource, within: TimeRange, tenant: str | None) -> None:
     for partition in log.partitions:
-        for decided in read_decisions(log, partition, within):
+        for decided in read_tenant_decisions(log, partition, within, tenant):
             index.add(decided.decision)
 
 

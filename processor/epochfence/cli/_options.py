@@ -7,6 +7,7 @@ from typing import Annotated
 import typer
 
 from epochfence.errors import UsageError
+from epochfence.protocol.conventions.tenants import MAX_TENANT_BYTES, is_valid_tenant
 
 COMPLETION_VARIABLE = "_EPOCHFENCE_COMPLETE"
 """Set by the shell's completion script. Typer derives the name from the program's."""
@@ -31,6 +32,17 @@ LogFile = Annotated[
 ]
 Prefix = Annotated[
     str | None, typer.Option(metavar="PREFIX", help="Topic name prefix. Default: the setting `topic_prefix`.")
+]
+
+
+def _check_tenant(name: str | None) -> str | None:
+    if name is not None and not is_valid_tenant(name):
+        raise UsageError(f"--tenant takes a tenant's exact name, of 1 to {MAX_TENANT_BYTES} bytes")
+    return name
+
+
+TenantOption = Annotated[
+    str | None, typer.Option(metavar="NAME", callback=_check_tenant, help="Only the calls of exactly this tenant.")
 ]
 ToolOption = Annotated[
     str | None,

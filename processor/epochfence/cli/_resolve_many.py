@@ -50,7 +50,7 @@ from epochfence.protocol.vocabulary import Outcome
 from epochfence.settings import Settings
 from epochfence.stories import State, state_after
 from epochfence.stories.causes import describe_escalation
-from epochfence.stories.commands import format_tool_option
+from epochfence.stories.commands import format_tenant_option, format_tool_option
 from epochfence.stories.resolutions import describe_resolution
 from epochfence.stories.story import CallSummary
 from epochfence.text.formatting import pluralize
@@ -254,6 +254,7 @@ def _format_dry_run_command(request: ResolveRequest, call_filter: CallFilter, re
     parts = [
         "epochfence resolve",
         "" if call_filter.tool is None else format_tool_option(call_filter.tool),
+        format_tenant_option(call_filter.tenant),
         *(f"{name} {shell_quote(str(value))}" for name, value in values.items() if value is not None),
         format_current_options(request.bootstrap_servers, request.prefix),
         _RESOLUTION_FLAGS[request.resolution],

@@ -21,7 +21,7 @@ from epochfence.cli._log_options import (
     parse_time_range,
     require_existing_log,
 )
-from epochfence.cli._options import BootstrapServers, Prefix, ToolOption
+from epochfence.cli._options import BootstrapServers, Prefix, TenantOption, ToolOption
 from epochfence.cli._resolve_many import ResolveRequest, resolve_many
 from epochfence.cli._streams import notify, print_json_line
 from epochfence.cli._unknown_call import suggest_search
@@ -84,6 +84,7 @@ def resolve(
     force: Annotated[
         bool, typer.Option("--force", help="With CALL_ID: let the undo overwrite an edit made outside the fence.")
     ] = False,
+    tenant: TenantOption = None,
 ) -> None:
     """Resolve escalated calls (`needs a person`): retry the undo, or record that the effect is gone or stays.
 
@@ -106,12 +107,14 @@ def resolve(
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     time_window = parse_time_range(since, until)
-    call_filter = CallFilter(tool, time_window, cause, None if ids_file is None else read_ids(ids_file))
+    call_filter = CallFilter(tool, time_window, cause, None if ids_file is None else read_ids(ids_file), tenant)
     has_filter = call_filter != CallFilter(None, TimeRange(), None)
     if call_id is None and not has_filter:
-        raise UsageError("give a CALL_ID, or select calls with --tool, --cause, --ids, --since or --until")
+        raise UsageError("give a CALL_ID, or select calls with --tool, --tenant, --cause, --ids, --since or --until")
     if call_id is not None and (has_filter or reviewed is not None):
-        raise UsageError("CALL_ID cannot be combined with --tool, --cause, --ids, --since, --until or --reviewed")
+        raise UsageError(
+            "CALL_ID cannot be combined with --tool, --tenant, --cause, --ids, --since, --until or --reviewed"
+        )
     if done and keep:
         raise UsageError("--done says that the effect is gone, and --keep that it stays: give one of them")
     if force and (done or keep):

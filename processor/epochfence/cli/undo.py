@@ -29,7 +29,7 @@ from epochfence.calls.rollback.rollbacks import UnknownConversationError
 from epochfence.calls.typed_ledger import parse_json_object
 from epochfence.cli._line_printer import Cell, LinePrinter
 from epochfence.cli._log_options import format_current_options
-from epochfence.cli._options import BootstrapServers, Prefix
+from epochfence.cli._options import BootstrapServers, Prefix, TenantOption
 from epochfence.cli._print_columns import CallRow, render_columns
 from epochfence.cli._streams import notify, print_json
 from epochfence.cli._unknown_call import suggest_search
@@ -57,6 +57,7 @@ class UndoSelection(NamedTuple):
     conversation: str | None
     after: str | None
     agent: str | None
+    tenant: str | None
 
 
 def undo(
@@ -73,11 +74,12 @@ def undo(
     as_json: Annotated[bool, typer.Option("--json", help="Print each call as one line of JSON.")] = False,
     bootstrap_servers: BootstrapServers = None,
     prefix: Prefix = None,
+    tenant: TenantOption = None,
 ) -> None:
     """Roll back calls in any state, including successful ones, newest first.
 
     A running agent or proxy that has the tool executes each undo. The request is durable, so the rollback continues
-    after this command exits.
+    after this command exits. With --tenant, it refuses a call or a conversation that is not that tenant's.
 
     Exit codes:
 
@@ -94,7 +96,7 @@ def undo(
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     configure_logs()
     _require_log(settings, call_id)
-    selection = UndoSelection(call_id, conversation, after, agent)
+    selection = UndoSelection(call_id, conversation, after, agent, tenant)
     options = format_current_options(bootstrap_servers, prefix)
     if not asyncio.run(_run_rollback(settings, selection, options, apply=apply, wait_s=wait, as_json=as_json)):
         raise typer.Exit(1)
@@ -119,6 +121,8 @@ async def _run_rollback(
     async with connect(settings) as connection:
         rollback = OperatorRollback(CallLog(connection, f"operator {get_user_name()}", _RESPONSE_TIMEOUT_MS))
         await _select_calls(rollback, selection)
+        if selection.tenant is not None and await rollback.fetch_tenant() != selection.tenant:
+            raise UsageError(f"the log does not show this as the tenant {selection.tenant!r}'s. Nothing was undone")
         statuses = await rollback.preview()
         if selection.call_id and [status.reason for status in statuses] == [NotUndoneReason.EXPIRED.value]:
             notify(
@@ -143,7 +147,7 @@ async def _run_rollback(
 
 
 async def _select_calls(rollback: OperatorRollback, selection: UndoSelection) -> None:
-    call_id, conversation, after, agent = selection
+    call_id, conversation, after, agent, _ = selection
     if conversation is None:
         await rollback.select_call(call_id or "")
         return

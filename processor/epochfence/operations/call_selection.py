@@ -22,6 +22,7 @@ from epochfence.audit.time_ranges import TimeRange
 from epochfence.errors import UsageError
 from epochfence.log.interface import Bounds, LiveHistory
 from epochfence.operations.call_names import CallNameMatcher
+from epochfence.protocol.conventions.tenants import parse_tenant
 from epochfence.protocol.records import CallRecord
 from epochfence.stories.causes import has_cause
 from epochfence.stories.story import CallSummary
@@ -36,6 +37,7 @@ class CallFilter(NamedTuple):
     time_range: TimeRange
     cause: str | None
     ids: tuple[str, ...] | None = None  # call ids and UUIDs, sorted
+    tenant: str | None = None
 
 
 class EscalatedCall(NamedTuple):
@@ -98,6 +100,8 @@ def select_calls(
     by tool and time. Raises UsageError for another log's or filter's token.
     """
     review = _parse_token(reviewed, log, call_filter) if isinstance(reviewed, str) else _ReviewToken(0, reviewed)
+    if call_filter.tenant is not None:
+        unresolved = [record for record in unresolved if parse_tenant(record.arguments) == call_filter.tenant]
     escalated = _find_escalated(log, unresolved)
     unchanged = _filter_reviewed(log, escalated, dict(enumerate(review.seqs)), call_filter.cause)
     reviewed_ids = {call.record.call_id for call in unchanged}
@@ -182,8 +186,8 @@ def _comparison_key(summary: CallSummary) -> tuple[object, ...]:
 
 def _format_token(review: _ReviewToken, log: LogSource, call_filter: CallFilter) -> str:
     prefix = f"{review.call_count}-{'.'.join(f'{seq:x}' for seq in review.seqs)}"
-    tool, time_range, cause, ids = call_filter
-    checksum_input = prefix, log.facts.decisions_topic_id, tool, *time_range, cause, ids
+    tool, time_range, cause, ids, tenant = call_filter
+    checksum_input = prefix, log.facts.decisions_topic_id, tool, *time_range, cause, ids, tenant
     return f"{prefix}-{sha256(ascii(checksum_input).encode()).hexdigest()[:6]}"
 
 
@@ -193,6 +197,6 @@ def _parse_token(token: str, log: LogSource, call_filter: CallFilter) -> _Review
         if _format_token(review, log, call_filter) == token:
             return review
     raise UsageError(
-        "--reviewed does not match this log and selection (--tool, --cause, --ids, --since, --until). Nothing was "
-        "changed: run the command without --reviewed and --apply, and copy the command that it prints"
+        "--reviewed does not match this log and selection (--tool, --tenant, --cause, --ids, --since, --until). "
+        "Nothing was changed: run the command without --reviewed and --apply, and copy the command that it prints"
     )

@@ -62,6 +62,7 @@ def _build_variables(subject: AlertSubject) -> dict[str, str]:
         "CALL_ID": subject.call_id,
         "CALL_DEDUP_KEY": subject.dedup_key,
         "CALL_TOOL": subject.tool,
+        "CALL_TENANT": subject.tenant or "",
         "CALL_CONVERSATION": subject.conversation or "",
         "CALL_CAUSE": subject.cause,
         "CALL_COMMAND": subject.command or "",

@@ -29,7 +29,8 @@ class RejectionAlert:
     group: RejectionGroup
     log_options: str = ""  # the CLI options that select this log
     log_id: str = ""
-    tool: str = ""  # this and `conversation` exist only to match `CallSummary`
+    tool: str = ""  # this and the next two exist only to match `CallSummary`
+    tenant: None = None
     conversation: None = None
 
     @property

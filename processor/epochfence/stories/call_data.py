@@ -108,6 +108,8 @@ class CallData:
     unsettled: bool = False
     """Whether the effect of such a late answer still awaits an automatic undo."""
 
+    tenant: str | None = None
+    """The customer for whom the call was made, if its agent has tenants."""
     did_not_start: bool = False
     """Whether the call failed before its tool was invoked."""
 

@@ -26,6 +26,7 @@ from epochfence.protocol.conventions.failed_undos import UndoFailure
 from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
 from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.conventions.resolutions import prepares_manual_resolution
+from epochfence.protocol.conventions.tenants import parse_tenant
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.events import Compensation, Event, Result, ToolCall
 from epochfence.protocol.vocabulary import Action, Cause, EventType, Outcome, Reason, Verdict
@@ -95,6 +96,7 @@ class CallView(CallData):
         self.timeout_ms = call.timeout_ms
         if self.KEEPS_BODIES:
             self.arguments = self.arguments or call.arguments
+        self.tenant = parse_tenant(call.arguments)
         # The undos of a group run one at a time, so the rest wait for this one.
         self.holds_up_others = rollback_position is not None and bool(rollback_position.group)
         # Only calls from the agent library declare whether they have an undo. Assume that all others do.
@@ -189,6 +191,7 @@ class CallView(CallData):
         self.timeout_ms = dispatch.timeout_ms
         self.idempotency_key = dispatch.call_idempotency_key or dispatch.idempotency_key
         self.has_arguments = dispatch.arguments is not None
+        self.tenant = self.tenant or parse_tenant(dispatch.arguments)
         if self.KEEPS_BODIES:
             self._store_arguments_and_answer(dispatch)
         if dispatch.action is not Action.COMPENSATE:

@@ -56,5 +56,9 @@ def format_command(subcommand: str, argument: str, *options: str) -> str:
     return " ".join(filter(None, ("epochfence", subcommand, *args)))
 
 
+def format_tenant_option(tenant: str | None) -> str:
+    return "" if tenant is None else shell_quote(f"--tenant={tenant}")
+
+
 def format_tool_option(tool: str) -> str:
     return shell_quote(f"--tool={tool}") if tool.startswith("-") else f"--tool {shell_quote(tool)}"

@@ -73,7 +73,8 @@ def format_summary_without_arguments(view: CallView) -> str:
 
 def format_alert(view: CallView) -> str:
     """Return a one-line alert with suggested commands and no arguments."""
-    location = "" if view.conversation is None else f" in conversation {printable(view.conversation)}"
+    location = "" if view.tenant is None else f" of tenant {printable(view.tenant)}"
+    location += "" if view.conversation is None else f" in conversation {printable(view.conversation)}"
     steps = "".join(f" {step.when}: `{step.command}`." for step in suggest_commands(view))
     summary = format_summary_without_arguments(view)
     return f"{view.state.capitalize()}: call {printable(view.call_id)}{location}. {summary}{steps}"

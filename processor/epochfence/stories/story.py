@@ -66,6 +66,7 @@ class Story(CallView):
             "incarnation": self.incarnation,  # tells apart calls that reuse an id
             "tool": self.tool,
             "outcome": str(self.state),
+            "tenant": self.tenant,
             "conversation": self.conversation,
             "outer": self.outer,  # the id of the call that this one is nested in
             "labels": self.labels,

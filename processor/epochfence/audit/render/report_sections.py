@@ -37,7 +37,7 @@ from epochfence.audit.report import (
     format_verdict,
 )
 from epochfence.audit.time_ranges import TimeRange, format_duration, format_timestamp
-from epochfence.stories.commands import SuggestedCommand
+from epochfence.stories.commands import SuggestedCommand, format_tenant_option
 
 CallEntryT = TypeVar("CallEntryT", CallProblem, LateCall, WaitingCall, SlowCall)
 
@@ -89,7 +89,8 @@ def _suggest_commands(report: Report, log_options: str) -> list[SuggestedCommand
     flagged_calls = {waiting.call for waiting in report.flagged}
     tools = Counter(waiting.call.tool for waiting in report.may_stand if waiting.call not in flagged_calls)
     tools.update(summary.tool for summary in report.escalated_before if not summary.is_only_flagged)
-    return suggest_commands(tools, report.without_undo, log_options)
+    options = f"{format_tenant_option(report.tenant)} {log_options}".strip()
+    return suggest_commands(tools, report.without_undo, options)
 
 
 def describe_report_range(report: Report) -> str:

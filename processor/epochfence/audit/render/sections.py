@@ -91,6 +91,8 @@ def iter_summary_fields(
     """Yield the non-empty details of a call's summary. `detailed` adds those shown only in a single-call view."""
     if detailed and summary.tool:
         yield SummaryField("tool", summary.tool)
+    if summary.tenant:
+        yield SummaryField("tenant", summary.tenant)
     if conversation and summary.conversation:
         yield SummaryField("conversation", summary.conversation, FieldKind.CONVERSATION)
     related = {"inside": summary.outer, "undo": summary.undo_call_id, "successor": summary.successor}

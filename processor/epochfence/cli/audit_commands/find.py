@@ -20,7 +20,7 @@ from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.cli import _log_options
 from epochfence.cli._file_arguments import explain_file
 from epochfence.cli._log_options import FromDir, Since, Until, format_current_options, parse_time_range
-from epochfence.cli._options import BootstrapServers, OutcomeOption, Prefix, ToolOption
+from epochfence.cli._options import BootstrapServers, OutcomeOption, Prefix, TenantOption, ToolOption
 from epochfence.cli._print_summaries import print_summaries
 from epochfence.cli._streams import notify
 from epochfence.cli._unknown_call import explain_partial_uuid
@@ -67,6 +67,7 @@ def find(
     cause: Annotated[
         str | None, typer.Option(metavar="KEY", help="Only escalated calls with this cause, such as no-undo.")
     ] = None,
+    tenant: TenantOption = None,
 ) -> None:
     """Search for calls and show their outcomes.
 
@@ -81,7 +82,7 @@ def find(
     Exits with 1 if nothing matches.
     """
     state = None if outcome is None else parse_state(outcome)
-    call_filter = OutcomeFilter(tool, state, unanswered, finished, unresolved, cause)
+    call_filter = OutcomeFilter(tool, state, unanswered, finished, unresolved, cause, tenant)
     if since and text and re.fullmatch(r"\d{4}-\d\d-\d\d \d\d:\d\d(:\d\d)?", f"{since} {text}"):
         raise UsageError(f"--since takes one word with a time zone: write {since}T{text}Z for UTC")
     time_window = parse_time_range(since, until)
@@ -90,8 +91,8 @@ def find(
     has_filter = call_filter != OutcomeFilter() or time_window != ALL_TIME
     if text is None and not has_filter:
         raise UsageError(
-            "give a text, or choose calls by --tool, --outcome, --cause, --unresolved, --unanswered, --finished, "
-            "--since or --until"
+            "give a text, or choose calls by --tool, --tenant, --outcome, --cause, --unresolved, --unanswered, "
+            "--finished, --since or --until"
         )
     if anywhere and text is None:
         notify("--anywhere has no effect without TEXT: give a text, or leave it out")

@@ -16,7 +16,7 @@ from epochfence.cli import _log_options
 from epochfence.cli._file_arguments import check_output_file
 from epochfence.cli._line_printer import LinePrinter, no_wrap
 from epochfence.cli._log_options import FromDir, Since, Until, format_current_options, parse_time_range
-from epochfence.cli._options import BootstrapServers, NoBodies, PartitionOption, Prefix
+from epochfence.cli._options import BootstrapServers, NoBodies, PartitionOption, Prefix, TenantOption
 from epochfence.cli._print_report import render_report
 from epochfence.cli._streams import notify, print_json
 from epochfence.errors import EpochfenceError, UsageError
@@ -50,6 +50,7 @@ def report(
         bool, typer.Option("--calls", help="Also list single calls: late, slow and waiting ones.")
     ] = False,
     no_bodies: NoBodies = False,
+    tenant: TenantOption = None,
 ) -> None:
     """Print an incident report for a time range, or for the whole log.
 
@@ -70,7 +71,7 @@ def report(
     time_window = parse_time_range(since, until)
     log = _log_options.open_log(bootstrap_servers, prefix, from_dir)
     now_ms = wall_clock_ms() if from_dir is None else None
-    incident = make_report(log, _select_partitions(log, partition), time_window, now_ms=now_ms)
+    incident = make_report(log, _select_partitions(log, partition), time_window, now_ms=now_ms, tenant=tenant)
     try:
         add_earlier_escalations(log, incident)
     except EpochfenceError as error:
@@ -99,7 +100,7 @@ def report(
 def _read_sender_faults(log: LogSource, incident: Report, time_window: TimeRange) -> Rejections:
     """Read the events of misconfigured senders: rejected ones, and *strays* in partitions that the log does not use."""
     has_faults = any(reason in SENDER_FAULTS for _verdict, reason in incident.decided)
-    if not has_faults and not fetch_strays(log):
+    if incident.tenant is not None or (not has_faults and not fetch_strays(log)):
         return Rejections()
     ranges = {}
     for (topic, partition), bounds in fetch_offset_ranges(log, time_window).items():
