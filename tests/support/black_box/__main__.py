@@ -12,6 +12,7 @@ from tests.support.black_box.defaults.play import play_defaults
 from tests.support.black_box.hardships import HARDSHIPS
 from tests.support.black_box.obedient import play_obedient
 from tests.support.black_box.play import play, play_reused_ids
+from tests.support.black_box.tenants.play import play_tenants
 
 
 def main() -> int:
@@ -26,6 +27,7 @@ def main() -> int:
     parser.add_argument("--bystanders", action="store_true", help="draw older records, reused ids and an outsider")
     parser.add_argument("--let-in", nargs="*", default=[], choices=Limit.__members__, help="limits of --bystanders")
     parser.add_argument("--defaults", action="store_true", help="draw the guide's tools, in chats and in tasks")
+    parser.add_argument("--tenants", action="store_true", help="the same for three customers, whose names collide")
     options = parser.parse_args()
     scenario_of = partial(play, has_operator=options.operator, hardships=options.hardships)
     if options.reused_ids:
@@ -36,6 +38,8 @@ def main() -> int:
         scenario_of = partial(play_bystanders, let_in=[Limit[name] for name in options.let_in])
     if options.defaults:
         scenario_of = play_defaults
+    if options.tenants:
+        scenario_of = play_tenants
     if options.show is not None:
         scenario = scenario_of(options.show)
         print(scenario.plan, *scenario.trace, *scenario.faults, sep="\n")
