@@ -102,7 +102,7 @@ class Clients:
         async with AsyncExitStack() as stack:
             enter = stack.enter_async_context
             self.connection = connection = await enter(self.cluster.connect())
-            self.fence = await enter(Fence.open(self.tools.values(), connection=connection))
+            self.fence = await enter(Fence.open(self.tools.values(), connection=connection, tenant=None))
             await enter(Compensator(connection, {"write": undo}, journal=MemoryJournal()))
             await enter(ToolGateway(connection, {"write": write}, journal=MemoryJournal()))
             self.planner = await enter(Planner(connection, "shop"))
