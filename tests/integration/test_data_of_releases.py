@@ -187,14 +187,14 @@ def assert_the_proxy_resumes(proxy, package, booked):
     proxy.kill_daemon()
 
 
-def restore_and_undo_the_agents_call(site, copy, log, *, has_agent):
+def restore_and_undo_the_agents_call(site, copy, log):
     """The calls that were running in a release's copy are escalated, and undone only on request."""
     listed = site.command("import", copy, EPOCHFENCE_LOG=log).decode().splitlines()
     escalated = dict(line.split("\t")[1:] for line in listed if line.startswith("escalated"))
     assert {"file", "sql"} <= escalated.keys()
     selected = site.read_json("resolve", "--cause", "restore", EPOCHFENCE_LOG=log)
     assert {call["call_id"] for call in selected} == set(escalated.values())
-    if has_agent:
+    if "hang" in escalated:  # unless it had timed out before the copy
         site.command("resolve", escalated["hang"], EPOCHFENCE_LOG=log)
 
 
@@ -255,7 +255,7 @@ def test_programs_go_on_with_their_log_journals_stores_and_copies(site, version,
         folder = site.directory / f"from-{copy}"
         folder.mkdir()
         restored = f"file:{folder / 'log'}"
-        restore_and_undo_the_agents_call(site, copy, restored, has_agent="fence" in parts)
+        restore_and_undo_the_agents_call(site, copy, restored)
         assert_resumes([part for part in parts if part in ("planner", "fence")], folder, EPOCHFENCE_LOG=restored)
         site.command("audit", "verify", EPOCHFENCE_LOG=restored)
 

@@ -15,25 +15,19 @@ A processor never makes this decision. A replay recognizes it by its verdict and
 
 from typing import Final
 
-from epochfence.protocol import fold
 from epochfence.protocol.decisions import Decision, build_decision
 from epochfence.protocol.events import Event, Input, Result, ToolCall
+from epochfence.protocol.fold import R1_OPEN, R15_ESCALATE, R16_REPLAY, R17_COMPENSATE, R22_OUTCOME_UNKNOWN, match_row
 from epochfence.protocol.records import CallRecord, copy_record, opened
 from epochfence.protocol.vocabulary import Kind, Reason, Status, Verdict
 
-_REPLACED_ROWS: Final = (
-    fold.R1_OPEN,
-    fold.R15_ESCALATE,
-    fold.R16_REPLAY,
-    fold.R17_COMPENSATE,
-    fold.R22_OUTCOME_UNKNOWN,
-)
+_REPLACED_ROWS: Final = (R1_OPEN, R15_ESCALATE, R16_REPLAY, R17_COMPENSATE, R22_OUTCOME_UNKNOWN)
 
 
 def can_escalate(record: CallRecord | None, event: Event, max_body_bytes: int) -> bool:
     """Return whether the event opens a call, or ends the live epoch of one that has no outcome yet."""
     is_committed = record is not None and record.status is Status.COMMITTED
-    return not is_committed and fold.match_row(record, event, max_body_bytes) in _REPLACED_ROWS
+    return not is_committed and match_row(record, event, max_body_bytes) in _REPLACED_ROWS
 
 
 def escalate_lost_outcome(

@@ -50,6 +50,7 @@ class PreparedPartition:
         self._now_ms = 0  # the newest timestamp among the inputs that were read
         self._decision_ms = 0
         self.retention_ms = 0
+        self.opened_count = 0
         self.timeouts: list[LogRecord] = []
         self.escalated: list[EscalatedCall] = []
 
@@ -132,6 +133,7 @@ class PreparedPartition:
     def write_decision(self, partition: int, key: bytes, value: bytes) -> None:
         decision = self._decoder.decode_decision(value)
         self._calls.apply(decision)
+        self.opened_count += decision.opens_call
         if decision.is_lost_outcome:
             self.escalated.append(EscalatedCall(decision.call_id, decision.tool or ""))
         # As early as possible: the export of a running log may have the answer to a dispatch that it lacks.

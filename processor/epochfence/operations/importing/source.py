@@ -76,10 +76,11 @@ class ImportSource:
             self._require_complete(describe_missing_data(self._export, self._export.partitions))
         proof = self._verify()
         self.kafka_import_blocker = find_kafka_import_blocker(self._export, self.manifest)
-        self.call_count = proof.counts["calls"]
         with translate_scratch_errors():
             self._scratch = ScratchDirectory()
             self._partitions = self._prepare_partitions(parameters or Parameters())
+        opened_count = sum(partition.opened_count for partition in self._partitions.values())
+        self.call_count = proof.counts["calls"] + opened_count
         self.retention_ms = max(partition.retention_ms for partition in self._partitions.values())
         self.escalated_calls = [call for partition in self._partitions.values() for call in partition.escalated]
         """The calls that were open or undecided at the point, and whose outcome is lost."""
