@@ -21,7 +21,7 @@ JSON_ROW = "| `--json` | Print JSON: one object, or one line for each item. |"
 GUIDE = "See [the guide]"
 GUIDES = {
     "mcp serve": "guides/mcp.md",
-    "mcp check": "guides/mcp.md#undo-a-call",
+    "mcp check": "guides/mcp.md#list-the-reads",
     "mcp probe": "guides/mcp.md#prove-an-undo",
     "publish": "guides/publish.md",
     "simulate": "internals/testing.md#the-simulator",

@@ -31,6 +31,7 @@ _THIS = Path(epochfence.__file__).parents[1]
 _CONFIG = """[server]
 name = "bench"
 command = {command}
+other_tools = "pass"
 [tools.fenced]
 undo = "undo"
 """

@@ -63,6 +63,8 @@ def find_call(fence):
 def test_a_failed_write_is_in_doubt_unless_it_was_refused(tmp_path, backend, name, fault, mode):
     server = SERVERS[name]
     keys = FINISH if mode == "finish" else server.undo + 'key = "$.arguments"\n'
+    if mode == "undo" and "harmless" not in server.server_keys:
+        keys += 'harmless = "400|429|Bad Request|Too Many Requests|Rate Limit"\n'
     backend.faults["create"].append(WRITE_FAULTS[fault])
     with create_fence(tmp_path, server, backend, keys) as fence, fence.client() as client:
         first = call(client, server)
@@ -92,7 +94,7 @@ def test_a_failed_undo_is_repeated_before_the_call_reads_undone(tmp_path, backen
 @pytest.mark.parametrize("name", WITH_UNDO)
 def test_a_failed_lookup_proves_nothing(tmp_path, backend, name, fault, is_written):
     server = SERVERS[name]
-    keys = FINISH + "timeout_s = 3\n" + server.lookup
+    keys = FINISH + 'timeout_s = 3\ndoubtful = "50[24]|[Tt]imeout"\n' + server.lookup
     with create_fence(tmp_path, server, backend, keys) as fence, fence.client() as client:
         backend.faults["create"].append(Fault(504, is_applied=is_written))
         backend.faults["read"].append(HELPER_FAULTS[fault])
@@ -122,8 +124,12 @@ def test_the_probe_passes_the_manual_s_config(tmp_path, backend, name):
 @pytest.mark.parametrize(
     ("name", "changes", "finding"),
     [
-        ("notion", {"server_keys": ""}, "counts as a success, but the effect is missing. Add failed = '^"),
-        ("notion", {"server_keys": 'env = { NO_PROXY = "*" }\n'}, "for a made-up object"),
+        (
+            "notion",
+            {"server_keys": "failed = false\n"},
+            "counts as a success, but the effect is missing. Add failed = '^",
+        ),
+        ("notion", {"server_keys": 'failed = false\nenv = { NO_PROXY = "*" }\n'}, "for a made-up object"),
         ("openapi", {"server_keys": 'harmless = "request failed"\n'}, "counts as no effect, but can hide a write"),
         (
             "gitlab",

@@ -69,7 +69,7 @@ def test_an_effect_that_the_probe_could_not_undo_is_told(tmp_path: Path) -> None
     ("arguments", "why"),
     [
         (["mail", "{}"], b"nothing undoes 'mail'. Set `undo` in [tools.mail] first"),
-        (["read", "{}"], b"does not fence 'read'. Add [tools.read], or name a fenced tool. Valid names: book, mail"),
+        (["read", "{}"], b"has no table for 'read'. Add [tools.read] with an `undo`"),
         (["write", '{"name": "new", "text": "x"}'], b"$.before.text has no value, so the probe could not undo"),
         (["book", "[1]"], b"the arguments must be a JSON object"),
     ],

@@ -23,6 +23,7 @@ pytestmark = pytest.mark.integration
 BY_RESULT = 'undo = "cancel_booking"\nundo_arguments = { reference = "$.result.structuredContent.reference" }\n'
 BY_ARGUMENTS = 'undo = "free_seat"\nundo_arguments = { seat = "$.arguments.seat" }\n'
 TOOLS = f"""
+other_tools = "pass"
 [tools.book]
 {BY_RESULT}
 [tools.book-soon]
@@ -36,6 +37,7 @@ harmless = "sold out"
 timeout_s = 0.5
 {BY_ARGUMENTS}
 [tools.book-place]
+harmless = "it is taken"
 {BY_ARGUMENTS}
 [tools.book-order]
 key = "$.arguments.order"
@@ -125,7 +127,7 @@ def test_everything_but_a_fenced_call_passes_as_the_bytes_that_it_came_in(seats:
             finally:
                 (seats.data / "stays").unlink()
             assert process.wait(60) == 0
-            errors = [line for line in process.stderr if b" [tools." not in line]  # `book-soon` is not listed
+            errors = list(process.stderr)
         heard.append((sorted(answers.read_bytes().splitlines()), errors))
     assert heard[0] == heard[1]
     assert len(heard[0][0]) == 6

@@ -1,4 +1,4 @@
-"""`epochfence mcp status` while calls are owed, `--observe`, and a first run with nothing but the config."""
+"""`epochfence mcp status` while calls are owed, and a first run with nothing but the config."""
 
 import json
 import socket
@@ -7,8 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from epochfence.mcp_proxy.authoring.drafts import FINISH_LINE
-from epochfence.mcp_proxy.config import read_config
 from tests.support.mcp_peers.mcp_client import Client, Fence, log_in_file, words
 from tests.support.processes.verbs import command_line, environment
 from tests.support.waiting import until
@@ -77,27 +75,6 @@ def test_status_does_not_say_that_a_call_runs_or_is_being_undone_without_a_daemo
     assert all("start the client" in one["waits"] for one in calls)
 
 
-def test_observed_calls_complete_a_guess_that_a_person_can_make_active(tmp_path: Path) -> None:
-    with Fence(tmp_path, "", **log_in_file(tmp_path)) as fence:
-        assert "[tools.book]\nundo" not in fence.verb("check").stdout
-        command = command_line("mcp", "serve", "--observe", str(fence.config))
-        with Client(command, **fence.variables) as client:
-            assert "reference" in words(client.call("book", seat="1"))
-        assert fence.held() == ["1"]
-        assert fence.verb("check", "--apply").returncode == 0
-        drafted = fence.config.read_text("utf-8")
-        start = drafted.index("[tools.book]")
-        others, from_book = drafted[:start], drafted[start:]
-        activated = from_book.replace("\n# undo", "\nundo", 2).replace(FINISH_LINE, "", 1)
-        fence.config.write_text(others + activated, "utf-8")
-        with fence.client() as client:
-            client.begin("book", seat="2", say_when="said")
-            until(lambda: fence.held() == ["1", "2"], "the seat to be taken")
-            client.die()
-            fence.let("said")
-            until(lambda: fence.held() == ["1"], "the seat to be free")
-
-
 def test_a_first_run_needs_nothing_but_the_config(tmp_path: Path) -> None:
     """The log is a file where the user's data is, and a processor runs as long as it is needed."""
     places = {"XDG_DATA_HOME": str(tmp_path / "data"), "EPOCHFENCE_BROKER_DIR": str(tmp_path / "no-broker")}
@@ -106,17 +83,3 @@ def test_a_first_run_needs_nothing_but_the_config(tmp_path: Path) -> None:
         fence.let("said")
         until(lambda: fence.held() == [], "the seat to be free")
         assert (tmp_path / "data" / "epochfence" / "agent.epochfence").exists()
-
-
-def test_observed_calls_complete_a_draft_that_is_in_the_config(tmp_path: Path) -> None:
-    with Fence(tmp_path, "", **log_in_file(tmp_path)) as fence:
-        assert "does not describe the answer of book." in fence.verb("check", "--apply").stdout
-        with Client(command_line("mcp", "serve", "--observe", str(fence.config)), **fence.variables) as client:
-            client.call("book", seat="1")
-        shown = fence.verb("check").stdout
-        guess = '# undo = "cancel_booking"'
-        assert (guess in shown, guess in fence.config.read_text("utf-8")) == (True, False)
-        fence.verb("check", "--apply")
-        assert guess in fence.config.read_text("utf-8")
-        assert read_config(fence.config).tools["book"].undo is None, "an answer's fields are no proof"
-        assert "added to" not in fence.verb("check").stdout

@@ -13,9 +13,8 @@ import httpx
 import pytest
 from mcp import Client
 
-from tests.support.mcp_peers.listening import GREETING, Listening, door_to, standing_alone
+from tests.support.mcp_peers.listening import GREETING, Listening, door_to, open_door_to, standing_alone
 from tests.support.mcp_peers.mcp_client import Fence, log_in_file, words
-from tests.support.processes.verbs import run_verb
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.integration
@@ -74,7 +73,7 @@ def test_a_server_that_was_started_anew_is_greeted_again(fence: Fence, server: L
 @contextmanager
 def listening(tmp_path: Path, tools: str = TOOLS, **variables: str) -> Iterator[tuple[Fence, str]]:
     with Fence(tmp_path, tools.replace("json", "structuredContent"), **log_in_file(tmp_path)) as fence:
-        door = door_to(fence, **variables)
+        door = (door_to if "EPOCHFENCE_MCP_TOKEN" in variables else open_door_to)(fence, **variables)
         try:
             yield fence, door.url
         finally:
@@ -198,7 +197,7 @@ def test_a_client_with_the_token_is_told_why_it_is_not_served(tmp_path: Path, co
 def test_the_door_for_http_clients_closes_without_an_error(tmp_path: Path) -> None:
     headers, body = standing_alone("free_seat", {"seat": "1"})
     with Fence(tmp_path, TOOLS, **log_in_file(tmp_path)) as fence:
-        door = door_to(fence)
+        door = open_door_to(fence)
         assert "result" in httpx.post(door.url, content=body, headers=headers, timeout=60).json()
         door.interrupt()
         assert "Event loop is closed" not in (tmp_path / "door.log").read_text()
@@ -206,26 +205,10 @@ def test_the_door_for_http_clients_closes_without_an_error(tmp_path: Path) -> No
 
 def test_a_token_is_asked_for(tmp_path: Path) -> None:
     accept = {"Accept": "application/json, text/event-stream"}
-    with listening(tmp_path, EPOCHFENCE_MCP_TOKEN="t0ken") as (_, url):
+    with listening(tmp_path, EPOCHFENCE_MCP_TOKEN="t0ken") as (fence, url):
         assert httpx.post(url, json=GREETING, headers=accept).status_code == 401
         assert httpx.post(url, json=GREETING, headers=accept | {"Authorization": "Bearer no"}).status_code == 401
         given = accept | {"Authorization": "Bearer t0ken"}
         assert httpx.post(url, json=GREETING, headers=given, timeout=60).status_code == 200
-    refused = run_verb("mcp", "serve", "none.toml", "--listen", "0.0.0.0:1")
-    assert refused.returncode == 2
-    assert b"other machines reach 0.0.0.0, so clients need a token" in refused.stderr
-
-
-@pytest.mark.parametrize("mode", ["legacy", "auto"])
-def test_a_client_on_http_is_observed(tmp_path: Path, mode: str) -> None:
-    async def scene(url: str) -> None:
-        async with asyncio.timeout(60), Client(url, mode=mode) as client:
-            assert not (await client.call_tool("book", {"seat": "1"})).is_error
-
-    with Fence(tmp_path, "", **log_in_file(tmp_path)) as fence:
-        door = door_to(fence, "--observe")
-        try:
-            asyncio.run(scene(door.url))
-        finally:
-            door.kill()
-        assert "the slowest call took" in fence.verb("check").stdout
+    refused = fence.verb("serve", "--listen", "127.0.0.1:0")
+    assert (refused.returncode, "set EPOCHFENCE_MCP_TOKEN" in refused.stderr) == (2, True)

@@ -51,6 +51,8 @@ def plan(rng):
             call.reason = rng.choice([TIMEOUT, DROPPED, "stopped"]) if after_s < 10 else "stopped"
             if call.tool == "add" and call.reason != "stopped" and rng.random() < 0.7:
                 calls.append(Planned(at_s + rng.choice([2, 2, 12]), "add", arguments, retries=call, window=window))
+        elif after_s and call.tool == "add" and rng.random() < 0.5:  # a retry at once, without a cancellation
+            calls.append(Planned(at_s, "add", arguments, retries=call, window=window))
     return sorted(calls, key=lambda call: call.at_s)
 
 
@@ -140,7 +142,7 @@ def test_the_proxy_changes_nothing_but_duplicates(tmp_path, monkeypatch, seed):
 
         assert journal == direct_journal
         for call in calls:
-            if call in duplicates and has_write_between(call, calls, duplicates):
+            if call in duplicates and (call.at_s == call.retries.at_s or has_write_between(call, calls, duplicates)):
                 words, is_error = proxied[call][0]
                 assert is_error
                 assert f"answer was: {direct[call.retries][0][0]}\n" in words or "has not answered yet" in words

@@ -147,14 +147,15 @@ def test_the_fenced_loop_has_the_options_that_the_guide_recommends() -> None:
     assert [options["refused"](f"Error: {status} text") for status in (409, 503)] == [True, False]
 
 
-def test_the_proxy_has_patterns_only_for_returned_errors_as_its_guide_recommends() -> None:
+def test_the_proxy_declares_its_errors_as_its_guide_recommends() -> None:
     guide = (GUIDES / "mcp.md").read_text("utf-8")
-    assert all(re.search(f"`{key}`|{key} = ", guide) for key in ("failed", "harmless"))
+    assert all(re.search(f"`{key}`|{key} = ", guide) for key in ("failed", "harmless", "doubtful"))
     tools = collect_tools(list(TASKS.values()))
-    tables = tomllib.loads(build_config(["server"], tools, 4))["tools"]
+    config = tomllib.loads(build_config(["server"], tools, 4))
+    tables = config["tools"]
+    assert config["server"].keys() >= {"reads", "harmless", "doubtful"}
     for tool in tools:
-        patterns = tables[tool.name].keys() & {"failed", "refused", "harmless", "doubtful", "undo_failed"}
-        assert patterns == ({"failed", "harmless"} if tool.returns_errors else set())
+        assert bool(tables[tool.name]["failed"]) == tool.returns_errors
         assert tables[tool.name].get("in_doubt") == choose_options(tool, None, None, 4).get("in_doubt")
 
 

@@ -50,8 +50,7 @@ def test_the_examples_and_a_draft_of_the_proxy_are_accepted(version, folder):
     draft = run(old, "check", "draft.toml", "--apply", "--", sys.executable, mcp_server.__file__, str(folder / "data"))
     assert "[tools.book]" in (folder / "draft.toml").read_text(), draft.stderr
     checked = run(environment(), "check", "draft.toml", "--json")
-    has_warnings = version == 2  # it drafted undos that no probe had verified
-    assert checked.returncode == int(has_warnings), checked.stdout + checked.stderr
+    assert checked.returncode == 0, checked.stdout + checked.stderr
     assert "book" in {json.loads(line)["tool"] for line in checked.stdout.splitlines()}
 
     archive = ["git", "archive", "--format=zip", f"{COMMIT_BY_FORMAT[version]}:examples/mcp"]

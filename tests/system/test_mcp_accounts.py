@@ -49,6 +49,7 @@ def test_a_key_belongs_to_an_account(shop: Fence) -> None:
 
     first = book("1", **ADA)
     assert "another token has made the same call" in book("1", **BOB)
+    assert "another token has used the same key" in book("2", **BOB)
     assert "reference" in book("2", **BOB)
     assert book("1", **ADA, TERM_SESSION_ID="another terminal") == first
     assert "differ: seat." in book("3", **ADA)

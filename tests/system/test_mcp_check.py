@@ -23,19 +23,38 @@ def server(folder: Path) -> list[str]:
 def test_a_new_config_is_shown_and_written_with_apply(tmp_path: Path) -> None:
     shown = mcp(tmp_path, "check", "seats.toml", "--", *server(tmp_path))
     assert shown.returncode == 0, shown.stderr
-    assert "with --apply, this is added to seats.toml" in shown.stdout
+    assert "with --apply, this is written to seats.toml" in shown.stdout
     assert not (tmp_path / "seats.toml").exists()
     assert mcp(tmp_path, "check", "--apply", "seats.toml", "--", *server(tmp_path)).returncode == 0
     config = read_config(tmp_path / "seats.toml")
     assert (config.server.name, config.server.other_tools) == ("seats", "finish")
     assert config.server.command == server(tmp_path)
-    assert config.tools["write"].undo is None
-    assert '# undo_arguments = { name = "$.arguments.name", text = "$.before.text" }' in shown.stdout
-    assert config.tools["mail"].undo is None
-    assert "read" not in config.tools
-    again = mcp(tmp_path, "check", "--apply", "seats.toml")
-    assert "added to" not in again.stdout
-    assert read_config(tmp_path / "seats.toml") == config
+    assert (config.tools, (tmp_path / "seats.toml").stat().st_mode & 0o777) == ({}, 0o600)
+
+
+def test_each_tool_is_listed_with_what_it_still_needs(tmp_path: Path) -> None:
+    text = f"""[server]
+name = "seats"
+command = {json.dumps(server(tmp_path))}
+reads = ["big"]
+[tools.book]
+undo = "cancel_booking"
+undo_arguments = {{ reference = "$.result.json.reference" }}
+lookup = "read"
+lookup_arguments = {{ name = "$.arguments.seat" }}
+settle_s = 5
+[tools.mail]
+key = "$.arguments.to"
+harmless = "no such address"
+failed = false
+"""
+    (tmp_path / "fence.toml").write_text(text)
+    checked = mcp(tmp_path, "check", "--json", "--apply", "fence.toml")
+    tools = {one["tool"]: (one["fenced"], one["needs"]) for one in map(json.loads, checked.stdout.splitlines())}
+    assert (checked.returncode, (tmp_path / "fence.toml").read_text()) == (0, text)
+    assert tools["book"] == (True, ["harmless", "failed", "lookup_absent", "deferred"])
+    assert (tools["mail"], tools["write"]) == ((True, []), (True, ["reads"]))
+    assert tools["read"] == tools["big"] == (False, [])
 
 
 def test_a_config_that_does_not_fit_the_server_is_reported(tmp_path: Path) -> None:
@@ -56,9 +75,8 @@ undo = "unsend"
     for warning in (
         "[tools.book]: `undo_arguments`: free_seat takes no 'row'",
         "[tools.book]: $.arguments.set: there is no 'set' in the tool's arguments",
-        "[tools.book]: free_seat is called with $.arguments alone, so it also removes what existed before the call",
         "[tools.mail]: `undo`: the server has no tool 'unsend'",
-        "[tools.read]: the server says that it only reads",
+        "[tools.read]: it is said to only read",
         "[tools.nothing]: the server has no such tool",
     ):
         assert warning in checked.stdout

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.mcp_peers import node_packages
-from tests.support.mcp_peers.listening import HttpClient, Listening, door_to, standing_alone
+from tests.support.mcp_peers.listening import HttpClient, Listening, open_door_to, standing_alone
 from tests.support.mcp_peers.mcp_client import Fence, log_in_file
 from tests.support.processes.verbs import environment
 from tests.support.runner import rotation
@@ -70,7 +70,8 @@ def test_the_proxy_loses_no_check_with_no_tool_and_with_every_tool_fenced(tmp_pa
         ways = {
             "on stdio, fenced": (every_tool, {"server": suite.server}),
             "behind a URL, fenced": (every_tool, {"url": direct.url}),
-            "behind a URL": ("", {"url": direct.url}),
+            "behind a URL, finished": ("", {"url": direct.url}),
+            "behind a URL": ('other_tools = "pass"\n', {"url": direct.url}),
         }
         passed = {}
         for revision, found in zip(AT_LEAST, pool.map(lambda one: suite.run(direct.url, one), AT_LEAST), strict=True):
@@ -82,10 +83,10 @@ def test_the_proxy_loses_no_check_with_no_tool_and_with_every_tool_fenced(tmp_pa
             folder = Path(tempfile.mkdtemp(dir=tmp_path))
             with (
                 Fence(folder, tools, **place, **log_in_file(folder), **suite.variables) as fence,
-                door_to(fence) as door,
+                open_door_to(fence) as door,
             ):
                 lost = {revision: suite.lost(door.url, revision, passed[revision]) for revision in passed}
             return [f"{way}, {revision}, {key}: {why}" for revision in lost for key, why in lost[revision].items()]
 
-        lost = [line for lines in pool.map(lost_in, rotation.choose(ways, one_in=3)) for line in lines]
+        lost = [line for lines in pool.map(lost_in, rotation.choose(ways, one_in=4)) for line in lines]
     assert not lost, "\n".join(lost)

@@ -176,7 +176,7 @@ def test_calls_at_the_same_time_get_their_own_logs_and_pings(tmp_path: Path, mon
             ]
 
 
-def test_a_session_goes_on_after_a_sign_in_that_a_tool_has_asked_for(tmp_path: Path) -> None:
+def test_a_session_goes_on_after_a_sign_in_that_a_tool_has_asked_for(tmp_path: Path, monkeypatch) -> None:
     server = MCPServer("lazy", log_level="CRITICAL")
     server.add_tool(lambda: "yours", name="mine")
 
@@ -202,9 +202,10 @@ def test_a_session_goes_on_after_a_sign_in_that_a_tool_has_asked_for(tmp_path: P
     with (
         served(asks_late) as origin,
         Fence(tmp_path, "", url=f"{origin}/mcp", **log_in_file(tmp_path)) as fence,
-        door_to(fence) as door,
+        in_this_process(fence, monkeypatch) as url,  # as if the server had required a token at the start
     ):
-        client = HttpClient(door.url, has_session=True)
+        assert "set EPOCHFENCE_MCP_TOKEN" in fence.verb("serve", "--listen", "127.0.0.1:0").stderr
+        client = HttpClient(url, has_session=True)
         assert client.call("mine").status_code == 401
         client.token = "ada"
         assert client.words("mine") == "yours"

@@ -64,7 +64,6 @@ def test_the_name_in_the_log_is_that_of_the_server(tmp_path, monkeypatch, comman
         (["--"], 2, "name a config, a URL, or the server's command line"),
         (["fence.toml", "--", "server", "-v"], 2, "either the config fence.toml or a server"),
         (["serve", "--", "missing.toml"], 1, "missing.toml"),
-        (["--observe", "--", "server"], 2, "--observe needs a config"),
         (["--", "no-such-server", "--help"], 1, "'no-such-server' cannot be started"),
         (["http://[1"], 2, "no valid host"),
     ],

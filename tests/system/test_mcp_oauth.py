@@ -205,7 +205,6 @@ def test_a_key_does_not_run_again_for_a_renewed_token_that_names_no_user(tmp_pat
             return HttpClient(door.url, seats.provider.token_of(user), has_session=False).words("book", seat="1")
 
         assert ("ada" in book("ada"), "bob" in book("bob")) == (True, True)
-        assert "runs for a key that a client with other credentials has used" in (tmp_path / "door.log").read_text()
         seats.provider.expire()
         assert ("another token has made the same call" in book("ada"), seats.bookings) == (True, 2)
 
@@ -243,4 +242,4 @@ def test_behind_a_public_url_the_metadata_names_that_url(tmp_path: Path) -> None
         fence.config.write_text('[server]\nname = "open"\ncommand = ["true"]\n')
         assert HttpClient(door.url, has_session=False).post(GREETING).status_code == 503
         unguarded = fence.verb("serve", "--listen", "127.0.0.1:1", "--public-url", public)
-        assert (unguarded.returncode, "clients need a token" in unguarded.stderr) == (2, True)
+        assert (unguarded.returncode, "needs a token" in unguarded.stderr) == (2, True)

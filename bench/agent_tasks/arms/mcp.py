@@ -15,7 +15,7 @@ from subprocess import PIPE
 from tempfile import TemporaryDirectory
 
 from bench.agent_tasks.arms.mcp_client import BY_MODEL, McpSession
-from bench.agent_tasks.arms.session import RETURNED_REFUSAL, OpenSession, Session, describe_error
+from bench.agent_tasks.arms.session import OpenSession, Session, describe_error
 from bench.agent_tasks.backend import BACKEND_ERRORS, Backend
 from bench.agent_tasks.product import COMMAND, build_environment
 from bench.agent_tasks.sockets import listen
@@ -31,12 +31,14 @@ def build_config(command: list[str], tools: Sequence[Tool], timeout_s: float) ->
         f"command = {json.dumps(command)}",
         'account = ["BACKEND_ACCOUNT"]',
         f"settle_s = {timeout_s}",
+        f"reads = {json.dumps([tool.search_name for tool in tools])}",
+        "harmless = '^(Error: )?(409|422|429) '",
+        r"doubtful = '^(Error: )?(5\d\d |Connection reset)'",
     ]
     for tool in tools:
         paths = ", ".join(f'{name} = "$.arguments.{name}"' for name in tool.parameters)
         lines += ["", f"[tools.{tool.name}]", f"timeout_s = {timeout_s}"]
-        if tool.returns_errors:
-            lines += ["failed = '^Error'", f"harmless = '{RETURNED_REFUSAL}'"]
+        lines.append("failed = '^Error'" if tool.returns_errors else "failed = false")
         if tool.key:
             lines.append(f'key = "$.arguments.{tool.key}"')
         if tool.finishes:

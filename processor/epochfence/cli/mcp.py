@@ -48,7 +48,7 @@ class _ServeByDefault(TyperGroup):
             )
         if args and args[0] not in self.commands and ("--" in args or not args[0].startswith("-")):
             args = ["serve", *args]
-        elif args and args[0].partition("=")[0] in ("--observe", "--listen", "--public-url", "--allow-origin"):
+        elif args and args[0].partition("=")[0] in ("--listen", "--public-url", "--allow-origin"):
             raise UsageError("put the config or URL before the options: epochfence mcp FILE OPTIONS")
         if args[:1] == ["serve"]:
             args, ctx.meta[_SERVER_META_KEY] = _split_server_args(args)
@@ -83,7 +83,7 @@ def _explain_unknown_word(word: str, subcommands: Iterable[str]) -> str:
     if matches := get_close_matches(word, subcommands, n=1, cutoff=0.75):
         return f"{cause}. Did you mean `epochfence mcp {matches[0]}`? A server's command goes after --"
     return (
-        f"{cause}. To list a server's tools and draft a config, run `epochfence mcp check FILE --apply -- COMMAND`. "
+        f"{cause}. To list a server's tools and write a config, run `epochfence mcp check FILE --apply -- COMMAND`. "
         f"Put -- before the server's command: epochfence mcp -- {word} ..."
     )
 
@@ -95,7 +95,7 @@ def _require_config(file: Path) -> None:
 
 def _explain_missing_config(file: Path) -> str:
     command = f"epochfence mcp check {shlex.quote(str(file))} --apply -- COMMAND"
-    return f"cannot read {file}: no such file. Check the path, or draft a config with `{command}`"
+    return f"cannot read {file}: no such file. Check the path, or write a config with `{command}`"
 
 
 def _explain_missing_server(file: Path, subcommands: Iterable[str]) -> str:
@@ -155,12 +155,6 @@ def serve(
             metavar="FILE | URL | -- COMMAND...", help="A config. Or the server itself: its URL or its command line."
         ),
     ] = None,
-    observe: Annotated[
-        bool,
-        typer.Option(
-            "--observe", help="Do not fence calls. Record their results, so that `mcp check` can suggest an undo."
-        ),
-    ] = False,
     listen: Annotated[
         str | None,
         typer.Option(metavar="HOST:PORT", help="Serve clients on streamable HTTP at http://HOST:PORT/mcp instead."),
@@ -181,15 +175,15 @@ def serve(
     Without a config, every call that may write runs to completion. If the client stops waiting, the model gets the
     outcome with its next tool result, and a repeated call does not run twice.
 
-    With --listen, set the variable EPOCHFENCE_MCP_TOKEN if other machines can reach the address. Then every client
-    needs its value as the bearer token. Without it, a server behind a URL gets each client's own token.
+    With --listen, every client needs the value of EPOCHFENCE_MCP_TOKEN as its bearer token. Only a server behind a URL
+    that requires a token itself needs no such variable, and then gets each client's own token.
 
     Exit codes:
 
     - 0: the client disconnected.
     - 1: FILE is invalid, the server could not be started, or the daemon exited.
     """
-    file = _resolve_config(file, context.meta.get(_SERVER_META_KEY, []), observe=observe)
+    file = _resolve_config(file, context.meta.get(_SERVER_META_KEY, []))
     if listen is not None:
         from epochfence.mcp_proxy.transport.listen import serve as serve_http
 
@@ -199,7 +193,7 @@ def serve(
             notify("--allow-origin has no wildcard for hosts: repeat it for each origin, as in https://app.example.com")
         # Remove the token from the environment, so that upstream servers do not inherit it.
         token = os.environ.pop("EPOCHFENCE_MCP_TOKEN", None)
-        serve_http(file, listen, token, observe=observe, public_url=public_url, origins=allow_origin or [])
+        serve_http(file, listen, token, public_url=public_url, origins=allow_origin or [])
         return
     if public_url is not None or allow_origin:
         raise UsageError("--public-url and --allow-origin need --listen, such as --listen 127.0.0.1:8765")
@@ -209,10 +203,10 @@ def serve(
         raise EpochfenceError(_explain_missing_server(file, subcommands))
     from epochfence.mcp_proxy.pipe import run_pipe
 
-    raise typer.Exit(run_pipe(file, observe=observe))
+    raise typer.Exit(run_pipe(file))
 
 
-def _resolve_config(file: Path | None, server: list[str], *, observe: bool) -> Path:
+def _resolve_config(file: Path | None, server: list[str]) -> Path:
     """Return the user's config, or generate one for the server's command line or URL. Raises UsageError."""
     if file is not None:
         if server:
@@ -220,58 +214,62 @@ def _resolve_config(file: Path | None, server: list[str], *, observe: bool) -> P
         return file
     if not server:
         raise UsageError(f"name a config, a URL, or the server's command line after --. {_SERVE_FORMS}")
-    if observe:
-        raise UsageError("--observe needs a config: write one with `epochfence mcp check FILE --apply -- COMMAND`")
     from epochfence.mcp_proxy.authoring.generated_config import write_default_config
 
     return write_default_config(server)
 
 
-@mcp.command(epilog="Example: epochfence mcp check fence.toml --apply")
+@mcp.command(epilog="Example: epochfence mcp check fence.toml")
 def check(
     file: ConfigArgument,
     server: Annotated[
         list[str] | None,
         typer.Argument(metavar="[-- COMMAND...]", help="The server's command line or URL. Only for a new FILE."),
     ] = None,
-    apply: Annotated[bool, typer.Option("--apply", help="Add the draft to FILE.")] = False,
+    apply: Annotated[bool, typer.Option("--apply", help="Write FILE, if it is new.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print one line of JSON for each tool.")] = False,
 ) -> None:
-    """Compare the tools of a server with the config, and draft the missing config entries.
+    """List the tools of a server, how the config treats each, and what each still needs.
 
-    The command starts the server and asks for its tools. It calls none of them. An undo in the draft is active
-    only if `mcp probe` has verified it. Until then it is commented out.
+    The command starts the server and asks for its tools. It calls none of them, and never changes an existing FILE.
 
     Exit codes:
 
-    - 0: the config matches the server. Hints on standard error do not fail the check.
+    - 0: the config matches the server. What a tool still needs does not fail the check.
     - 1: a tool has warnings, which follow the table, or the server failed.
     - 2: FILE is missing or invalid.
     """
     from shutil import which
 
     from epochfence.mcp_proxy.authoring import check as checking
-    from epochfence.mcp_proxy.authoring.drafts import format_new_config
+    from epochfence.mcp_proxy.config import parse_config, read_config
 
     if file.is_dir():
         raise UsageError(f"cannot read {file}: it is a directory. Name the config file, such as {file / 'fence.toml'}")
     if server and server[-1] == "--apply" and not apply:
         notify("--apply after -- goes to the server. To write the config, put it before --")
-    config_header = format_new_config(file, server) if server else ""
+    new_config = checking.format_new_config(file, server) if server else ""
     if file.exists():
-        checking.require_same_server(file, config_header)
-        config_header = ""
+        if new_config:
+            checking.require_same_server(file, new_config)
+        new_config = ""
     elif not server:
         raise UsageError(_explain_missing_config(file))
     elif which(file):
         advice = "If it is the server, write: epochfence mcp check fence.toml -- COMMAND"
         typer.echo(f"epochfence: using {str(file)!r} as the name of the config file. {advice}", err=True)
-    assessments = asyncio.run(checking.assess_tools(file, config_header))
-    if apply:
-        checking.apply_draft(file, config_header, assessments)
-    _print_assessments(assessments, config_header, file, applied=apply, as_json=as_json)
-    if not apply and not as_json and any(assessment.is_fenced_by_default for assessment in assessments):
-        notify('FENCED marks the tools with their own table. other_tools = "finish" fences all others that may write')
+    config = parse_config(new_config, file) if new_config else read_config(file)
+    assessments = asyncio.run(checking.assess_tools(config))
+    if apply and new_config:
+        checking.write_config(file, new_config)
+    if as_json:
+        for assessment in assessments:
+            print_json(assessment._asdict())
+    else:
+        _print_assessments(assessments)
+    if new_config and not as_json:
+        heading = f"# {'written to' if apply else 'with --apply, this is written to'} {file}"
+        typer.echo("\n".join(["", *map(printable, [heading, *new_config.splitlines()])]))
     raise typer.Exit(int(any(assessment.warnings for assessment in assessments)))
 
 
@@ -363,13 +361,12 @@ def probe(
 
     The command calls TOOL up to 11 times and undoes each call. It reads the state before a call and after its undo,
     and compares. It tries a new object and an existing one. A wrong undo can damage the object, so name one that you
-    can spare. If FILE has no undo for TOOL, the command tries the guess of `mcp check`. Finally it makes the
-    server fail, and checks that the config recognizes the errors.
+    can spare. Finally it makes the server fail, and checks that the config recognizes the errors.
 
     Exit codes:
 
     - 0: each undo has run, and no reading shows a difference.
-    - 1: an undo is wrong or has failed, an error is misread, a guess is not verified, or the server failed.
+    - 1: an undo is wrong or has failed, an error is misread, or the server failed.
     """
     from epochfence.logger import WARNING, configure_logs
     from epochfence.mcp_proxy.authoring.probe import McpProbe
@@ -389,7 +386,7 @@ def probe(
     if not apply:
         undo = undo_probe.describe_undo()
         typer.echo(f"with --apply, {tool} is called up to 11 times on the server of {file}, and undone by {undo}")
-        typer.echo("Tools that count as reads are called too. `mcp check` shows which do so by their name alone")
+        typer.echo("Tools with readOnlyHint, and those in `reads`, are called too")
         return
     typer.echo("Without the fence")
     try:
@@ -412,18 +409,13 @@ def probe(
     if is_escalated:
         typer.echo(f"  the effect was LEFT STANDING: a person must look\n\n{report}")
         raise typer.Exit(1)
-    is_undo_guessed = undo_probe.undo_tool is None
     if report.incomplete:
         typer.echo(f"\n{report}")
-        raise typer.Exit(int(is_undo_guessed))
-    if not undo_probe.is_proven:
+    elif undo_probe.is_proven:
+        typer.echo(f"  nothing was left: the state reads as before the call\n\n{report}")
+    else:
         typer.echo("  the undo has run, but no tool has read the effect, so the probe has proved nothing")
-        typer.echo(f"  name a call that reads it with --read\n\n{report}")
-        raise typer.Exit(int(is_undo_guessed))
-    typer.echo(f"  nothing was left: the state reads as before the call\n\n{report}")
-    undo_probe.save_proof()
-    if is_undo_guessed:
-        typer.echo(f"\nThe guess is right. This makes it active: epochfence mcp check {shlex.quote(str(file))} --apply")
+        typer.echo(f"  list the server's read tools in `reads`, or name a call that reads it with --read\n\n{report}")
 
 
 def _reject_extra_words(context: typer.Context, given: dict[str, object]) -> None:
@@ -455,34 +447,24 @@ def parse_tool_arguments(text: str, source: str = "ARGUMENTS") -> dict[str, Any]
 # ---- output -----------------------------------------------------------------------------------------------------
 
 
-def _print_assessments(
-    assessments: "list[ToolAssessment]", config_header: str, file: Path, *, applied: bool, as_json: bool
-) -> None:
-    """Print the tools, warnings and drafted config. `config_header` is empty unless the config file is new."""
-    from epochfence.cli._line_printer import Cell, LinePrinter, no_wrap
-    from epochfence.mcp_proxy.authoring.check import format_new_tables, format_table_additions
+def _print_assessments(assessments: "list[ToolAssessment]") -> None:
+    from epochfence.cli._line_printer import Cell, LinePrinter
+    from epochfence.mcp_proxy.authoring.check import NEEDS
 
-    printer = LinePrinter()
-    if as_json:
-        for assessment in assessments:
-            print_json(assessment.as_json())
-        return
-    width = max([len("TOOL"), *(len(printable(assessment.tool.name)) for assessment in assessments)])
-    printer.print_row([Cell("TOOL", width, "bold"), Cell("FENCED", 6, "bold"), Cell("UNDONE", style="bold")])
+    rows = [("TOOL", "FENCED", "UNDONE", "NEEDS")]
     for assessment in assessments:
-        fenced = "yes" if assessment.existing_table is not None or (applied and assessment.tool.has_effect) else ""
-        name = printable(assessment.tool.name)
-        summary = "only reads, by its name alone" if assessment.is_read_by_name else assessment.undo_summary
-        printer.print_row([Cell(name, width), Cell(fenced, 6), Cell(printable(summary))])
-    if any(assessment.is_read_by_name for assessment in assessments):
-        printer.print_text("A name can mislead. If such a tool writes, give it a [tools.NAME] table.")
+        fenced = "yes" if assessment.fenced else "no"
+        rows.append((printable(assessment.tool), fenced, printable(assessment.undone), ", ".join(assessment.needs)))
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    printer = LinePrinter()
+    for row in rows:
+        printer.print_row([Cell(text, width) for text, width in zip(row, widths, strict=True)])
+    for key, explanation in NEEDS.items():
+        if any(key in assessment.needs for assessment in assessments):
+            printer.print_text(f"{key}: {explanation}")
     for assessment in assessments:
         for warning in assessment.warnings:
-            printer.print_text(f"[tools.{printable(assessment.tool.name)}]: {printable(warning)}")
-    draft_text = config_header + format_table_additions(assessments) + format_new_tables(assessments)
-    if draft_text:
-        printer.print_text(f"\n# {'added to' if applied else 'with --apply, this is added to'} {file}")
-        printer.print_lines(no_wrap(printable(line)) for line in draft_text.splitlines())
+            printer.print_text(f"[tools.{printable(assessment.tool)}]: {printable(warning)}")
 
 
 def _print_statuses(statuses: "list[ConfigStatus]", *, as_json: bool) -> None:

@@ -26,7 +26,7 @@ _LAYOUT = "A config has one server. Write [tools.NAME] for each tool and [server
 
 def format_syntax_error(message: str, text: str) -> str:
     if text.lstrip().startswith("{"):
-        return "it looks like JSON, not TOML. Draft a config with `epochfence mcp check fence.toml --apply -- COMMAND`"
+        return "it looks like JSON, not TOML. Write a config with `epochfence mcp check fence.toml --apply -- COMMAND`"
     return explain_toml_error(message, text)
 
 

@@ -15,7 +15,7 @@ _SECONDS = "a number of seconds without a unit"
 _PATTERN = "one regular expression for"
 _ARGUMENTS = KeyHelp("a table of that tool's arguments", '{ id = "$.arguments.id" }')
 _DOUBTFUL = KeyHelp(f"{_PATTERN} errors that leave the effect in doubt", '"partly saved|aborted"')
-_FAILED = KeyHelp(f"{_PATTERN} ordinary answers that report an error", '"^Error"')
+_FAILED = KeyHelp(f"{_PATTERN} ordinary answers that report an error, or false", '"^Error"')
 _HARMLESS = KeyHelp(f"{_PATTERN} errors that mean the call did nothing", '"invalid|403"')
 
 KEYS_BY_TABLE = {
@@ -28,6 +28,7 @@ KEYS_BY_TABLE = {
         "headers": KeyHelp("a table of HTTP headers for `url`", '{ Authorization = "Bearer ${TOKEN}" }'),
         "oauth": KeyHelp("a table, which most servers do not need for `epochfence mcp login`", '{ scopes = ["read"] }'),
         "other_tools": KeyHelp('"pass" or "finish". An undo needs a [tools.NAME] table', '"finish"'),
+        "reads": KeyHelp("a list of the names of the tools that only read", '["get_issue", "list_issues"]'),
         "failed": _FAILED,
         "harmless": _HARMLESS,
         "doubtful": _DOUBTFUL,
@@ -61,6 +62,7 @@ KEYS_BY_TABLE = {
         "before": KeyHelp("the name of one read tool. Its arguments go in `before_arguments`", '"get_order"'),
         "before_arguments": _ARGUMENTS,
         "before_absent": KeyHelp(f"{_PATTERN} what `before` says of a missing object", '".*not found.*"'),
+        "recheck": KeyHelp("true or false. With false, a write-back overwrites later edits", "true"),
         "lookup": KeyHelp("the name of one read tool. Its arguments go in `lookup_arguments`", '"find_order"'),
         "lookup_arguments": _ARGUMENTS,
         "lookup_absent": KeyHelp(f"{_PATTERN} what `lookup` says of a missing object", '".*not found.*"'),

@@ -20,8 +20,6 @@ from typing import TYPE_CHECKING
 
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Logger, configure_logs
-from epochfence.mcp_proxy.authoring.config_warnings import ConfigWarnings
-from epochfence.mcp_proxy.authoring.observed import record_observation
 from epochfence.mcp_proxy.config import Config, read_config
 from epochfence.mcp_proxy.fence.accounts import identify_account
 from epochfence.mcp_proxy.fence.undo_sessions import UndoSessionPool
@@ -30,7 +28,7 @@ from epochfence.mcp_proxy.pipe import END_MARKER
 from epochfence.mcp_proxy.state_directory import DaemonFiles, get_daemon_files
 from epochfence.mcp_proxy.transport.messages import MESSAGE_MAX_BYTES, OversizedLine, UpstreamServer, read_lines
 from epochfence.mcp_proxy.transport.servers import Handshake, ServerProcess, attach_signed_in_user, create_server
-from epochfence.mcp_proxy.transport.session import PassThrough, Session, log_internal_error
+from epochfence.mcp_proxy.transport.session import Session, log_internal_error
 from epochfence.mcp_proxy.transport.task_registry import TrackedTask
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.inherited_state import MAX_INHERITED_FDS
@@ -141,7 +139,7 @@ class Daemon:
             # `passed` is the user name and token that the listener forwards for its client.
             handshake = attach_signed_in_user(read_config(self._config_path).server, handshake, payload.get("passed"))
             warn = partial(_warn, stderr_fd)
-            await self._run_session(handshake, reader, writer, warn, observe=bool(payload.get("observe")))
+            await self._run_session(handshake, reader, writer, warn)
             exit_status = b"0"
         except Exception as error:  # noqa: BLE001 - the client must learn why its session ends
             reason = self._explain(error)
@@ -172,17 +170,12 @@ class Daemon:
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
         warn: Callable[[str], None],
-        *,
-        observe: bool,
     ) -> None:
         """Start a server for the client, relay messages until either side disconnects, then stop the server.
 
-        `warn` writes to the client's stderr. With `observe`, nothing is fenced and tool responses are recorded for
-        drafting a config.
+        `warn` writes to the client's stderr.
         """
         config = read_config(self._config_path)  # the file may have changed
-        warnings = ConfigWarnings(self._config_path, config, self._files, warn)
-        warnings.report_static_mistakes()
         account = await asyncio.get_running_loop().run_in_executor(None, identify_account, config.server, handshake)
         server = create_server(config.server, handshake)
         await self._lingering_servers.wait_for_closing(account)
@@ -197,24 +190,16 @@ class Daemon:
                 writer.write(self._lingering_servers.annotate(session, line, sent_notices))
                 await writer.drain()
 
-        session = Session(server, PassThrough() if observe else fence, write_to_client)
-        if observe:
-            session.on_unfenced_response = partial(record_observation, self._files.observed_calls)
+        session = Session(server, fence, write_to_client)
         session.account = account
         session.is_over_http = handshake.over_http
-        session.on_tools = warnings.report_server_mismatches
-        session.warn = warnings.report_possible_duplicate
-        session.on_undeclared_error = warnings.report_undeclared_error
         session.mcp_tasks.fenced_by_id = self._fenced_tasks_by_account.setdefault(account.account_digest, {})
         self._undo_sessions.register_client(config.server, account.account_digest, handshake, session)
         for notice in self._lingering_servers.build_notices(session):
             warn(f"{notice}\n")
         if isinstance(server, ServerProcess):
             self._lingering_servers.pids[session] = server.pid
-        try:
-            await self._relay_until_closed(session, server, reader, fence, config.server.linger_s)
-        finally:
-            warnings.detach_client()
+        await self._relay_until_closed(session, server, reader, fence, config.server.linger_s)
 
     async def _relay_until_closed(
         self,

@@ -27,7 +27,7 @@ SERVERS = {
         "@notionhq/notion-mcp-server/bin/cli.mjs",
         "API-post-page",
         {"parent": {"page_id": "home"}, "properties": {"title": [{"text": {"content": NAME}}]}},
-        server_keys="".join(re.findall(r"(?m)^(?:failed|harmless) = .*\n", _SHIPPED_NOTION)),
+        server_keys="".join(re.findall(r"(?m)^(?:failed|harmless|reads) = .*\n", _SHIPPED_NOTION)),
         undo=_SHIPPED_NOTION.partition("[tools.API-post-page]")[2].partition("[tools.")[0],
         lookup="""
             lookup = "API-post-search"

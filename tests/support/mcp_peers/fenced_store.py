@@ -24,7 +24,8 @@ undo_arguments = {{ key = "$.arguments.key", value = "$.before.text" }}
 undo_new = "delete"
 undo_new_arguments = {KEY}
 """
-LOOKUP = f'lookup = "get"\nlookup_arguments = {KEY}\n'
+BARE_LOOKUP = f'lookup = "get"\nlookup_arguments = {KEY}\n'
+LOOKUP = BARE_LOOKUP + 'lookup_absent = "not found"\n'
 LOST = {"error": build_fault_error(None, TransportFault.LOST, "the connection was lost")["error"]}
 
 

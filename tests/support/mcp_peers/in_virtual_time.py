@@ -18,7 +18,7 @@ from epochfence.mcp_proxy.transport.messages import RpcMessage, to_line
 from epochfence.mcp_proxy.transport.session import Session
 from epochfence.testing import MemoryCluster
 
-HEAD = '[server]\nname = "store"\ncommand = ["store"]\nlinger_s = 20\nsettle_s = 2\n'
+HEAD = '[server]\nname = "store"\ncommand = ["store"]\nlinger_s = 20\nsettle_s = 2\nreads = ["get"]\n'
 
 
 class AskingServer:
@@ -30,7 +30,10 @@ class AskingServer:
     async def start(self) -> None: ...
 
     async def send(self, line: bytes) -> None:
-        if json.loads(line).get("method") == "tools/call":
+        request = json.loads(line)
+        if request.get("method") == "tools/list":
+            self.says(to_line({"id": request["id"], "result": {"tools": []}}))
+        if request.get("method") == "tools/call":
             self._said.put_nowait(to_line({"jsonrpc": "2.0", "id": "question", "method": "elicitation/create"}))
 
     def says(self, line: bytes) -> None:
@@ -72,7 +75,8 @@ class StoreServer(AskingServer):
     async def _answer(self, request: RpcMessage) -> None:
         params = request["params"]
         name = params.get("name", request["method"].replace("/", "_"))
-        self.calls.append(name)
+        if name != "tools_list":
+            self.calls.append(name)
         answer = await self.instead.get(name, StoreServer.run)(self, params)
         self.says(to_line({"id": request["id"], **answer}))
 
@@ -101,8 +105,7 @@ class Client:
     def __init__(self, fence: ProxyFence, server: AskingServer, account: Account | None = None) -> None:
         self.told: list[RpcMessage] = []
         self.session = Session(server, fence, self._take)
-        self.warnings: list[str] = []
-        self.session.account, self.session.warn = account or Account(), self.warnings.append
+        self.session.account = account or Account()
         self._relaying = asyncio.create_task(self.session.relay())
         self._answers: dict[int, asyncio.Future[RpcMessage]] = {}
 

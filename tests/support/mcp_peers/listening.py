@@ -4,6 +4,7 @@ import json
 import signal
 import socket
 import subprocess
+import sys
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -69,6 +70,16 @@ def door_to(fence: Fence, *options: str, **variables: str) -> Listening:
 
     def command(port: int) -> list[str]:
         return command_line("mcp", "serve", str(fence.config), "--listen", f"127.0.0.1:{port}", *options)
+
+    return Listening(fence.folder / "door.log", command, **fence.variables, **variables)
+
+
+def open_door_to(fence: Fence, **variables: str) -> Listening:
+    """Like `door_to`, but its clients need not send the token."""
+    program = [sys.executable, "-m", "tests.support.mcp_peers.token_adder"]
+
+    def command(port: int) -> list[str]:
+        return [*program, "mcp", "serve", str(fence.config), "--listen", f"127.0.0.1:{port}"]
 
     return Listening(fence.folder / "door.log", command, **fence.variables, **variables)
 

@@ -2,15 +2,13 @@
 
     python store_server.py FILE [HABIT ...]
 
-- `framed`: `get` puts words around the value. `as-json`: it gives the value in an object.
+- `framed`: `get` puts words around the value.
 - `german`: it says in German that there is no value.
 - `overwrites`: `create_note` succeeds on a note that exists.
-- `no-delete`: nothing removes a key. `no-rows`: nothing reads the rows.
 - `tags`: it has tags, and `add_tags` answers with the new ones. With `all-tags`, it answers with all.
 - `contacts`: it has contacts. With `known-contacts`, `create_contact` answers with a contact that exists.
   With `numbers`, the ids are numbers, and `create_contact` counts its calls in the store.
-- `blind`: only `browse`, which is not recognized as a read, shows the notes.
-- `expiry`: it has a tool `expire`.
+- `blind`: only `browse`, which is not in `READS`, shows the notes.
 - `once`: `create_note` refuses a name that was ever used. `query`: one tool both reads and writes.
   With `quiet`, it reports success for such a name, and does nothing.
 """
@@ -22,6 +20,8 @@ from pathlib import Path
 from typing import Any
 
 HABITS = sys.argv[2:]
+READS = 'reads = ["get", "read_note", "list_rows", "list_contacts"]'
+"""The line for its config, because it has no hints."""
 Store = dict[str, Any]
 
 
@@ -34,7 +34,7 @@ def get(store: Store, key: str) -> str:
         return f"Unter {key} steht nichts" if "german" in HABITS else f"Key not found: {key}"
     if "framed" in HABITS:
         return f"The value of {key} has {len(store[key])} characters:\n{store[key]}\n(end)"
-    return json.dumps({"key": key, "value": store[key]}) if "as-json" in HABITS else str(store[key])
+    return str(store[key])
 
 
 def put(store: Store, key: str, value: str) -> str:
@@ -123,7 +123,7 @@ def create_contact(store: Store, text: str, mode: str = "new") -> dict:
     return {"id": key}
 
 
-def delete_contact(store: Store, id: str) -> str:
+def delete_contact(store: Store, id: str, revision: str = "") -> str:
     return delete(store, str(id))
 
 
@@ -135,17 +135,13 @@ def query(store: Store, key: str, value: str = "") -> str:
     return put(store, key, value) if value else get(store, key)
 
 
-def expire(store: Store, key: str, seconds: int) -> str:
-    return "it will expire"
-
-
 ALL: list[Callable[..., Any]] = [get, put, delete, create_note, read_note, delete_note]
 ALL += [insert_rows, delete_rows, lock_table, unlock_table, list_rows]
-ALL += [add_tags, remove_tags] * ("tags" in HABITS) + [expire] * ("expiry" in HABITS)
+ALL += [add_tags, remove_tags] * ("tags" in HABITS)
 ALL += [create_contact, delete_contact, list_contacts] * ("contacts" in HABITS)
 ALL += [query] * ("query" in HABITS) + [browse] * ("blind" in HABITS)
 GIVES = {"add_tags": {"tags": {"type": "array"}}, "create_contact": {"id": {"type": "string"}}}
-LEFT_OUT = {"delete": "no-delete", "list_rows": "no-rows", "get": "blind", "read_note": "blind"}
+LEFT_OUT = {"get": "blind", "read_note": "blind"}
 TOOLS = {one.__name__: one for one in ALL if LEFT_OUT.get(one.__name__) not in HABITS}
 
 

@@ -46,7 +46,7 @@ def test_a_shared_option_works_in_any_position() -> None:
     [
         ("--log a audit --json find -- --log", "audit find --log a --json -- --log"),
         ("mcp --config a -- server --config b", "--config a mcp -- server --config b"),
-        ("--config a mcp --observe -- server --log b", "--config a mcp --observe -- server --log b"),
+        ("--config a mcp --listen=a:1 -- server --log b", "--config a mcp --listen=a:1 -- server --log b"),
         ("mcp -- --config a", "mcp -- --config a"),
         ("--prefix audit undo help", "undo --prefix audit help"),
     ],

@@ -9,7 +9,6 @@ from epochfence.cli._unknown_call import suggest_search
 from epochfence.cli.main import app
 from epochfence.errors import UsageError
 from epochfence.log import topics
-from epochfence.mcp_proxy.authoring import suspect_values
 from epochfence.mcp_proxy.config import parse_config
 from epochfence.settings import load_settings
 
@@ -68,13 +67,6 @@ def test_call_id_copied_with_punctuation():
 def test_setting_in_an_mcp_config():
     with pytest.raises(UsageError, match="settings file"):
         parse_config(f'{SERVER}log = "file:a"', Path("kv.toml"))
-
-
-def test_only_malformed_variables_get_a_warning():
-    env = 'env = { A = "$SECRET", B = "Bearer ${env:SECRET}", C = "${SECRET}", D = "pa$SWORD", E = "$2b$12$x" }'
-    warnings = list(suspect_values.find_suspect_values(parse_config(SERVER + env, Path("kv.toml"))))
-    assert [warning.split("`")[1] for warning in warnings] == ["env.A", "env.B"]
-    assert "SECRET" not in str(warnings)
 
 
 def test_prefix_without_its_dot():

@@ -17,8 +17,8 @@ MISTAKES_BY_FORM = {
     "--apply takes no value": ["probe a.toml set {} --apply true"],
     "name is missing": ["probe a.toml {}"],
     "Leave it out to see all": ["status desk"],
-    "mcp FILE OPTIONS": ["--observe a.toml", "--listen=127.0.0.1:0 a.toml"],
-    "mcp URL OPTIONS": ["serve --observe http://127.0.0.1:0/mcp"],
+    "mcp FILE OPTIONS": ["--listen=127.0.0.1:0 a.toml"],
+    "mcp URL OPTIONS": ["serve --listen 127.0.0.1:0 http://127.0.0.1:0/mcp"],
     "mcp https://HOST/mcp": ["127.0.0.1:0/mcp", "'python server.py'", "serve"],
 }
 

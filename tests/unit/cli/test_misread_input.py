@@ -1,15 +1,11 @@
 """Input that is ignored or misread gets its fix, and its correct neighbour gets no warning."""
 
-from pathlib import Path
-
 import pytest
 from typer.testing import CliRunner
 
 from epochfence.agents import Fence, fenced
 from epochfence.cli.main import app
 from epochfence.clients import confluent
-from epochfence.mcp_proxy.authoring.suspect_values import find_suspect_values
-from epochfence.mcp_proxy.config import parse_config
 
 
 @pytest.mark.parametrize(
@@ -43,20 +39,6 @@ def test_stopping_no_broker_names_the_directory(tmp_path):
     result = CliRunner().invoke(app, ["broker", "stop", "--directory", str(tmp_path)])
     assert (result.exit_code, result.stdout) == (0, "it did not run\n")
     assert str(tmp_path) in result.stderr
-
-
-@pytest.mark.parametrize(
-    ("lines", "fix"),
-    [
-        ('on_attention = "echo $CALL_NAME"', "$CALL_TOOL"),
-        ('on_attention = "echo $CALL_ID $SET_BY_THE_CLIENT"', None),
-        ('[tools.a]\nundo = "b"\nneeds_answer = "true"', "not a switch"),
-        ('[tools.a]\nundo = "b"\nneeds_answer = "(true)"', None),
-    ],
-)
-def test_mcp_configs(lines, fix):
-    config = parse_config(f'[server]\nname = "kv"\ncommand = ["kv"]\n{lines}', Path("kv.toml"))
-    assert [str(fix) in warning for warning in find_suspect_values(config)] == ([True] if fix else [])
 
 
 def test_an_event_time_in_seconds_is_refused():

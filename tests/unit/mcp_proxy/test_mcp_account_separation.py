@@ -84,7 +84,8 @@ def test_users_who_have_signed_in_stay_apart(config):
 async def test_a_key_runs_for_a_second_token_only_while_the_first_still_works(proxy, probe, runs):
     await (await proxy.start(ONCE, OLD, head=f'[server]\nname = "store"\nurl = "{URL}"\n')).call("put", **WRITE)
     proxy.tools["tools_list"] = probe
-    assert ("another token" in await proxy.client(NEW).call("put", **WRITE)) == (runs == 1)
+    client = proxy.client(NEW._replace(is_forwarded=True))
+    assert ("another token" in await client.call("put", **WRITE)) == (runs == 1)
     assert proxy.requests.count("put") == runs
 
 
@@ -103,9 +104,9 @@ async def test_a_declared_account_shares_its_answers_between_environments(proxy)
     assert (told, proxy.requests) == ("done", ["put"])
 
 
-@pytest.mark.parametrize(("others", "told"), [(15, "another token"), (16, "done")])
+@pytest.mark.parametrize(("others", "told"), [(15, "has made the same call"), (16, "has used the same key")])
 @with_proxy
-async def test_the_newest_16_accounts_of_a_key_are_checked(proxy, others, told):
+async def test_the_newest_16_accounts_of_a_key_are_checked_and_more_refuse_it_once(proxy, others, told):
     async def enter(log, *accounts):
         ledger = log.ledger(accounts_ledger(call_ids.for_business_key("store/put", '"k"', "0")))
         for account in accounts:

@@ -171,4 +171,7 @@ async def test_a_stalled_log_is_not_blamed_on_the_server(proxy):
 @with_proxy
 async def test_a_call_without_the_argument_for_its_old_state_still_reaches_the_server(proxy):
     proxy.tools["put"] = answers(text("a key is needed", isError=True))
-    assert (await (await proxy.start(WRITE_BACK)).call("put"), proxy.requests) == ("a key is needed", ["put"])
+    assert (await (await proxy.start(WRITE_BACK + 'harmless = "needed"')).call("put"), proxy.requests) == (
+        "a key is needed",
+        ["put"],
+    )

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from epochfence.errors import UsageError
-from epochfence.mcp_proxy.authoring.config_mistakes import find_server_mismatches, find_static_mistakes
+from epochfence.mcp_proxy.authoring.config_mistakes import find_mistakes
 from epochfence.mcp_proxy.config import ToolConfig, parse_config
 from epochfence.mcp_proxy.fence.undo_plan import NeedsPersonError, build_undo_request
 from epochfence.mcp_proxy.json_paths import MISSING, fill_template
@@ -32,15 +32,15 @@ SERVER = '[server]\nname = "seats"\ncommand = ["seats"]\n'
             "must begin with one of $.arguments",
         ),
         (
-            f'{SERVER}[tools.book]\nundo_arguments = {{a = "$.result.b"}}',
+            f'{SERVER}[tools.book]\nundo_arguments = {{a = "$.result.json.b"}}',
             "`undo_arguments` needs `undo`",
         ),
         (f'{SERVER}[tools.book]\nkey = "order"', "[tools.book] `key`: must be a path"),
-        (f'{SERVER}[tools.book]\nkey = "$.result.order"', "`key` is needed before the call"),
+        (f'{SERVER}[tools.book]\nkey = "$.result.json.order"', "`key` is needed before the call"),
         (f'{SERVER}[tools.book]\nharmless = "("', "[tools.book] `harmless`: is not a regular expression"),
         (f"{SERVER}[tools.book]\ntimeout_s = 0", "[tools.book] `timeout_s`: must be more than 0 seconds"),
-        (f'{SERVER}[tools.book]\nundo = "x"\nundo_arguments = {{a = "$.before.b"}}', "`before` names no tool"),
-        ('{"mcpServers": {}}', "fence.toml: it looks like JSON, not TOML. Draft a config"),
+        (f'{SERVER}[tools.book]\nundo = "x"\nundo_arguments = {{a = "$.before.text"}}', "`before` names no tool"),
+        ('{"mcpServers": {}}', "fence.toml: it looks like JSON, not TOML. Write a config"),
         (f'{SERVER}args = ["-y"]', "`args`: add the arguments to the `command` list"),
         (f"{SERVER}timeout_s = 5", "`timeout_s`: move it to [tools.NAME]"),
         (f'{SERVER}linger_s = "5s"', "fence.toml: [server] `linger_s`: must be a number of seconds"),
@@ -49,6 +49,12 @@ SERVER = '[server]\nname = "seats"\ncommand = ["seats"]\n'
         ('[server]\nname = "a"\ncommand = "npx a"', "`command`: must be a list of the program and its arguments"),
         (f"{SERVER}linger_s =\xa05", "at line 4, column 11"),
         (f"{SERVER}[tools.notes.add]", 'write [tools."notes.add"]'),
+        (f'{SERVER}[tools.book]\nunlogged = ["$.arguments.card"]', "takes the names of arguments, not paths"),
+        (f'{SERVER}[tools.book]\nabsent = "*gone*"', "write .* instead of *"),
+        (f'{SERVER}[tools.book]\nabsent = "a|(?i)b"', "only once"),
+        (f'{SERVER}[tools.book]\nkey = "$.arguments.a-$.arguments.b"', "cannot be joined"),
+        (f"{SERVER}[tools.book]\nretries = 3", "remove it"),
+        (f'{SERVER}[server.kv]\ncommand = ["kv"]', "one server"),
         ("[server", "cannot read fence.toml"),
     ],
 )
@@ -103,19 +109,51 @@ def test_an_optional_path_is_left_out_and_a_pattern_takes_a_part_of_a_text() -> 
     assert fill_template({"$in": "$.result.text", "$match": "(none)"}, WORLD) is MISSING
 
 
+MISTYPED = ("$arguments.id", "arguments.id", "$result.id", "{{args.id}}", "a/$.arguments.id", "${id}", "$response.id")
+
+
 @pytest.mark.parametrize(
     ("value", "why"),
     [
-        *((text, "is sent as literal text") for text in ("result.id", "$result.id", "{{args.id}}", "a/$.arguments.id")),
+        *((text, "would be sent as literal text") for text in MISTYPED),
         ("$.result.id", "an MCP result has no 'id'"),
         ("$.result.text.id", "text has no fields"),
         ("$.result.content.text", "is a list"),
-        ("$.item.id", "$.item has a value only in"),
+        ("$.item.id", r"\$.item has a value only in"),
+        ("$.arguments.api_key", r"add unlogged = \[\]"),
+    ],
+)
+def test_a_config_whose_undo_cannot_work_or_would_log_a_secret_is_refused(value: str, why: str) -> None:
+    with pytest.raises(UsageError, match=rf"fence.toml: \[tools.book\] .*{why}"):
+        parse_config(f'{SERVER}[tools.book]\nundo = "free"\nundo_arguments = {{ id = "{value}" }}', Path("fence.toml"))
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        "{}",
+        "$5",
+        "<br>",
+        '{"key": 1}',
+        "mutation {drop {key}}",
+        "Dear {{customer}}",
+        "item.json",
+        "see result.txt",
+        "$.result['id']",
+    ],
+)
+def test_text_that_only_resembles_a_path_is_accepted(value: str) -> None:
+    ToolConfig(undo="free", undo_arguments={"id": value})
+
+
+@pytest.mark.parametrize(
+    ("value", "why"),
+    [
         ("$.result.structuredContent.seats.id", "there is no 'id' in the tool's answer"),
         ("$.arguments.row", "a call may leave it out"),
     ],
 )
-def test_a_value_that_cannot_be_meant_is_told(value: str, why: str) -> None:
+def test_a_value_that_does_not_fit_the_schema_is_told(value: str, why: str) -> None:
     takes = {"properties": {"seat": {}, "row": {}}, "required": ["seat"]}
     tools = {
         "book": ListedTool("book", takes, {"properties": {"seats": {"type": "array"}}}),
@@ -123,8 +161,7 @@ def test_a_value_that_cannot_be_meant_is_told(value: str, why: str) -> None:
     }
 
     def told(value: str) -> str:
-        fenced = ToolConfig(undo="free", undo_arguments={"id": value})
-        return "".join([*find_static_mistakes(fenced), *find_server_mismatches("book", fenced, tools)])
+        return "".join(find_mistakes("book", ToolConfig(undo="free", undo_arguments={"id": value}), tools))
 
     assert why in told(value)
     assert told("$.arguments.seat") == told("$.arguments.row?") == told("closed by the fence") == ""

@@ -1,4 +1,4 @@
-"""The proxy's advice on command-line mistakes, and its warnings about times and malformed ledger entries."""
+"""The proxy's advice on command-line mistakes, and its warning about malformed ledger entries."""
 
 from unittest.mock import Mock
 
@@ -22,12 +22,17 @@ from epochfence.protocol.conventions.proxy_entries import AccountEntry, accounts
         ("stauts", 1, "Did you mean `epochfence mcp status`?"),
         ("check x.toml npx -y server", 2, "mcp check FILE -- COMMAND"),
         ("check x.toml", 2, "mcp check x.toml --apply -- COMMAND"),
+        ("init", 1, "mcp check FILE --apply"),
+        ("kv.toml check", 2, "epochfence mcp check kv.toml"),
+        ("check .", 2, "fence.toml"),
+        ("--config kv.toml", 2, "epochfence mcp FILE"),
         ("missing/x.toml", 1, "--apply -- COMMAND"),
     ],
 )
 def test_command_line_mistake_gets_its_fix(arguments, exit_code, advice, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.setenv("EPOCHFENCE_CONFIG", "")  # so that it is restored
     error = CliRunner().invoke(app, ["mcp", *arguments.split()]).exception
     assert advice in str(error)
     assert "secret" not in str(error)

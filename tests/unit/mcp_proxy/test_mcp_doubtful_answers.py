@@ -1,6 +1,4 @@
-"""Answers that prove little: a control lookup that fails, a slow pattern, and texts at their length limits."""
-
-import re
+"""Answers that prove little: a lookup that fails, a slow pattern, and texts at their length limits."""
 
 import pytest
 
@@ -8,15 +6,12 @@ from epochfence.clients.tool_errors.error_texts import reports_timeout
 from epochfence.mcp_proxy.client_environment import MASK
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
 from epochfence.mcp_proxy.fence import model_messages
-from epochfence.mcp_proxy.fence.lookups import LookupExchange, classify_by_config, classify_by_control
-from epochfence.mcp_proxy.fence.not_found_patterns import build_control_arguments
+from epochfence.mcp_proxy.fence.lookups import LookupExchange, classify_lookup
 from epochfence.mcp_proxy.fence.secret_masking import SecretMasker
 from epochfence.mcp_proxy.fence.server_errors import get_error_text, had_no_effect
 from epochfence.mcp_proxy.fence.undo_plan import ToolRequest, get_undo_error
 from epochfence.mcp_proxy.transport.messages import ServerResponse
-from tests.support.mcp_peers.fenced_store import DELETE, LOOKUP, LOST
 from tests.support.mcp_peers.in_virtual_time import text
-from tests.support.mcp_peers.proxy_harness import with_proxy, writes_and_answers
 
 
 def lookup(words, key="A1"):
@@ -24,27 +19,6 @@ def lookup(words, key="A1"):
     return LookupExchange(
         {"key": key}, ServerResponse(text(words.removeprefix("!"), isError=words.startswith("!")), b"")
     )
-
-
-@pytest.mark.parametrize("control", [None, lookup("!busy", "B2")], ids=["none", "failed"])
-@pytest.mark.parametrize(
-    ("words", "matches_config", "evidence"),
-    [
-        ("A1 not found", False, "ABSENT"),
-        ("Paket fehlt", True, "ABSENT"),
-        ("!busy", False, "UNKNOWN"),
-        ("Error: rate limited", False, "UNKNOWN"),
-        ('{"error": "rate limited"}', False, "UNKNOWN"),
-        ('{"error": null, "ticket": null}', False, "UNKNOWN"),
-        ('{"error": null, "id": "A1"}', False, "PRESENT"),
-        ('{"error": false, "id": "A1"}', False, "PRESENT"),
-        ('{"items": []}', False, "UNKNOWN"),
-        ("Parcel is missing", False, "UNKNOWN"),
-        ("Parcel is late", False, "PRESENT"),
-    ],
-)
-def test_without_a_control_only_a_bare_or_declared_notice_proves_absence(control, words, matches_config, evidence):
-    assert classify_by_control(lookup(words), control, matches_absent_pattern=matches_config).name == evidence
 
 
 @pytest.mark.parametrize(
@@ -58,30 +32,7 @@ def test_without_a_control_only_a_bare_or_declared_notice_proves_absence(control
     ],
 )
 def test_a_failure_proves_no_effect_although_it_differs_from_the_declared_notice(words, evidence):
-    assert classify_by_config("Paket fehlt", lookup(words)).name == evidence
-
-
-@pytest.mark.parametrize(
-    ("key", "words", "control", "evidence"),
-    [
-        ("A1", '["A1"]', '["A1"]', "PRESENT"),
-        ("A1", '["A12"]', '["A12"]', "UNKNOWN"),
-        (7, '{"page": 7}', '{"page": 7}', "UNKNOWN"),
-        ("file", "file not found", "file not found", "ABSENT"),
-        ("A1", "!not found", "not found", "UNKNOWN"),
-        ("A1", "!busy", "not found", "UNKNOWN"),
-        ("A1", "Error: busy", "not found", "UNKNOWN"),
-        ("A1", "null", "null", "ABSENT"),
-        ("A1", "Tickets: A1", "Tickets: A1", "PRESENT"),
-        ("A1", "!missing: A1", "!missing: A1", "UNKNOWN"),
-        ("A1", '{"count": 1}', '{"count": 0}', "PRESENT"),
-        ("A1", '{"request": 1}', '{"request": 2}', "UNKNOWN"),
-        ("A1", '{"count": 0}', "not found", "UNKNOWN"),
-        ("A1", '{"id": "A1", "tags": []}', "not found", "PRESENT"),
-    ],
-)
-def test_an_effect_is_present_only_if_the_answer_shows_a_record(key, words, control, evidence):
-    assert classify_by_control(lookup(words, key), lookup(control, "B2"), matches_absent_pattern=False).name == evidence
+    assert classify_lookup("Paket fehlt", lookup(words)).name == evidence
 
 
 @pytest.mark.parametrize(
@@ -93,37 +44,23 @@ def test_an_effect_is_present_only_if_the_answer_shows_a_record(key, words, cont
     ],
 )
 def test_a_declared_notice_counts_in_an_error_but_not_in_a_question(answer, evidence):
-    assert classify_by_config("gone", LookupExchange({}, ServerResponse(answer, b""))).name == evidence
+    assert classify_lookup("gone", LookupExchange({}, ServerResponse(answer, b""))).name == evidence
 
 
 def test_a_pattern_that_times_out_leaves_the_doubt(monkeypatch):
-    def times_out(pattern, words, *, whole=False, if_slow=False):
+    def times_out(pattern, words, *, fullmatch=False, if_slow=False):
         return pattern is not None and if_slow
 
-    for function in (classify_by_config, had_no_effect, get_undo_error):
+    for function in (classify_lookup, had_no_effect, get_undo_error):
         monkeypatch.setattr(f"{function.__module__}.matches", times_out)
     tool = ToolConfig(undo="delete", doubtful="slow", undo_failed="slow", absent="slow")
-    assert {classify_by_config("slow", lookup(words)).name for words in ("words", "!words")} == {"UNKNOWN"}
+    assert {classify_lookup("slow", lookup(words)).name for words in ("words", "!words")} == {"UNKNOWN"}
     assert not had_no_effect(lookup("!words").response, tool)
     assert get_undo_error(tool, ToolRequest("delete", {}), lookup("words").response) == "words"
 
 
 def test_a_question_of_the_server_is_no_effect():
     assert had_no_effect(ServerResponse(text("", resultType="input_required"), b""), ToolConfig())
-
-
-@pytest.mark.parametrize(("name", "form"), [("a.txt", r"a\w+\.txt"), ("0a-0123456789ab", r"0a-\d{12}")])
-def test_a_made_up_name_keeps_its_form(name, form):
-    made_up = build_control_arguments({"folder": "f", "id": name}, ["id"])
-    assert re.fullmatch(form, made_up.pop("id"))
-    assert made_up == {"folder": "f"}
-
-
-@with_proxy
-async def test_a_lookup_by_a_switch_has_no_control(proxy):
-    proxy.tools["put"] = writes_and_answers(LOST)
-    client = await proxy.start(DELETE + LOOKUP)
-    assert (await client.call("put", key=True, value="v"), proxy.requests) == ("v", ["put", "get"])
 
 
 @pytest.mark.parametrize(("edge", "is_timeout"), [(2_000, True), (2_001, False)])
@@ -157,11 +94,8 @@ def test_long_errors_answers_and_arguments_are_cut_for_the_model():
     "result", [{"structuredContent": {"id": "A1"}}, {"content": [{"type": "image", "data": "AA"}]}]
 )
 def test_a_record_without_text_is_not_an_empty_answer(result):
-    found, control = (
-        LookupExchange({}, ServerResponse({"result": result}, b"")),
-        LookupExchange({}, lookup("").response),
-    )
-    assert classify_by_control(found, control, matches_absent_pattern=False).name == "PRESENT"
+    found = LookupExchange({}, ServerResponse({"result": result}, b""))
+    assert classify_lookup("not found", found).name == "PRESENT"
 
 
 def test_a_lost_connection_of_a_bridge_is_in_doubt():

@@ -11,10 +11,9 @@ from epochfence.mcp_proxy.fence.server_errors import had_no_effect
 from epochfence.mcp_proxy.fence.undo_plan import ToolRequest, get_undo_error
 from epochfence.mcp_proxy.transport.messages import ServerResponse
 from epochfence.mcp_proxy.transport.servers import Handshake
-from epochfence.mcp_proxy.transport.tool_hints import parse_tool
 from epochfence.protocol.vocabulary import Status
 from epochfence.testing import run
-from tests.support.mcp_peers.fenced_store import DELETE, LOOKUP, LOST, WRITE_BACK, World
+from tests.support.mcp_peers.fenced_store import BARE_LOOKUP, DELETE, LOST, WRITE_BACK, World
 from tests.support.mcp_peers.in_virtual_time import Client, text
 
 
@@ -31,7 +30,7 @@ def verdict_of_lookup(folder, record, nothing, key="A1", config=""):
 
     async def play():
         world = World(folder)
-        async with world.held(f"[tools.put]\ntimeout_s = 5\n{LOOKUP}{config}") as fence:
+        async with world.held(f"[tools.put]\ntimeout_s = 5\n{BARE_LOOKUP}{config}") as fence:
             answer = await Client(fence, world.server(put=put, get=get)).ask(
                 "tools/call", name="put", arguments={"key": key}
             )
@@ -43,37 +42,24 @@ def verdict_of_lookup(folder, record, nothing, key="A1", config=""):
     return run(play())
 
 
+@pytest.mark.parametrize("record", [None, '{"title": "Parcel is late"}'])
+def test_a_lookup_decides_nothing_without_its_pattern(tmp_path, record):
+    assert verdict_of_lookup(tmp_path, record, "not found") == "unknown"
+
+
 @pytest.mark.parametrize(
     ("record", "nothing", "verdict"),
     [
-        ('{"title": "Parcel is missing"}', "not found", "present"),
-        ('{"title": "Page not found"}', "!Ticket KEY not found", "present"),
-        ('{"items": [{"value": null}]}', '{"items": []}', "present"),
-        ("Parcel is late", "Nichts gefunden", "present"),
-        ("Parcel is missing", "not found", "unknown"),
-        ("Page not found", "KEY not found", "unknown"),
-        ('{"items": [], "page": 2}', "!not found", "unknown"),
-        ('{"error": "rate limit"}', "not found", "unknown"),
-        ("none", "not found", "unknown"),
-        ("", "not found", "unknown"),
-        (None, "not found", "absent"),
-        (None, "!Error: ticket 'KEY' does not exist", "absent"),
-        (None, "No matching tickets found.", "absent"),
-        (None, '{"items": [], "total": 0}', "absent"),
-        (None, "Nichts gefunden", "unknown"),
-        (None, "!missing API key", "unknown"),
-        (None, "The service is busy", "unknown"),
-        (None, "!MCP error -32602: Tool get not found", "unknown"),
+        (None, "KEY fehlt", "absent"),
+        (None, "!Fehler: KEY fehlt leider", "absent"),
+        (None, "KEY fehlt leider", "unknown"),
+        (None, "!not found", "unknown"),
+        ("A1 meldet: Paket fehlt", "", "unknown"),
+        ("not found", "", "present"),
     ],
 )
-@pytest.mark.parametrize("key", ["A1", 7])
-def test_a_lookup_is_judged_by_the_servers_answer_for_a_made_up_name(tmp_path, record, nothing, verdict, key):
-    assert verdict_of_lookup(tmp_path, record, nothing, key) == verdict
-
-
-@pytest.mark.parametrize(("record", "verdict"), [(None, "absent"), ("Paket fehlt", "unknown"), ("none", "present")])
-def test_a_declared_notice_within_a_record_does_not_make_it_absent(tmp_path, record, verdict):
-    assert verdict_of_lookup(tmp_path, record, "KEY fehlt", config='lookup_absent = "fehlt"') == verdict
+def test_only_an_error_or_a_whole_answer_that_matches_proves_absence(tmp_path, record, nothing, verdict):
+    assert verdict_of_lookup(tmp_path, record, nothing, config=r"lookup_absent = '\w+ fehlt'") == verdict
 
 
 @pytest.mark.parametrize("old", ["Parcel is missing", "Error handling: a guide", "Cannot wait!", "null"])
@@ -145,7 +131,3 @@ def test_the_words_of_an_sdk_about_another_tool_prove_nothing():
 def test_an_undo_whose_tool_is_not_found_has_failed():
     answer = ServerResponse(text("MCP error -32602: Tool delete not found", isError=True), b"")
     assert get_undo_error(ToolConfig(undo="delete", absent="not found"), ToolRequest("delete", {}), answer)
-
-
-def test_a_servers_hint_counts_for_more_than_a_name():
-    assert not parse_tool({"name": "list_for_sale", "annotations": {"destructiveHint": True}}).is_safe_to_call

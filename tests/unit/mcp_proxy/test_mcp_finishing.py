@@ -12,6 +12,7 @@ from epochfence.mcp_proxy.transport.messages import to_line
 from epochfence.protocol.conventions.resolutions import KEPT_EXECUTION_ID
 from epochfence.protocol.vocabulary import Status
 from tests.support.mcp_peers.fenced_journal import SLOW, World, scene
+from tests.support.mcp_peers.fenced_store import LOOKUP
 from tests.support.mcp_peers.in_virtual_time import StoreServer, text
 from tests.support.mcp_peers.journal_server import HABITS, NO_CONFIG, TIMEOUT, ImpatientClient
 
@@ -233,9 +234,9 @@ async def test_a_note_leaves_the_data_of_an_answer_without_text_readable(world):
         assert (data, "has succeeded" in note) == ('{"value": "é"}', True)
 
 
-@pytest.mark.parametrize("tool", ["mark_read", "get_and_increment", "find_or_register"])
+@pytest.mark.parametrize("tool", ["list_item_for_sale", "get_ticket", "read"])
 @scene
-async def test_a_name_that_only_begins_like_a_reading_is_finished(world, tool):
+async def test_a_tool_is_no_read_by_its_name(world, tool):
     async with world.held() as fence:
         await world.client(fence).read(tool, value="a")
         assert [record.tool for record in world.cluster.records()] == [f"store/{tool}"]
@@ -252,18 +253,6 @@ async def test_a_cancellation_that_crosses_the_answer_leaves_the_call_untold(wor
         await client.texts(number := await client.begin("entries"))
         await client.cancel(number, TIMEOUT)
         assert "has succeeded" in (await client.read("entries"))[1]
-
-
-@pytest.mark.parametrize(("apart_s", "journal"), [(0, ["a", "a"]), (3, ["a"])])
-@scene
-async def test_an_equal_call_without_a_cancellation_is_a_repeat_unless_it_is_of_the_same_turn(world, apart_s, journal):
-    async with world.held() as fence:
-        client = world.client(fence)
-        await client.begin("add", **SLOW)
-        await asyncio.sleep(apart_s)
-        await client.read("add", **SLOW)
-        await asyncio.sleep(10)
-        assert world.journal == journal
 
 
 @scene
@@ -317,7 +306,7 @@ async def test_a_lookup_gives_the_answer_that_was_lost(world):
         server.store["k"] = "landed"
         return {"error": {"code": -32001, "message": "Request timed out"}}
 
-    table = '[tools.put]\nin_doubt = "finish"\nlookup = "get"\nlookup_arguments = { key = "$.arguments.key" }\n'
+    table = '[tools.put]\nin_doubt = "finish"\n' + LOOKUP
     async with world.held(table) as fence:
         assert await ImpatientClient(fence, StoreServer({}, put=put)).read("put", key="k") == ["landed"]
         assert world.open_calls == []

@@ -1,12 +1,10 @@
 """An undo's request that lands after its error, and a job that the server has only accepted."""
 
 import asyncio
-import re
 
 import pytest
 
-from epochfence.mcp_proxy.authoring.suspect_values import find_suspect_values
-from epochfence.mcp_proxy.config import read_config
+from epochfence.protocol.vocabulary import Status
 from tests.support.mcp_peers.fenced_store import DELETE, LOST, WRITE_BACK
 from tests.support.mcp_peers.in_virtual_time import text
 from tests.support.mcp_peers.proxy_harness import WRITE, with_proxy
@@ -34,9 +32,7 @@ async def test_the_next_call_waits_for_an_undo_that_has_timed_out(proxy, config,
     assert (proxy.store, proxy.open_calls) == ({"k": "v"}, [])
 
 
-@pytest.mark.parametrize(
-    ("options", "delay_s"), [("settle_s = 9", 8.9), ("settle_s = 9\ndeferred = true", 8.9), ("deferred = true", 1.9)]
-)
+@pytest.mark.parametrize(("options", "delay_s"), [("settle_s = 9\ndeferred = true", 8.9), ("deferred = true", 1.9)])
 @with_proxy
 async def test_a_job_that_runs_after_its_rollback_is_undone(proxy, options, delay_s):
     async def accept(server, params):
@@ -70,19 +66,37 @@ async def test_a_write_after_the_rollback_of_a_tool_that_is_not_deferred_stays(p
     assert (proxy.store, proxy.open_calls) == ({"k": "v"}, [])
 
 
-@pytest.mark.parametrize(
-    ("config", "assumed"),
-    [
-        (DELETE + "settle_s = 9", ["true"]),
-        (WRITE_BACK + "settle_s = 9", ["false"]),
-        (DELETE, []),
-        (DELETE + "settle_s = 0", []),
-        (DELETE + "settle_s = 9\ndeferred = false", []),
-        ("[tools.put]\nsettle_s = 9", []),
-    ],
-)
-def test_a_warning_names_the_value_that_is_assumed(tmp_path, config, assumed):
-    path = tmp_path / "fence.toml"
-    path.write_text(f'[server]\nname = "store"\ncommand = ["store"]\n{config}')
-    warnings = "\n".join(find_suspect_values(read_config(path)))
-    assert re.findall(r"\[tools.put\].* deferred = (\w+) is assumed.* add deferred = false", warnings) == assumed
+@with_proxy
+async def test_the_undo_of_a_tool_that_may_be_deferred_is_escalated(proxy):
+    await (await proxy.start(DELETE + "settle_s = 9")).call("put", **WRITE)
+    await proxy.roll_back()
+    await asyncio.sleep(30)
+    assert (proxy.store, proxy.open_calls) == ({"k": "v"}, [Status.ESCALATED])
+
+
+@pytest.mark.parametrize("old", [{}, {"k": "old"}])
+@pytest.mark.parametrize(("options", "edit"), [("", "edited"), ("", None), ("recheck = false", "edited")])
+@with_proxy
+async def test_a_write_back_spares_a_later_edit_even_after_a_restart(proxy, old, options, edit):
+    proxy.store |= old
+    await (await proxy.start(WRITE_BACK + options)).call("put", **WRITE)
+    proxy.store["k"] = edit or "v"
+    await proxy.kill()
+    await proxy.start(WRITE_BACK + options)
+    await proxy.roll_back()
+    await asyncio.sleep(30)
+    is_spared = edit and not options
+    assert (proxy.store, proxy.open_calls) == (({"k": edit}, [Status.ESCALATED]) if is_spared else (old, []))
+
+
+@with_proxy
+async def test_the_read_after_a_write_neither_makes_it_late_nor_shows_in_its_answer(proxy):
+    async def get(server, params):
+        await asyncio.sleep(3)
+        return await server.run(params)
+
+    proxy.tools["get"] = get
+    client = await proxy.start(WRITE_BACK + 'key = "$.arguments.key"')
+    for _ in range(2):
+        answer = await client.ask("tools/call", name="put", arguments=WRITE | {"after_s": 4})
+        assert answer["result"] == text("done")["result"]

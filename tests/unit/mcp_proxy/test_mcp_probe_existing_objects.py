@@ -8,7 +8,7 @@ import pytest
 
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.authoring import probe
-from epochfence.mcp_proxy.authoring.drafts import format_new_config
+from epochfence.mcp_proxy.authoring.check import format_new_config
 
 SERVER = """
 import json, pathlib, sys
@@ -59,6 +59,7 @@ def run_probe(tmp_path, monkeypatch):
         store.write_text('["Ada", 7]')
         server.write_text(SERVER)
         head = format_new_config(config, [sys.executable, str(server), str(store), writer, "list_people", read_by])
+        head = head.replace("reads = []", 'reads = ["list_people", "get_statistics"]')
         template = f'who = "$.arguments.who", team = "$.arguments.team?"{constants}'
         config.write_text(f'{head}\n[tools.{writer}]\nundo = "delete_people"\nundo_arguments = {{ {template} }}\n')
         arguments = {"who": who} | ({"team": "blue"} if read_by == "team" else {})

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from epochfence.mcp_proxy.authoring import probe
-from epochfence.mcp_proxy.authoring.drafts import format_new_config
+from epochfence.mcp_proxy.authoring.check import format_new_config
 from tests.support.mcp_peers import store_server
 
 TABLE = """
@@ -26,7 +26,7 @@ def test_the_call_is_undone_if_the_result_lacks_an_optional_value(
     store, config = tmp_path / "store.json", tmp_path / "fence.toml"
     store.write_text(json.dumps({"old": "years of work"}))
     command = [sys.executable, store_server.__file__, str(store), "contacts"]
-    config.write_text(format_new_config(config, command) + TABLE)
+    config.write_text(format_new_config(config, command).replace("reads = []", store_server.READS) + TABLE)
 
     contact_probe = probe.McpProbe(config, "create_contact", {"text": "Ada", "mode": "new"}, lambda _: None)
     asyncio.run(contact_probe.run_unfenced())

@@ -89,7 +89,7 @@ async def test_a_task_that_was_rolled_back_is_no_success(proxy):
 @with_proxy
 async def test_a_reused_task_id_shows_its_newest_call(proxy):
     client = await start_task(proxy, **COMPLETED)
-    set_task(proxy, status="completed", **text("sold out", isError=True))
+    set_task(proxy, status="completed", **text("Input validation error: no such seat", isError=True))
     await client.ask("tools/call", name="put", arguments=WRITE)
     await asyncio.sleep(1)
     assert await end_of(proxy.client(OLD)) == "put has failed. Nothing was done."

@@ -20,6 +20,7 @@ from tests.support.mcp_peers.fenced_store import WRITE_BACK
 from tests.support.mcp_peers.in_virtual_time import text
 from tests.support.mcp_peers.proxy_harness import (
     LATE_WRITE,
+    answers,
     with_proxy,
 )
 
@@ -63,7 +64,7 @@ def test_an_undo_is_sent_only_if_it_is_known_to_be_safe(table, safe, unsafe, why
 
 
 def test_an_undo_is_sent_if_one_of_two_lists_is_not_empty():
-    tool = ToolConfig(undo="delete", undo_arguments={"a": "$.result.a", "b": "$.result.b"})
+    tool = ToolConfig(undo="delete", undo_arguments={"a": "$.result['a']", "b": "$.result['b']"})
     assert build_undo_request(tool, {"result": {"a": [], "b": [1]}}) == ("delete", {"a": [], "b": [1]})
 
 
@@ -103,9 +104,7 @@ def test_a_read_after_the_undo_counts_only_if_it_can_show_the_old_state(table, o
     assert is_restored(ToolConfig(**table, **ABSENT), values(old), ServerResponse(reading, b"")) is verdict
 
 
-@pytest.mark.parametrize(
-    ("key", "old", "reads"), [("k", "x" * 300, 2), ("k", "x" * 301, 1), (7, "x", 1)], ids=["short", "long", "number"]
-)
+@pytest.mark.parametrize(("key", "old", "reads"), [("k", "x" * 300, 2), ("k", "x" * 301, 1)], ids=["short", "long"])
 @with_proxy
 async def test_a_short_old_value_is_compared_with_that_of_a_made_up_name_and_restored(proxy, key, old, reads):
     proxy.store[key] = old
@@ -113,6 +112,15 @@ async def test_a_short_old_value_is_compared_with_that_of_a_made_up_name_and_res
     await client.call("put", **LATE_WRITE | {"key": key})
     await asyncio.sleep(15)
     assert (proxy.store, proxy.requests.count("get"), proxy.open_calls) == ({key: old}, reads, [])
+
+
+@with_proxy
+async def test_a_short_old_value_is_not_restored_if_no_name_can_be_made_up(proxy):
+    client = await proxy.start(re.sub(r"(before_absent|undo_new).*", "", WRITE_BACK.replace("get", "fetch")))
+    proxy.tools["fetch"] = answers(text("Nichts da"))
+    await client.call("put", **LATE_WRITE | {"key": 7})
+    await asyncio.sleep(15)
+    assert (proxy.store, len(proxy.open_calls)) == ({7: "v"}, 1)
 
 
 def test_calls_share_a_target_only_if_their_undos_meet_in_one_account():
@@ -127,5 +135,5 @@ def test_calls_share_a_target_only_if_their_undos_meet_in_one_account():
     ):
         assert target(table, 7) == target(table, "7", value="other")
         assert target(table, 7) not in (target(table, 7.5), target(table, 7, "bob"))
-    by_result = REMOVE | {"undo_arguments": {"id": "$.result.id"}}
+    by_result = REMOVE | {"undo_arguments": {"id": "$.result.json.id"}}
     assert target(by_result, 7) not in (target(by_result, 8), target(by_result, 7, "bob"))

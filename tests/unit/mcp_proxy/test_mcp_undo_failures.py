@@ -71,7 +71,7 @@ async def crash_after_write(proxy, tables=DELETE, account=None):
 @with_proxy
 async def test_a_failed_undo_is_retried(proxy, delete, put):
     proxy.tools.update(delete=delete, put=writes_and_answers(put))
-    client = await proxy.start(DELETE + 'absent = "not found|lost"\nharmless = "sold out"')
+    client = await proxy.start(DELETE + 'absent = "not found|lost"\ndoubtful = "half done"')
     await client.call("put", **LATE_WRITE)
     await asyncio.sleep(10)
     assert (proxy.store, proxy.open_calls, proxy.fence.is_idle) == ({"k": "v"}, [Status.COMPENSATING], False)
@@ -160,8 +160,9 @@ async def test_a_refused_token_is_probed_with_backoff_up_to_15_seconds(proxy):
         probed_at.append(now_s())
         return SIGN_IN
 
-    proxy.tools.update(delete=answers(SIGN_IN), tools_list=probe)
+    proxy.tools["delete"] = answers(SIGN_IN)
     await (await proxy.start(DELETE)).call("put", **LATE_WRITE)
+    proxy.tools["tools_list"] = probe
     await asyncio.sleep(100)
     assert probed_at[1] - probed_at[0] < 6
     assert 15 <= round(probed_at[-1] - probed_at[-2]) <= 16
@@ -255,7 +256,7 @@ async def test_a_secret_in_the_error_of_an_undo_stays_out_of_the_log(proxy):
 @with_proxy
 async def test_a_failed_lookup_is_retried_and_its_result_reaches_the_model(proxy, get):
     proxy.tools.update(put=writes_and_answers(LOST), get=get)
-    client = await proxy.start(FINISH + LOOKUP + 'lookup_absent = "not found|lost"')
+    client = await proxy.start(FINISH + LOOKUP.replace("not found", "not found|lost"))
     assert "still under way" in await client.call("put", **WRITE)
     assert now_s() == pytest.approx(10, abs=0.1)
     client.die()
@@ -288,14 +289,14 @@ async def test_a_lookup_without_its_argument_is_escalated(proxy):
 @pytest.mark.parametrize(
     ("answer", "undos"),
     [
-        (text("half done", isError=True), 1),
+        (text("half done", isError=True), 0),
         (text("queued", isError=True), 2),
-        (text("timed out", isError=True), 2),
-        ({"error": {"message": "broken"}}, 2),
+        (text("timed out", isError=True), 0),
+        ({"error": {"message": "queued"}}, 2),
     ],
 )
 @with_proxy
-async def test_an_undo_runs_again_only_if_the_failed_request_may_still_land(proxy, answer, undos):
+async def test_only_a_doubtful_error_is_undone_and_its_undo_runs_again(proxy, answer, undos):
     proxy.tools["put"] = answers(answer)
     await (await proxy.start(DELETE + 'harmless = "sold out"\ndoubtful = "queued"')).call("put", **WRITE)
     await asyncio.sleep(15)

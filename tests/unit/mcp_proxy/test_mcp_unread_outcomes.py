@@ -21,6 +21,7 @@ from tests.support.mcp_peers.proxy_harness import (
     writes_and_answers,
 )
 
+PASS = 'other_tools = "pass"\n'
 SLOW = WRITE | {"after_s": 3}
 
 
@@ -56,13 +57,13 @@ async def test_a_cancellation_of_a_reused_id_is_about_the_newer_answer_only(prox
     assert ["newer" in note for note in await notes(client)] == [True]
 
 
-@pytest.mark.parametrize(("after_s", "runs"), [(0.99, 2), (1, 1)])
+@pytest.mark.parametrize(("after_s", "told"), [(0.99, "put was not run again"), (1, "done")])
 @with_proxy
-async def test_an_equal_call_is_a_retry_from_one_second_on(proxy, after_s, runs):
+async def test_an_equal_call_is_a_retry_from_one_second_on_and_is_refused_before(proxy, after_s, told):
     client = await proxy.start(FINISH)
     await client.begin("put", **SLOW)
     await asyncio.sleep(after_s)
-    assert (await client.call("put", **SLOW), proxy.requests.count("put")) == ("done", runs)
+    assert (told in await client.call("put", **SLOW), proxy.requests.count("put")) == (True, 1)
 
 
 @with_proxy
@@ -186,6 +187,7 @@ async def test_of_two_equal_calls_only_one_gets_the_missed_answer(proxy):
 @with_proxy
 async def test_two_retries_get_the_answers_of_two_equal_calls(proxy):
     client = await proxy.start(FINISH)
+    client.session.is_over_http, client.session.sender_meta = True, {"version": "2026-07-28"}  # so that both start
     for _ in range(2):
         await asyncio.gather(*(client.give_up("put", TIMEOUT, **WRITE, after_s=40) for _ in range(2)))
     assert await asyncio.gather(*(client.call("put", **WRITE, after_s=40) for _ in range(2))) == ["done"] * 2
@@ -195,7 +197,7 @@ async def test_two_retries_get_the_answers_of_two_equal_calls(proxy):
 @pytest.mark.parametrize("table", ["", "[tools.delete]"], ids=["unfenced", "undoable"])
 @with_proxy
 async def test_any_write_between_two_equal_calls_makes_the_second_no_retry(proxy, table):
-    client = await proxy.start(FINISH + table)
+    client = await proxy.start(PASS + FINISH + table)
     await client.give_up("put", TIMEOUT, **LATE_WRITE)
     await client.call("delete", key="k")
     assert "has followed it. That call has not answered yet" in await client.call("put", **LATE_WRITE)
@@ -304,7 +306,7 @@ async def test_another_token_does_not_get_the_refusal_of_the_call_that_it_waited
 
 @with_proxy
 async def test_an_unfenced_write_counts_while_the_first_call_is_still_awaited(proxy):
-    client = await proxy.start(FINISH)
+    client = await proxy.start(PASS + FINISH)
     await client.begin("put", **LATE_WRITE)
     await asyncio.sleep(2)
     await client.call("delete", key="k")
@@ -313,7 +315,7 @@ async def test_an_unfenced_write_counts_while_the_first_call_is_still_awaited(pr
 
 @with_proxy
 async def test_an_unfenced_write_counts_after_the_first_call_has_ended(proxy):
-    client = await miss_an_answer(proxy)
+    client = await miss_an_answer(proxy, PASS + FINISH)
     await client.call("delete", key="k")
     assert "another write has followed it" in await client.call("put", **SLOW)
 
@@ -360,8 +362,8 @@ async def test_a_note_is_unread_while_another_session_of_the_reply_waits(proxy):
 @with_proxy
 async def test_a_failed_finishing_call_with_an_undo_is_reported_as_undone(proxy):
     proxy.tools["put"] = writes_and_answers(text("timed out", isError=True))
-    client = await proxy.start(DELETE + 'in_doubt = "finish"')
-    assert "undone" in await client.call("put", **WRITE)
+    client = await proxy.start(DELETE + 'in_doubt = "finish"\ndoubtful = "timed out"')
+    assert "is being undone" in await client.call("put", **WRITE)
 
 
 @with_proxy

@@ -75,11 +75,6 @@ PERHAPS_NOT_FOUND = re.compile(
     re.IGNORECASE,
 )
 """Loose enough to match data too, so it can only cast doubt on a record."""
-BARE_NOT_FOUND = r"(?i)(not[ _]?found|null|nil|none|undefined)?"
-NOT_FOUND_SENTENCE = (
-    r"(?i)(\w+ ){0,7}(not[ _]?found|(does not|doesn t) exist|no such|no (\w+ ){1,2}found|no results?)( \w+){0,4}"
-)
-"""These two must match all the words of an answer, without its punctuation."""
 _FAILURE_PREFIX = re.compile(r"\s*(error|failed|cannot|could not)\b", re.IGNORECASE)
 _CONFLICT = re.compile(
     r"already[ _]?(exist|(been )?taken)|unique constraint|duplicate (key|entry)|\bEEXIST\b|Errno 17\]|FileExistsError",

@@ -154,7 +154,7 @@ class ErrorTrial:
 def build_made_up_reads(tools: Iterable[ListedTool]) -> list[ToolRequest]:
     reads = []
     for tool in tools:
-        if tool.is_safe_to_call and (names := tool.find_missing({})):
+        if tool.is_read_only and (names := tool.find_missing({})):
             made_up = {"string": str(uuid.uuid4()), "integer": _MADE_UP_NUMBER, "number": _MADE_UP_NUMBER}
             arguments = {name: made_up.get(str(tool.parameters.get(name, {}).get("type"))) for name in names}
             if None not in arguments.values():

@@ -10,10 +10,23 @@ from typing import Any
 
 from epochfence.mcp_proxy.authoring.server_state import ServerState, collect_scalars, count_word, format_request
 from epochfence.mcp_proxy.fence.undo_plan import ToolRequest
+from epochfence.text.names import split_singular_words
 
 Target = tuple[Any, ...]
 
 _MAX_TARGETS = 10_000
+_CREATE_VERBS = frozenset(["add", "append", "book", "create", "insert", "post", "reserve", "upload"])
+_STORE_VERBS = frozenset(["put", "save", "set", "store", "upsert", "write"])
+_DELETE_VERBS = frozenset(["del", "delete", "drop"])
+
+
+def may_remove_object(tool: str, undo: str) -> bool:
+    """Whether, going by both names, the undo removes the object that the call names. `unlock_file` does not."""
+    words = split_singular_words(tool)
+    deletes_stored_value = not _STORE_VERBS.isdisjoint(words) and not _DELETE_VERBS.isdisjoint(
+        split_singular_words(undo)
+    )
+    return deletes_stored_value or not _CREATE_VERBS.isdisjoint(words)
 
 
 def list_targets(undo_arguments: Any, call_arguments: dict[str, Any]) -> list[Target]:

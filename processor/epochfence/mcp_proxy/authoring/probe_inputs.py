@@ -7,7 +7,6 @@ import sys
 
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy.authoring.server_state import ServerState, call_tool, format_request
-from epochfence.mcp_proxy.authoring.suspect_arguments import check_value
 from epochfence.mcp_proxy.fence.not_found_patterns import looks_like_not_found
 from epochfence.mcp_proxy.fence.server_errors import get_error_text, never_ran
 from epochfence.mcp_proxy.fence.undo_plan import ToolRequest
@@ -38,12 +37,8 @@ def reject_deleting_read(read: ToolRequest, tool: ListedTool) -> None:
         )
 
 
-def warn_of_invalid_arguments(request: ToolRequest, tool: ListedTool, *, as_read: bool) -> None:
+def warn_of_missing_arguments(request: ToolRequest, tool: ListedTool, *, as_read: bool) -> None:
     label = f"--read {tool.name}" if as_read else tool.name
-    for name, value in request.arguments.items():
-        if value is not None and (expected := check_value(value, tool.parameters.get(name, {}))):
-            syntax = "a JSON object" if tool.parameters[name].get("type") == "object" else expected
-            warn(f"{label}: by the server's schema, `{name}` takes {syntax}")
     if missing := tool.find_missing(request.arguments):
         warn(f"{label} lacks required arguments: {', '.join(missing)}. Write {format_example(tool, as_read=as_read)}")
 

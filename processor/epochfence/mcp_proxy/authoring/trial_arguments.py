@@ -1,15 +1,10 @@
-"""Vary a tool's arguments for an undo trial (`mcp probe`), and describe which arguments the trial has covered."""
+"""Vary a tool's arguments for an undo trial (`mcp probe`)."""
 
 import secrets
 from collections.abc import Iterator
 from typing import Any
 
-from epochfence.mcp_proxy.config import ToolConfig
-from epochfence.mcp_proxy.json_paths import iter_paths, parse_path, uses_root
-from epochfence.mcp_proxy.transport.tool_hints import CONTENT_PARAMETERS, ListedTool
-
-_MODE_PARAMETERS = ("action", "method", "mode", "op", "operation")
-"""Parameters that select a tool's behavior, even if their schema has no `enum`."""
+from epochfence.mcp_proxy.transport.tool_hints import CONTENT_PARAMETERS
 
 Arguments = dict[str, Any]
 
@@ -34,24 +29,3 @@ def iter_string_variants(value: Any) -> Iterator[Any]:
         for name, child in value.items():
             for variant in iter_string_variants(child):
                 yield value | {name: variant}
-
-
-def build_undo_only_if(tool: ListedTool, arguments: Arguments, config: ToolConfig) -> dict[str, Any]:
-    """Pin each boolean or enum parameter not forwarded to the undo: the proof holds only for the tested value."""
-    forwarded = {parse_path(path)[1:2] for path in iter_paths(config.templates) if uses_root(path, "arguments")}
-    conditions = {}
-    for name, schema in tool.parameters.items():
-        choices = [choice for choice in (schema, *schema.get("anyOf", [])) if isinstance(choice, dict)]
-        is_boolean = any(choice.get("type") == "boolean" for choice in choices)
-        is_choice = name in _MODE_PARAMETERS or any("enum" in choice or "$ref" in choice for choice in choices)
-        if (name,) in forwarded or not (is_boolean or is_choice):
-            continue
-        default = schema.get("default")
-        if default is None and is_boolean:
-            default = False
-        tested_value = arguments.get(name, default)
-        if isinstance(tested_value, str | int):
-            can_be_omitted = tested_value == default and name not in tool.input_schema.get("required", [])
-            key = f"{name}?" if can_be_omitted else name  # with "?", the condition also holds if it is omitted
-            conditions[key] = tested_value
-    return conditions

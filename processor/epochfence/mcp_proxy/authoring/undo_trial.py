@@ -9,8 +9,7 @@ arguments come from the call's `values`: a dict of its "arguments", its "result"
 3. Calls it again and undoes that, which must leave the first call's object intact.
 4. Undoes the first call, which must restore the initial state.
 
-The config under test is the `candidate`. The user's own passes or fails, while a guessed one is refined along the way
-(see `TrialConfig`). The `ProbeRecorder` collects the result of each check, and the calls that are not yet undone.
+The `ProbeRecorder` collects the result of each check, and the calls that are not yet undone.
 """
 
 import time
@@ -20,24 +19,26 @@ from typing import Any
 
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.mcp_proxy.authoring import server_state
-from epochfence.mcp_proxy.authoring.config_mistakes import find_dropped_options, find_undo_blockers
-from epochfence.mcp_proxy.authoring.existing_objects import Target, find_older_target, is_any_listed, list_targets
+from epochfence.mcp_proxy.authoring.config_mistakes import find_dropped_options, find_unusable_helpers
+from epochfence.mcp_proxy.authoring.existing_objects import (
+    Target,
+    find_older_target,
+    is_any_listed,
+    list_targets,
+    may_remove_object,
+)
 from epochfence.mcp_proxy.authoring.findings import ProbeRecorder
 from epochfence.mcp_proxy.authoring.not_found_detection import NotFoundFormat, detect_not_found_format
-from epochfence.mcp_proxy.authoring.observed import iter_result_paths
 from epochfence.mcp_proxy.authoring.probe_inputs import explain_unusable_read, require_valid_read, warn
 from epochfence.mcp_proxy.authoring.server_state import ServerState, call_tool, describe_difference, read_state
 from epochfence.mcp_proxy.authoring.trial_arguments import iter_string_variants, vary_content
-from epochfence.mcp_proxy.authoring.trial_config import UNDO_NEW_KEYS, WRITE_BACK_KEYS, TrialConfig
-from epochfence.mcp_proxy.authoring.undo_guessing import UndoGuess
 from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.fence import not_found_patterns, undo_plan
 from epochfence.mcp_proxy.fence.server_errors import (
+    advise_failed,
     apply_failed,
-    find_undeclared_error,
     get_error_text,
     had_no_effect,
-    suggest_failed,
 )
 from epochfence.mcp_proxy.fence.undo_plan import CallValues, NeedsPersonError, ToolRequest, get_undo_error, was_absent
 from epochfence.mcp_proxy.json_paths import MISSING, fill_template, is_optional, iter_paths, parse_path, uses_root
@@ -75,7 +76,6 @@ class UndoTrial:
         tool_name: str,
         tools: Mapping[str, ListedTool],
         config: ToolConfig,
-        guess: UndoGuess | None,
         extra_reads: list[ToolRequest],
         ignored_tools: Collection[str],
         report_step: Callable[[str], None],
@@ -89,15 +89,19 @@ class UndoTrial:
         self._extra_reads = extra_reads
         self._report_step = report_step
         self.slowest_read_s = 0.0  # of the `before` tool
-        self.candidate = TrialConfig(tool_name, tools, config, guess)
-        self._is_guessed = guess is not None
+        self._config = config
         self.is_effect_observed = False  # unless a read has shown the effect, the trial proves nothing
         self.changed_reads: set[str] = set()  # the reads that showed the effect of the call with the user's arguments
-        self._was_written_back = False
         self._manual_undo_advice = f"Undo this call of {tool_name} yourself"
 
+    def _build_before_request(self, arguments: Arguments) -> ToolRequest | None:
+        before_arguments = fill_template(self._config.before_arguments, {"arguments": arguments})
+        if self._config.before is None or before_arguments is MISSING:
+            return None
+        return ToolRequest(self._config.before, before_arguments)
+
     def build_state_reads(self, arguments: Arguments) -> list[ToolRequest]:
-        before = self.candidate.build_before_request(arguments)
+        before = self._build_before_request(arguments)
         explicit_reads = self._extra_reads if before is None else [*self._extra_reads, before]
         return explicit_reads + server_state.build_state_reads(arguments, self._unignored_tools)
 
@@ -106,28 +110,22 @@ class UndoTrial:
 
         Raises UsageError before anything has changed, and EpochfenceError if the undo is wrong.
         """
-        guess = self.candidate.guess
-        if guess is not None:  # add the "not found" pattern; drop a write-back that would lose, say, an expiry
-            self.candidate.learn_before_absent(guess, await self._detect_not_found_format(arguments))
-            self.candidate.drop_lossy_write_back(guess, self._report_step)
         await self._validate_not_found_handling(arguments)
         values = await self._prepare_undo_values(arguments)
-        if blocker := next(find_undo_blockers(self.candidate.config, self._tools[self._tool_name], self._tools), None):
+        if blocker := next(find_unusable_helpers(self._tool_name, self._config, self._tools), None):
             raise WrongUndoError(f"the undo cannot work, so the probe changed nothing. {blocker}")
-        if _undo_uses_only_arguments(self.candidate.config):
+        if _undo_uses_only_arguments(self._config):
             # Only the reads can keep such an undo from deleting an object that existed before the probe.
             for read in self._extra_reads:
                 await require_valid_read(self._session, read, self._tools[read.tool])
         await self._detect_writing_reads(arguments)
-        if self.candidate.config.undo_new and not was_absent(self.candidate.config, values):
+        if self._config.undo_new and not was_absent(self._config, values):
             await self._rehearse_on_new_object(arguments)
         await self._run_steps(arguments, make_call)
-        if guess is not None:  # untested kinds of call will go to an operator instead of being undone
-            self.candidate.restrict_to_tested_cases(guess, arguments, was_written_back=self._was_written_back)
 
     async def _detect_writing_reads(self, arguments: Arguments) -> None:
         """Report a `--read` that changes the state. This only warns, since a query may just raise a counter."""
-        unknown = [read for read in self._extra_reads if not self._tools[read.tool].is_safe_to_call]
+        unknown = [read for read in self._extra_reads if not self._tools[read.tool].is_read_only]
         others = [read for read in self.build_state_reads(arguments) if read not in unknown]
         for read in unknown:
             self._report_step(f"reads with {read.tool}, which is not marked read-only. Reads are not undone")
@@ -138,15 +136,12 @@ class UndoTrial:
                 fix = "Restore it and name a call that only reads, or use --ignore if this does not matter"
                 warn(f"--read {read.tool} seems to write: {diff}. {fix}")
 
-    async def _detect_not_found_format(self, arguments: Arguments) -> NotFoundFormat | None:
-        read_request = self.candidate.build_before_request(arguments)
-        return None if read_request is None else await detect_not_found_format(self._session, read_request)
-
     async def _validate_not_found_handling(self, arguments: Arguments) -> None:
-        if not uses_root(self.candidate.config.undo_arguments, "before"):
+        read_request = self._build_before_request(arguments)
+        if read_request is None or not self._config.writes_back:
             return
-        not_found = await self._detect_not_found_format(arguments)
-        if not_found is not None and _would_store_not_found(self.candidate.config, not_found, arguments):
+        not_found = await detect_not_found_format(self._session, read_request)
+        if not_found is not None and _would_store_not_found(self._config, not_found, arguments):
             line = format_toml_lines({"before_absent": not_found.pattern})[0]
             raise WrongUndoError(
                 "the undo is WRONG for an object that does not exist: it would store the server's notice as the "
@@ -155,7 +150,7 @@ class UndoTrial:
 
     async def _prepare_undo_values(self, arguments: Arguments) -> CallValues:
         """Return the arguments and old state. Raises UsageError if they would not suffice to undo the call."""
-        config = self.candidate.config
+        config = self._config
         values = await self._fetch_pre_call_values(arguments)
         advice = "so the probe could not undo this call. It changed nothing"
         try:
@@ -172,7 +167,7 @@ class UndoTrial:
 
     async def _fetch_pre_call_values(self, arguments: Arguments) -> CallValues:
         started_s = time.monotonic()
-        values = await undo_plan.fetch_pre_call_values(self._session, self.candidate.config, arguments)
+        values = await undo_plan.fetch_pre_call_values(self._session, self._config, arguments)
         self.slowest_read_s = max(self.slowest_read_s, time.monotonic() - started_s)
         return values
 
@@ -183,13 +178,13 @@ class UndoTrial:
     async def _track_call(self, make_call: MakeCall, arguments: Arguments) -> ServerResponse:
         """List the call as open before it is sent, since it may take effect without an answer."""
         self._recorder.calls_not_undone.append(server_state.format_request(ToolRequest(self._tool_name, arguments)))
-        response = apply_failed(await make_call(arguments), self.candidate.config)
+        response = apply_failed(await make_call(arguments), self._config)
         self._recorder.calls_not_undone[-1] += f" (answer: {server_state.get_response_text(response):.200})"
         return response
 
     async def _rehearse_on_new_object(self, arguments: Arguments) -> None:
         """Test with a random name first, so that a wrong undo cannot damage the user's existing object."""
-        paths = map(parse_path, iter_paths(self.candidate.config.before_arguments))
+        paths = map(parse_path, iter_paths(self._config.before_arguments))
         id_parameters = [segments[1] for segments in paths if len(segments) > 1]  # "path" in $.arguments.path
         new_arguments = not_found_patterns.randomize_identifier(arguments, id_parameters)
         with suppress(RefusedCallError, UsageError):
@@ -198,47 +193,39 @@ class UndoTrial:
                 await self._run_steps(new_arguments, self._call_tool)
                 return
         self._report_step("could not make a new thing")
-        self.candidate.drop_learned_keys(UNDO_NEW_KEYS)  # a guessed delete could not be tested
 
     async def _run_steps(self, arguments: Arguments, make_call: MakeCall) -> None:
         # Step 1: read only. Stop if the arguments name an existing object that the undo would delete.
         values = await self._prepare_undo_values(arguments)
         reads, old_state = await server_state.read_stable_state(self._session, self.build_state_reads(arguments))
-        if self._is_guessed and not old_state:
-            raise EpochfenceError(
-                f"no tool is known that reads what {self._tool_name} changes, so the probe has proved nothing. "
-                "It changed nothing. Name such a tool with --read"
-            )
-        targets = _list_named_targets(self.candidate.config, values)
+        targets = _list_named_targets(self._config, values)
         if self._undo_removes_object and is_any_listed(targets, reads, old_state):
-            raise _build_existing_object_error(self.candidate.config)
+            raise _build_existing_object_error(self._config)
 
         # Step 2: call. Send no undo if the result, or the lack of a change, shows that its target is an older object.
         response = await self._track_call(make_call, arguments)
         new_state = await read_state(self._session, reads)
         if (error := get_error_text(response)) is not None:
-            if new_state == old_state and had_no_effect(response, self.candidate.config, arguments=arguments):
+            if new_state == old_state and had_no_effect(response, self._config, arguments=arguments):
                 self._recorder.calls_not_undone.pop()
-            raise self._build_call_error(error, effect=describe_difference(old_state, new_state))
+            raise self._build_call_error(response, error, effect=describe_difference(old_state, new_state))
         values["result"] = response.result
         self.changed_reads = {key for key in old_state if old_state[key] != new_state[key]}
         has_changed = bool(self.changed_reads)
-        self._reject_undeclared_error(response, has_changed=has_changed)
-        if problem := _describe_preexisting_target(self.candidate.config, values, old_state, new_state):
+        if problem := _describe_preexisting_target(self._config, values, old_state, new_state):
             advice = self._manual_undo_advice if has_changed else "The call changed nothing"
             raise WrongUndoError(f"the undo is WRONG: {problem}. It was not sent. {advice}")
-        self.candidate.learn_success_pattern(arguments, response)
         if has_changed:
             await self._stop_if_target_was_not_added(values, reads, old_state, new_state)
             self.is_effect_observed = True
-        elif _undo_uses_only_arguments(self.candidate.config):
+        elif _undo_uses_only_arguments(self._config):
             await self._stop_if_object_may_be_older(values, reads, old_state)
 
         # Steps 3 and 4: test further calls, then undo the first one even if they fail.
         try:
-            await self._verify_or_correct_write_back(arguments, values)
+            await self._verify_write_back(arguments)
             await self._check_extra_reads(old_state, new_state)
-            if has_changed and _can_undo(self.candidate.config, values):
+            if has_changed and _can_undo(self._config, values):
                 with self._recorder.checking(ProbeCheck.UNDO_SPARES_EQUAL_CALL):
                     await self._test_further_calls(arguments, values, reads, new_state)
         finally:
@@ -248,29 +235,18 @@ class UndoTrial:
                 await self._undo_first_call(values, reads, old_state)
             self._recorder.calls_not_undone.clear()
 
-    def _reject_undeclared_error(self, response: ServerResponse, *, has_changed: bool) -> None:
-        config = self.candidate.config
-        if has_changed or config.failed or had_no_effect(response, config) or not find_undeclared_error(response):
-            return
-        raise WrongUndoError(
-            f"{self._tool_name} answers {server_state.get_response_text(response)!r:.200}. This counts as a success, "
-            f"but no reading shows an effect. Add {suggest_failed(response)} to [server]"
-        )
-
     @property
     def _undo_removes_object(self) -> bool:
-        tool = self._tools[self._tool_name]
-        undo = self._tools.get(self.candidate.config.undo or "")
-        return tool.has_create_verb if undo is None else tool.is_removed_by(undo)
+        return may_remove_object(self._tool_name, self._config.undo or "")
 
     async def _stop_if_target_was_not_added(
         self, values: CallValues, reads: list[ToolRequest], old_state: ServerState, new_state: ServerState
     ) -> None:
         """Some read has changed, but that may be a counter, or another item of a batch."""
-        targets = _list_named_targets(self.candidate.config, values)
+        targets = _list_named_targets(self._config, values)
         older = find_older_target(targets, old_state, new_state)
         if older is None and targets and self._undo_removes_object:
-            named = _build_undo_or_placeholder(self.candidate.config, values).arguments
+            named = _build_undo_or_placeholder(self._config, values).arguments
             by_name = {server_state.format_request(read) for read in reads if read.arguments == named}
             is_shown_as_new = not self.changed_reads.isdisjoint(by_name) or is_any_listed(targets, reads, new_state)
             if not is_shown_as_new and await server_state.is_found_by_name(self._session, reads, named):
@@ -285,7 +261,7 @@ class UndoTrial:
         self, values: CallValues, reads: list[ToolRequest], state: ServerState
     ) -> None:
         """The call changed no read. It may have "created" an existing directory, which the undo would delete."""
-        target = _build_undo_or_placeholder(self.candidate.config, values).arguments
+        target = _build_undo_or_placeholder(self._config, values).arguments
         exists = is_any_listed(list_targets(target, values["arguments"]), reads, state)
         if not exists and self._undo_removes_object:  # `lock_file` rightly names an existing file
             exists = await server_state.is_found_by_name(self._session, reads, target)
@@ -306,8 +282,10 @@ class UndoTrial:
         ]
         self._recorder.results.incomplete = ". ".join(filter(None, problems))
 
-    def _build_call_error(self, error: str, effect: str | None) -> EpochfenceError:
+    def _build_call_error(self, response: ServerResponse, error: str, effect: str | None) -> EpochfenceError:
         failure = f"{self._tool_name} fails with these arguments: {error}"
+        if response.is_suspected_error:
+            failure += f". It has no isError, so {advise_failed(response)}"
         if effect:
             return WrongUndoError(f"{failure}. The error came after an effect: {effect}")
         return RefusedCallError(failure)
@@ -319,12 +297,13 @@ class UndoTrial:
         self._report_step("tries a thing that exists")
         varied_arguments = vary_content(arguments)
         await self._call_and_undo(varied_arguments, reads, expected_state)
-        if not uses_root(self.candidate.config.undo_arguments, "result"):
+        if not uses_root(self._config.undo_arguments, "result"):
             return
         # For an identical call, a server may return the existing object, which the undo would then delete.
         if varied_arguments != arguments:
             await self._call_and_undo(arguments, reads, expected_state)
-        result_values = [fill_template(path, values) for path in self.candidate.find_undo_paths("result")]
+        result_paths = [path for path in iter_paths(self._config.undo_arguments) if uses_root(path, "result")]
+        result_values = [fill_template(path, values) for path in result_paths]
         if any(isinstance(value, list) for value in result_values):
             await self._test_other_item(arguments, reads, expected_state)
 
@@ -344,7 +323,7 @@ class UndoTrial:
             return False
         values = await self._fetch_pre_call_values(arguments)
         try:
-            _, template = undo_plan.select_undo(self.candidate.config, values)
+            _, template = undo_plan.select_undo(self._config, values)
         except NeedsPersonError as error:
             self._report_no_undo(f"a second call could not be undone: {error}")
             return False
@@ -354,11 +333,11 @@ class UndoTrial:
         response = await self._track_call(self._call_tool, arguments)
         if get_error_text(response) is None:
             values["result"] = response.result
-            await self._verify_or_correct_write_back(values["arguments"], values)
-        if had_no_effect(response, self.candidate.config, arguments=arguments):
+            await self._verify_write_back(arguments)
+        if had_no_effect(response, self._config, arguments=arguments):
             self._report_no_undo("the server refuses, so no undo runs")
-        elif undo_plan.may_be_refusal(self.candidate.config, response, arguments):
-            self._report_no_undo("the error reads like a refusal, so a person would be asked")
+        elif undo_plan.may_be_refusal(self._config, response, arguments):
+            self._report_no_undo("`harmless` does not cover the error, so the call would be escalated")
         else:
             try:
                 await self._undo(values, ProbeCheck.UNDO_SPARES_EQUAL_CALL)
@@ -384,40 +363,34 @@ class UndoTrial:
         try:
             await self._undo(values, ProbeCheck.UNDO_WITH_ANSWER)
         except NeedsPersonError as error:
-            paths = ", ".join(iter_result_paths(values["result"])) or "only $.result.text"
+            paths = ", ".join(server_state.iter_result_paths(values["result"])) or "only $.result.text"
             raise WrongUndoError(f"{error}. The answer has {paths:.500}. {self._manual_undo_advice}") from None
-        if self._is_guessed and self.candidate.config.undo_new and was_absent(self.candidate.config, values):
-            # In production an undo is repeated in case the call lands late, so see what a second delete returns.
-            second_undo = _build_undo_or_placeholder(self.candidate.config, values)
-            failure = get_undo_error(self.candidate.config, second_undo, await call_tool(self._session, second_undo))
-            self.candidate.learn_already_deleted_error(failure, second_undo.arguments)
         if (state_diff := describe_difference(expected_state, await read_state(self._session, reads))) is not None:
             raise WrongUndoError(format_not_restored(state_diff))
 
     async def _undo(self, values: CallValues, check: ProbeCheck) -> None:
         """Send the undo, if one is needed. Raises NeedsPersonError or WrongUndoError."""
-        request = undo_plan.build_undo_request(self.candidate.config, values)
+        request = undo_plan.build_undo_request(self._config, values)
         if request is None:
             return
         response = await call_tool(self._session, request)
-        if (failure := get_undo_error(self.candidate.config, request, response)) is not None:
+        if (failure := get_undo_error(self._config, request, response)) is not None:
             raise WrongUndoError(f"{request.tool} failed: {failure}. {self._manual_undo_advice}")
         if self.changed_reads:
             self._recorder.exercised.add(check)
-        self._was_written_back = self._was_written_back or not was_absent(self.candidate.config, values)
 
-    async def _verify_or_correct_write_back(self, arguments: Arguments, values: CallValues) -> None:
+    async def _verify_write_back(self, arguments: Arguments) -> None:
         """If the undo writes the old value back, check that it extracts exactly that value from the `before` read.
 
         Suppose that the call wrote "42", and the read now returns "Value: 42". An undo that uses the whole response
-        would store the prefix too. A guess is corrected, and the user's own config is reported as wrong.
+        would store the prefix too.
         """
-        read_request = self.candidate.build_before_request(arguments)
-        template = dict(self.candidate.config.undo_arguments)
-        if read_request is None or self.candidate.config.undo != self._tool_name:
+        read_request = self._build_before_request(arguments)
+        template = dict(self._config.undo_arguments)
+        if read_request is None or self._config.undo != self._tool_name:
             return
         response = await call_tool(self._session, read_request)
-        current_values = undo_plan.parse_before_response(self.candidate.config, response)
+        current_values = undo_plan.parse_before_response(self._config, response)
         read_result = current_values.get("before", {})
         for name in template:
             is_written_back = name in CONTENT_PARAMETERS and name in arguments and uses_root(template[name], "before")
@@ -426,13 +399,10 @@ class UndoTrial:
             source = server_state.find_extraction_template(arguments[name], read_result, read_request.arguments)
             if source is not None:
                 corrected = template | {name: source}
-                self.candidate.correct_undo_arguments(corrected)
-                if not self._is_guessed:
-                    line = format_toml_lines({"undo_arguments": corrected})[0]
-                    raise WrongUndoError(f"the undo is WRONG: it would store more than the old value. Write {line}")
-            elif self._is_guessed and was_absent(self.candidate.config, values):
-                # No path yields the value. The object is new, so the cleanup does not need the write-back.
-                self.candidate.drop_learned_keys(WRITE_BACK_KEYS)
+                # In memory only, so that the cleanup restores the right value.
+                self._config = self._config.model_copy(update={"undo_arguments": corrected})
+                line = format_toml_lines({"undo_arguments": corrected})[0]
+                raise WrongUndoError(f"the undo is WRONG: it would store more than the old value. Write {line}")
 
 
 # ---- checks that keep the trial from damaging the user's data --------------------------------------------------------

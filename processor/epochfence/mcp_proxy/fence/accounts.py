@@ -77,7 +77,8 @@ def identify_account(server: ServerConfig, handshake: Handshake) -> Account:
         return _infer_from_variable_names(server.name, variables, user)
     # Nothing was guessed, so no other value can matter, and `account_digest` equals `credentials_digest`.
     digest = _hash_with_user(server.name, identifying, user)
-    return Account(credentials_digest=digest, account_digest=digest, identity_digest=identity_digest)
+    is_forwarded = handshake.forwarded_token is not None
+    return Account(digest, account_digest=digest, identity_digest=identity_digest, is_forwarded=is_forwarded)
 
 
 def _infer_from_variable_names(server_name: str, variables: dict[str, str], user: dict[str, str]) -> Account:

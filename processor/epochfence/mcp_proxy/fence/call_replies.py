@@ -29,7 +29,17 @@ def build_reply(call: ProxiedCall, call_result: CallResult, read_body: ReadBody)
     may_have_run = call.is_sent or is_duplicate
     if isinstance(outcome, Failed | Cancelled) or not may_have_run:
         return model_messages.format_not_started(call.name, "it was given up before it began")
-    return model_messages.format_aborted(call.name, outcome, _build_retry_advice(call), _describe_abort_cause(call))
+    message = model_messages.format_aborted(call.name, outcome, _build_retry_advice(call), _describe_abort_cause(call))
+    return " ".join([message, *list_missing_declarations(call)])
+
+
+def list_missing_declarations(call: ProxiedCall) -> list[str]:
+    """Return a notice if the call is escalated only because the config does not say what its error means."""
+    error = call.response
+    if error is None or not call.request_state.may_be_refused:
+        return []
+    is_fault = not error.is_suspected_error and server_errors.is_backend_fault(error, call.arguments)
+    return [] if is_fault else [model_messages.format_missing_declaration(call.name, error)]  # no 5xx is harmless
 
 
 def describe_not_started(call: ProxiedCall, reason: str, advice: str = "") -> str:

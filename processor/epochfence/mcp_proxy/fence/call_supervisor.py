@@ -24,8 +24,8 @@ from epochfence.calls.finishing.outcome_watcher import TrackedOutcome
 from epochfence.calls.request import CallResult
 from epochfence.clients.outcomes import Committed, UnderWay
 from epochfence.logger import Logger
-from epochfence.mcp_proxy.fence import model_messages
-from epochfence.mcp_proxy.fence.call_replies import build_reply
+from epochfence.mcp_proxy.fence import model_messages, result_notices
+from epochfence.mcp_proxy.fence.call_replies import build_reply, list_missing_declarations
 from epochfence.mcp_proxy.fence.client_retries import DuplicateHandler
 from epochfence.mcp_proxy.fence.fenced_call import DECISION_TIMEOUT_S, ReadBody
 from epochfence.mcp_proxy.fence.finishing_call import RunToCompletionCall
@@ -175,13 +175,15 @@ async def _wait_for_decision(call: RunToCompletionCall, runtime_task: asyncio.Fu
 def _encode_ambiguous_error(call: RunToCompletionCall) -> bytes:
     """Forward the server's error. The session appends an "in doubt" notice to a result, but not to a JSON-RPC error."""
     assert call.response is not None
-    if call.response.is_declared_error:
-        return call.encode_response({"result": call.response.result | {"isError": True}})
+    notices = list_missing_declarations(call)
     if error := get_object(call.response.message, "error"):
         doubt = model_messages.format_in_doubt_outcome(call.tool_config, is_idempotent=call.is_idempotent)
-        message = f"{error.get('message')}\n[epochfence] This call {doubt}"
+        message = "\n".join([str(error.get("message")), f"[epochfence] This call {doubt}", *notices])
         return call.encode_response({"error": error | {"message": message}})
-    return call.encode_server_response()
+    response = {"result": call.response.result | {"isError": True}}
+    if notices and result_notices.can_append_notices(response):
+        response = result_notices.append_notices(response, notices)
+    return call.encode_response(response)
 
 
 def _has_ambiguous_error(call: RunToCompletionCall) -> bool:

@@ -17,7 +17,7 @@ from enum import Enum
 from typing import NamedTuple
 
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall
-from epochfence.mcp_proxy.transport.messages import RpcMessage, ServerResponse, get_object
+from epochfence.mcp_proxy.transport.messages import RpcMessage, get_object
 
 _POLL_INTERVAL_S = 0.5
 
@@ -58,15 +58,6 @@ def choose_action(call: CancelledCall, linger_s: float, settle_s: float) -> Canc
 def is_timeout(cancellation: RpcMessage) -> bool:
     """Whether the cancellation was caused by a client-side timeout rather than by a user."""
     return _TIMEOUT_REASON.search(str(get_object(cancellation, "params").get("reason", ""))) is not None
-
-
-def is_cancellation_ack(response: ServerResponse) -> bool:
-    """Whether this is the error with which Python SDK 1.x immediately acknowledges every cancellation.
-
-    It proves nothing: the tool may already have taken effect, or may still be running in a thread.
-    """
-    error = get_object(response.message, "error")
-    return error.get("code") == 0 and error.get("message") == "Request cancelled"
 
 
 class HeldCancellation:

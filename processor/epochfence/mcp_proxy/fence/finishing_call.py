@@ -23,7 +23,7 @@ from epochfence.mcp_proxy.fence import server_errors
 from epochfence.mcp_proxy.fence.bodies import BodyStore
 from epochfence.mcp_proxy.fence.call_order import SendTicket
 from epochfence.mcp_proxy.fence.call_replies import describe_not_started
-from epochfence.mcp_proxy.fence.cancellations import HeldCancellation, is_cancellation_ack
+from epochfence.mcp_proxy.fence.cancellations import HeldCancellation
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall
 from epochfence.mcp_proxy.fence.recipients import create_tracked_outcome
 from epochfence.mcp_proxy.fence.request_digests import ProxiedRequest
@@ -54,12 +54,10 @@ class RunToCompletionCall(ProxiedCall):
         super().__init__(session, request, raw_request, tool, server)
         self.max_effect_delay_s = get_max_effect_delay_s(server, tool)
         self.ticket = ticket  # keeps a client's calls in order
-        self.received_at_s = asyncio.get_running_loop().time()
 
         self.sending_started: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.client_polls_for_result = False  # it got an MCP task handle, so the proxy owes it no result
 
-        self.is_waiting_for_original = False
         self.waiting_duplicates: list[RunToCompletionCall] = []
         self.cancellation = HeldCancellation(self.max_effect_delay_s, blocks_another_call, self.waiting_duplicates)
 
@@ -176,7 +174,7 @@ class RunToCompletionCall(ProxiedCall):
         """Whether the response proves that the tool did nothing. After a cancellation or timeout, it may still run."""
         if self.response is None:
             return False
-        if is_cancellation_ack(self.response) or server_errors.is_upstream_timeout(self.response):
+        if server_errors.is_unanswered(self.response):
             return False
         return super().had_no_effect
 

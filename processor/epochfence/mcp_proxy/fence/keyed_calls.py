@@ -11,6 +11,7 @@ PerhapsRepeatedError instead of running the tool:
    earlier call only if its variables and directory match too, unless the config's `account` defines who a user is.
 """
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 from weakref import WeakValueDictionary
@@ -31,7 +32,10 @@ from epochfence.mcp_proxy.fence.undo_plan import CallValues
 from epochfence.mcp_proxy.json_paths import MISSING, fill_template
 from epochfence.mcp_proxy.transport.session import ServerGoneError, Session, SignInNeededError
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
+from epochfence.system.bounded_dict import BoundedDict
 from epochfence.wire.jsonl import canonical_json
+
+_MAX_REJECTIONS = 10_000
 
 
 def find_key_problem(call: ProxiedCall) -> str | None:
@@ -54,6 +58,8 @@ class KeyedCalls:
         self._runtime = runtime
         self._body_store = body_store
         self._last_session_by_credentials: WeakValueDictionary[str, Session] = WeakValueDictionary()
+        self._rejected_at_s: BoundedDict[tuple[str, str, str], float] = BoundedDict(_MAX_REJECTIONS)
+        """By credentials, tool and key. Kept in memory, so after a restart a call is rejected once more."""
 
     async def submit_deduplicated(
         self,
@@ -66,6 +72,7 @@ class KeyedCalls:
     ) -> CallResult:
         """Run `submit` with the key, scoped to the client's credentials."""
         self._last_session_by_credentials[call.session.account.credentials_digest] = call.session
+        rejection = call.session.account.credentials_digest, tool_name, canonical_json(key)
         scoped_key = AccountKey(
             server=server,
             tool=tool_name,
@@ -76,9 +83,15 @@ class KeyedCalls:
             read_body=partial(self._decode_and_mask, call),
             are_credentials_in_use=partial(self._are_credentials_in_use, server),
             schema=call.session.tools.get(call.name, ListedTool(call.name)).input_schema,
+            has_read_rejection=rejection in self._rejected_at_s
+            and call.received_at_s >= self._rejected_at_s[rejection],
         )
         try:
             call_result = await submit(scoped_key)
+        except PerhapsRepeatedError as error:
+            if error.is_once:
+                self._rejected_at_s[rejection] = asyncio.get_running_loop().time()
+            raise
         except KeyConflictError as error:
             if error.earlier is not None and error.parameters:  # otherwise its request is no longer in the log
                 await self._reuse_earlier_call(call, server, error.earlier)

@@ -10,15 +10,18 @@ from typing import Any
 
 from epochfence.calls.advice.rules import AbortedState, Advice, AdviceInputs
 from epochfence.calls.advice.texts import ADVICE, NO_FOLLOW_UP, describe_advice, describe_failure
+from epochfence.clients.tool_errors.error_results import is_error_result
 from epochfence.mcp_proxy.config import ToolConfig
-from epochfence.mcp_proxy.fence.server_errors import MAX_EXCERPT_CHARS
+from epochfence.mcp_proxy.fence.server_errors import MAX_EXCERPT_CHARS, advise_failed
+from epochfence.mcp_proxy.fence.undo_plan import AFTER_KEY
 from epochfence.mcp_proxy.json_paths import get_result_text
-from epochfence.mcp_proxy.transport.messages import RpcMessage, build_response, to_line
+from epochfence.mcp_proxy.transport.messages import RpcMessage, ServerResponse, build_response, to_line
 from epochfence.text.formatting import ellipsize
 
 _DO_NOT_REPEAT = ADVICE[Advice.DO_NOT_REPEAT]
 _REPEAT_UNCHANGED = ADVICE[Advice.REPEAT_UNCHANGED]
 _CHECK_EFFECT_BEFORE_REPEATING = f"{ADVICE[Advice.CHECK_FIRST]} after the request has ended."
+_NEXT_CALL_RUNS = "Another equal call will run, and could duplicate it. Make one only if you want a second run."
 RUNNING_OUTCOME = "has not answered yet."
 
 _MAX_ARGUMENT_CHARS = 300
@@ -33,11 +36,11 @@ def format_not_started_with_key(tool: str, reason: str) -> str:
     return f"{tool} was not started by this call: {reason}. {detail}. {_REPEAT_UNCHANGED}"
 
 
-def format_ambiguous_account(tool: str, reason: str) -> str:
+def format_ambiguous_account(tool: str, reason: str, *, may_run_next: bool) -> str:
     """Reject a call whose key another client has used, when the two clients may or may not be the same user."""
     return (
         f"{tool} was not started: {reason}. It is not known whether both have one account; `account` in the fence's "
-        f"config can say it for later calls. {_DO_NOT_REPEAT}"
+        f"config can say it for later calls. {_NEXT_CALL_RUNS if may_run_next else _DO_NOT_REPEAT}"
     )
 
 
@@ -91,16 +94,20 @@ def format_replay_notice(tool: str, *, is_same_client: bool) -> str:
     )
 
 
-def format_ambiguous_duplicate(tool: str, age_s: float, outcome: str | None) -> str:
+def format_ambiguous_duplicate(tool: str, age_s: float, outcome: str | None, *, has_write_between: bool = False) -> str:
     """Reject a repeat that may be meant as a new call. The caller withholds `outcome` from other accounts."""
     if outcome is None:
         detail = "by a client with another environment, which may be yours. It has left without the answer."
-    else:
+    elif has_write_between:
         detail = f"and another write has followed it. That call {outcome}"
-    return (
-        f"{tool} was not run again: an equal call was made {age_s:.0f} s ago, {detail}\n"
-        "Another equal call will run, and could duplicate it. Make one only if you want a second run."
-    )
+    else:
+        detail = f"and this one may be its retry. That call {outcome}"
+    return f"{tool} was not run again: an equal call was made {age_s:.0f} s ago, {detail}\n{_NEXT_CALL_RUNS}"
+
+
+def format_forgotten_duplicate(tool: str) -> str:
+    detail = "an equal, earlier call never got its answer, and the fence no longer has it. Check for its effect."
+    return f"{tool} was not run again: {detail}\n{_NEXT_CALL_RUNS}"
 
 
 def format_outcome_notice(tool: str, arguments: object, outcome: str) -> str:
@@ -109,8 +116,18 @@ def format_outcome_notice(tool: str, arguments: object, outcome: str) -> str:
     return f"[epochfence] The earlier call {tool} {arguments_text} {outcome}"
 
 
+def format_missing_declaration(tool: str, error: ServerResponse) -> str:
+    """Name the line with which the config's author keeps such an error from being escalated."""
+    if error.is_suspected_error:
+        return f"[epochfence] For the config's author: this answer has no isError, so {advise_failed(error)}."
+    fix = f"add a `harmless` pattern to [tools.{tool}] if this error means that nothing was done"
+    return f"[epochfence] For the config's author: {fix}."
+
+
 def format_success_outcome(result: dict[str, Any]) -> str:
     text = get_result_text(result) or json.dumps(result.get("structuredContent", "no text"))
+    if is_error_result(text):  # without isError, so the model must judge it as it would have without the proxy
+        return f"has ended. Its answer was: {text[:MAX_EXCERPT_CHARS]}"
     return f"has succeeded, and its effect is kept, so it needs no retry. Its answer was: {text[:MAX_EXCERPT_CHARS]}"
 
 
@@ -137,6 +154,7 @@ def encode_error_response(request: RpcMessage, message: str, sender_meta: dict[s
 
 def encode_result_response(request: RpcMessage, result: dict[str, Any], sender_meta: dict[str, Any]) -> bytes:
     """Encode a JSON-RPC response. `sender_meta` is non-empty only for clients of MCP 2026-07-28."""
+    result = {name: value for name, value in result.items() if name != AFTER_KEY}
     if sender_meta:
         result = {"resultType": "complete", **result}
     return to_line(build_response(request["id"], result=result))

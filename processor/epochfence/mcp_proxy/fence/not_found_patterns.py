@@ -48,20 +48,3 @@ def build_message_pattern(text: str, arguments: dict[str, Any], *, any_number: b
 def escape_regex(text: str) -> str:
     """Like `re.escape`, but leaves spaces readable."""
     return re.sub(r"[\\.^$*+?{}\[\]|()]", r"\\\g<0>", text).replace("\n", r"\n")
-
-
-def build_control_arguments(arguments: dict[str, Any], id_parameters: list[str]) -> dict[str, Any] | None:
-    """Return arguments for a lookup that must find nothing, or None if no identifier is a string or an integer.
-
-    Identifiers keep their format where possible, because a server may reject a malformed UUID without searching.
-    """
-    fake_values: dict[str, Any] = {}
-    for name in id_parameters:
-        value = arguments.get(name)
-        if type(value) is int:
-            fake_values[name] = 2**30 + secrets.randbelow(2**30)  # large, but still a signed 32-bit integer
-        elif isinstance(value, str) and re.search(r"[0-9a-f]{12}$", value):  # a UUID or hash
-            fake_values[name] = value[:-12] + f"{secrets.randbelow(10**12):012}"
-        elif isinstance(value, str):
-            fake_values |= randomize_identifier({name: value}, [name]) or {}
-    return arguments | fake_values if fake_values else None

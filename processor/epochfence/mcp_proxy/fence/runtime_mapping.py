@@ -39,7 +39,7 @@ def build_tool_options(server: ServerConfig, tool: ToolConfig) -> dict[str, Any]
         "max_timeout_ms": max_running_ms + max_extension_ms,
         "max_extension_ms": max_extension_ms,
         "settle_ms": settle_ms,
-        "settles_after_answer": tool.is_deferred and settle_ms > 0,
+        "settles_after_answer": bool(tool.deferred) and settle_ms > 0,
         "linger_ms": int(server.linger_s * 1000),
         "in_doubt": tool.in_doubt,
         "allows_resend": tool.resends_key,

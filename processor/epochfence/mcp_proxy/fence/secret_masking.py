@@ -1,8 +1,10 @@
 """Masks a call's secrets before anything is stored. The server and the waiting client see the real values.
 
-Arguments listed in the tool's `unlogged` setting are always masked. If the tool has `in_doubt = "finish"` and no undo,
-lookup or `before` that needs its arguments, secrets are also detected by name and schema. A secret that a result or an
-error echoes is masked there too.
+Arguments in the tool's `unlogged` setting are always masked, and further secrets are detected by name and schema.
+A secret that a result or an error echoes is masked there too.
+
+An undo or lookup takes its arguments from the log. If it needs one that is detected as a secret, the call is refused
+until the table has `unlogged`. With that setting, the arguments that its paths name are stored.
 """
 
 import json
@@ -12,6 +14,7 @@ from typing import Any
 
 from epochfence.mcp_proxy.client_environment import MASK
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
+from epochfence.mcp_proxy.json_paths import parse_path
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool, as_object, get_properties
 from epochfence.text import secret_masking as detection
 from epochfence.text.names import split_singular_words
@@ -33,12 +36,14 @@ class SecretMasker:
         unlogged_names = tool.unlogged or ()
         unlogged = {name: self._register_secret(value) for name, value in arguments.items() if name in unlogged_names}
         self.masked_arguments: dict[str, Any] = arguments | unlogged
-        # `helper_calls` are the tool's undo, lookup and `before`. An explicit `unlogged = []` turns the detection off.
-        if tool.in_doubt == "finish" and not tool.helper_calls and tool.unlogged != []:
+        if tool.unlogged != []:  # an explicit `unlogged = []` turns the detection off
             # An error may quote the server's command line or URL.
             self._register_secret(detection.find_secrets_in_command(server.command or [server.url or ""]))
-            self.masked_arguments = self._mask_likely_secrets(self.masked_arguments, self._schema)
+            needed = {name for path in tool.helper_paths for name in parse_path(path)[1:2]} if tool.unlogged else set()
+            others = {name: value for name, value in self.masked_arguments.items() if name not in needed}
+            self.masked_arguments |= self._mask_likely_secrets(others, self._schema)
         self.masked_arguments = self.mask(self.masked_arguments)
+        self.has_secrets = bool(self._secret_strings) or self.masked_arguments != arguments
 
     def mask(self, value: Any) -> Any:
         if not self._secret_strings:

@@ -3,6 +3,10 @@
 "Unknown tool" proves that nothing ran. After "Request timed out" the tool may still take effect, so the call must be
 undone or checked.
 
+What any other error means, only the config's author knows. So for a tool whose key, undo or lookup depends on it, an
+error had no effect only if `harmless` says so, and is escalated otherwise. For all other tools, that would page an
+operator for each typo, so the proxy takes the server's word unless the error names a fault.
+
 An error is *flagged* if it is a JSON-RPC error or has `isError`. Some servers return errors as *ordinary* answers
 instead. `apply_failed` marks those that the config declares, and must see a response before the other functions do.
 """
@@ -15,7 +19,7 @@ from epochfence.clients.tool_errors.error_texts import reports_doubt, reports_no
 from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.json_paths import get_result_text
 from epochfence.mcp_proxy.patterns import matches
-from epochfence.mcp_proxy.transport.messages import ServerResponse
+from epochfence.mcp_proxy.transport.messages import ServerResponse, get_object
 
 MAX_EXCERPT_CHARS = 1_000
 _SDK_REJECTION = re.compile(
@@ -43,8 +47,11 @@ _USUAL_FAILED_PATTERNS = (
 def apply_failed(response: ServerResponse, tool: ToolConfig, helper: str | None = None) -> ServerResponse:
     """Mark an ordinary answer as an error if `failed` matches. `helper` names its undo, lookup or `before`.
 
-    A helper has also failed if its own table's `refused` matches, unless it has only found nothing.
+    A helper has also failed if its own table's `refused` matches, unless it has only found nothing. Without `failed`,
+    the tool's own answer is marked if it looks like an error, which can only lead to an operator.
     """
+    if helper is None and tool.failed is None and tool.acts_on_errors and find_undeclared_error(response):
+        return response._replace(is_suspected_error=True)
     table = tool.get_helper_table(helper) if helper else None
     patterns = {tool.failed, table.failed if table else None} - {None}
     if not (patterns or table) or get_error_text(response) is not None:
@@ -74,6 +81,10 @@ def suggest_failed(response: ServerResponse) -> str:
     return f"failed = '{pattern}'"
 
 
+def advise_failed(response: ServerResponse) -> str:
+    return f"add {suggest_failed(response)} to [server] if it is an error, and otherwise failed = false"
+
+
 def get_error_text(response: ServerResponse) -> str | None:
     """Return the truncated error message, or None if the call succeeded."""
     error = _get_full_error_text(response)
@@ -84,7 +95,8 @@ def _get_full_error_text(response: ServerResponse) -> str | None:
     error = response.message.get("error")
     if error is not None:
         return str(error.get("message") if isinstance(error, dict) else error)
-    return get_answer_text(response) if response.result.get("isError") or response.is_declared_error else None
+    is_error = response.result.get("isError") or response.is_declared_error or response.is_suspected_error
+    return get_answer_text(response) if is_error else None
 
 
 def is_backend_fault(response: ServerResponse, arguments: object = None) -> bool:
@@ -95,7 +107,7 @@ def is_backend_fault(response: ServerResponse, arguments: object = None) -> bool
 def may_still_take_effect(failure: ServerResponse, tool: ToolConfig, arguments: object) -> bool:
     """Whether the backend may carry out a request even after this error, flagged or not."""
     text = _get_full_error_text(failure) or get_answer_text(failure)
-    if "error" in failure.message or failure.is_lost or failure.is_declared_error:
+    if "error" in failure.message or failure.is_lost or failure.is_declared_error or failure.is_suspected_error:
         return True
     # `doubtful` is the user's regex for such errors. If it is too slow to evaluate, assume that it matches.
     return matches(tool.doubtful, get_error_text(failure) or text, if_slow=True) or reports_doubt(text, arguments)
@@ -104,23 +116,21 @@ def may_still_take_effect(failure: ServerResponse, tool: ToolConfig, arguments: 
 def had_no_effect(
     response: ServerResponse, tool: ToolConfig, tool_name: str | None = None, arguments: object = None
 ) -> bool:
-    """Whether the response shows that the call did nothing.
-
-    By default, every flagged error does except transport errors and backend faults. The tool's `doubtful` and
-    `harmless` patterns override this, and `refused` recognizes refusals among the ordinary answers.
-    """
+    """Whether the response shows that the call did nothing."""
     if response.result.get("resultType") == "input_required":  # the tool acts only when called again with the input
         return True
     error = get_error_text(response)
     if error is None:
         return matches(tool.refused, get_result_text(response.result))
+    if response.is_suspected_error:  # `harmless` could match the words of a success
+        return matches(tool.refused, get_answer_text(response))
     if response.is_declared_error and matches(tool.refused, get_answer_text(response)):
         return True
     if never_ran(response, tool_name):
         return True
     if response.is_lost or matches(tool.doubtful, error, if_slow=True):  # a regex that times out counts as a match
         return False
-    if tool.harmless is None:
+    if tool.harmless is None and not tool.acts_on_errors:
         return not (response.is_declared_error or is_transport_error(response) or is_backend_fault(response, arguments))
     return matches(tool.harmless, error)
 
@@ -147,6 +157,11 @@ def is_transport_error(response: ServerResponse) -> bool:
     return response.is_lost or bool(is_passed_on)
 
 
-def is_upstream_timeout(response: ServerResponse) -> bool:
-    """Whether the server timed out waiting for another MCP server, whose tool may still be running."""
-    return "MCP error -32001: Request timed out" in (get_error_text(response) or "")
+def is_unanswered(response: ServerResponse) -> bool:
+    """Whether the error comes from a timeout or a cancellation on the way, so that the tool may still be running.
+
+    A server may have timed out waiting for another MCP server. Python SDK 1.x acknowledges every cancellation at once.
+    """
+    error = get_object(response.message, "error")
+    is_cancellation_ack = error.get("code") == 0 and error.get("message") == "Request cancelled"
+    return is_cancellation_ack or "MCP error -32001: Request timed out" in (get_error_text(response) or "")

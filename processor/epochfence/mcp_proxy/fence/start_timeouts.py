@@ -53,10 +53,10 @@ class StartTimeouts:
 
     def _deserves_more_time(self, call: ProxiedCall) -> bool:
         """A call that is meant to complete however long it takes may also wait for other slow calls."""
-        if not isinstance(call, RunToCompletionCall):
-            return False
         if call.is_waiting_for_original:
             return True
+        if not isinstance(call, RunToCompletionCall):
+            return False
         # A blocker whose own client is still waiting for it is presumed to be slow, not hung.
         return any(blocker.needs_reply for blocker in self._find_running_conflicts(call))
 

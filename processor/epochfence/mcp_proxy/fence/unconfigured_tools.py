@@ -1,7 +1,7 @@
 """Handles tools that have no `[tools.NAME]` table, when the config has `other_tools = "finish"`.
 
-Read-only tools, recognized by `readOnlyHint` or else by a name such as `get_issue`, pass through. All others are
-fenced. Their names are persisted, so that the next daemon can find the calls that a killed daemon left open.
+A tool passes through only if the server's `readOnlyHint` or the config's `reads` says that it only reads. All others
+are fenced. Their names are persisted, so that the next daemon can find the calls that a killed daemon left open.
 """
 
 import json
@@ -11,6 +11,7 @@ from pathlib import Path
 
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Logger
+from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.transport.session import ServerGoneError, Session
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
 from epochfence.system.asyncio_compat import timeout
@@ -36,7 +37,7 @@ def store_name(file: Path, name: str) -> None:
 
 
 async def list_tools(session: Session) -> None:
-    """Populate `session.tools` on a best-effort basis. Tools that remain unlisted are classified by name."""
+    """Populate `session.tools` on a best-effort basis. A tool that remains unlisted has no hint."""
     try:
         async with timeout(_LIST_TIMEOUT_S):
             await session.list_tools()
@@ -45,6 +46,10 @@ async def list_tools(session: Session) -> None:
         log.warning("the list of tools is incomplete", listed=len(session.tools), kind=type(error).__name__)
 
 
-def may_have_effect(session: Session, name: str) -> bool:
-    listed_tool = session.tools.get(name) or ListedTool(name)
-    return not listed_tool.is_safe_to_call and _STORABLE_NAME.fullmatch(name) is not None
+def is_read(server: ServerConfig, tool: ListedTool) -> bool:
+    return tool.is_read_only or tool.name in server.reads
+
+
+def may_have_effect(server: ServerConfig, session: Session, name: str) -> bool:
+    tool = session.tools.get(name) or ListedTool(name)
+    return not is_read(server, tool) and _STORABLE_NAME.fullmatch(name) is not None

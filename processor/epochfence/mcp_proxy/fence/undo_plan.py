@@ -11,11 +11,13 @@ A wrong undo destroys data, so every doubtful case raises `NeedsPersonError`, wh
 The proxy calls these in order. `mcp probe` shares them, so that it tests exactly the undo that the proxy would send.
 
 1. Before the call, `build_request_values` and `fetch_old_state` collect what an undo will need.
+   After it, `digest_state` records what the call has written, so that `has_later_edit` can spare another's change.
 2. `build_undo_request` chooses the undo tool and fills in its arguments.
 3. `get_undo_error` interprets the undo's response.
 4. `build_verification_request` and `is_restored` check the state afterwards.
 """
 
+import hashlib
 import json
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -29,6 +31,8 @@ from epochfence.mcp_proxy.fence.server_errors import (
     apply_failed,
     get_answer_text,
     get_error_text,
+    is_transport_error,
+    is_unanswered,
     never_ran,
 )
 from epochfence.mcp_proxy.json_paths import (
@@ -47,6 +51,8 @@ from epochfence.mcp_proxy.transport.tasks import call_tool_and_wait
 
 CallValues = dict[str, Any]
 """The data that JSON paths can refer to: `arguments`, `meta`, `result`, and `before` (or `before_error`)."""
+AFTER_KEY = "epochfence/after"
+"""In a logged result: the `digest_state` right after the call. Clients never get it."""
 
 
 class ToolRequest(NamedTuple):
@@ -112,12 +118,14 @@ def was_absent(tool: ToolConfig, values: CallValues) -> bool:
 def build_undo_request(tool: ToolConfig, values: CallValues) -> ToolRequest | None:
     """Return the undo request, or None if the result shows that nothing was created. Raises NeedsPersonError."""
     undo_tool, template = select_undo(tool, values)
+    if tool.needs_deferred and "result" in values:
+        raise NeedsPersonError("`settle_s` needs deferred = true if an effect can follow the answer, or else false")
     if tool.needs_answer is not None:
         has_succeeded = "result" in values and matches(tool.needs_answer, get_result_text(values["result"]))
         if not has_succeeded:
             raise NeedsPersonError(f"{undo_tool} may run only after a successful answer, and there is none")
     if _is_undone_by_arguments(tool) and _reads_like_refusal(get_result_text(values.get("result", {}))):
-        raise NeedsPersonError(describe_refusal(undo_tool))
+        raise NeedsPersonError(f"the answer reads like a refusal, so {undo_tool} could remove an older object")
     arguments = fill_template(template, values)
     if arguments is MISSING:
         raise NeedsPersonError(f"{undo_tool} needs a value that the call did not return")
@@ -135,24 +143,17 @@ def _reads_like_refusal(text: str) -> bool:
     return error_texts.begins_like_failure(text) or error_texts.reports_conflict(text)
 
 
-def describe_refusal(helper: str | None) -> str:
-    return f"the answer reads like a refusal, so {helper} could take an older object for this call's"
-
-
 def may_be_refusal(tool: ToolConfig, response: ServerResponse, arguments: dict[str, Any]) -> bool:
-    """Whether an error that is in doubt may mean that the object existed, so that a lookup or undo would hit that."""
-    error = get_error_text(response) or ""
-    is_doubtful = matches(tool.doubtful, error)
-    if tool.before is not None or (is_doubtful and not response.is_declared_error):
+    """Whether an error in doubt may mean that the call did nothing, so that an undo or lookup hits an older object.
+
+    That is every error of the tool itself, unless `doubtful` declares it equal to a lost answer.
+    """
+    error = get_error_text(response)
+    if error is None or is_transport_error(response) or is_unanswered(response) or not tool.acts_on_errors:
         return False
-    if error_texts.reports_conflict(error, arguments):
+    if response.is_suspected_error or not matches(tool.doubtful, error):
         return True
-    if is_doubtful or error_texts.reports_transient_cause(error, arguments):
-        return False
-    if matches(tool.refused, error):
-        return True
-    is_undone_blindly = tool.lookup is None and _is_undone_by_arguments(tool)
-    return response.is_declared_error and is_undone_blindly and error_texts.begins_like_failure(error)
+    return tool.before is None and error_texts.reports_conflict(error, arguments)
 
 
 def select_undo(tool: ToolConfig, values: CallValues) -> tuple[str, dict[str, Any]]:
@@ -170,7 +171,7 @@ def select_undo(tool: ToolConfig, values: CallValues) -> tuple[str, dict[str, An
     passed_names = [name for name, value in arguments.items() if value is not None and value is not False]
     if tool.undo_covers is not None and (uncovered := [name for name in passed_names if name not in tool.undo_covers]):
         raise NeedsPersonError(f"{tool.undo} is not known to undo a call with {uncovered[0]!r}")
-    if uses_root(tool.undo_arguments, "before"):
+    if tool.writes_back:
         if is_new:
             raise NeedsPersonError("there was nothing to write back, and the config has no `undo_new`")
         _require_real_old_content(tool, values)
@@ -234,7 +235,7 @@ def build_verification_request(tool: ToolConfig, values: CallValues) -> ToolRequ
 
 def may_restore_not_found_text(tool: ToolConfig, values: CallValues) -> bool:
     """Whether the old value that the undo would write back could really be the server's not-found message."""
-    is_unguarded = tool.before_absent is None and uses_root(tool.undo_arguments, "before") and "before" in values
+    is_unguarded = tool.before_absent is None and tool.writes_back and "before" in values
     return is_unguarded and len(get_result_text(values["before"])) <= MAX_STATUS_MESSAGE_CHARS
 
 
@@ -245,9 +246,29 @@ def is_restored(tool: ToolConfig, values: CallValues, response: ServerResponse) 
         return None
     if was_absent(tool, values):
         return was_absent(tool, current_values)
-    if not uses_root(tool.undo_arguments, "before"):
+    if not tool.writes_back:
         return None
     # Compare only the parts of the state that the undo writes back.
     call_values = {name: value for name, value in values.items() if name != "before"}
     current_arguments = fill_template(tool.undo_arguments, call_values | current_values)
     return bool(current_arguments == fill_template(tool.undo_arguments, values))
+
+
+def needs_recheck(tool: ToolConfig) -> bool:
+    """A deferred tool's write is not yet visible when it answers."""
+    return tool.writes_back and tool.recheck and not tool.deferred
+
+
+def digest_state(tool: ToolConfig, state: CallValues) -> str | None:
+    """Hash the parts of an answer of `before` that the undo writes back. None if the read has failed."""
+    if was_absent(tool, state):
+        return "absent"
+    if "before" not in state:
+        return None
+    parts = [fill_template(path, state) for path in iter_paths(tool.undo_arguments) if uses_root(path, "before")]
+    return hashlib.sha256(json.dumps(parts, sort_keys=True, default=repr).encode()).hexdigest()[:32]
+
+
+def has_later_edit(tool: ToolConfig, values: CallValues, current_digest: str) -> bool:
+    """Whether the state is neither what the call found nor what it left."""
+    return current_digest not in (digest_state(tool, values), values["result"][AFTER_KEY])

@@ -25,6 +25,7 @@ class Account(NamedTuple):
     identity_digest: str = ""
     exact_digest: str = ""  # never stored, and set only if the proxy has to guess which variables matter
     legacy_digest: str | None = None  # the `account_digest` that releases up to 0.4.0 stored for this client
+    is_forwarded: bool = False  # its token is passed through for an HTTP client, one of many users
 
     def matches_digest(self, account_digest: str) -> bool:
         return account_digest in (self.account_digest, self.legacy_digest)

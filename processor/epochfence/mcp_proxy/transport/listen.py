@@ -67,7 +67,6 @@ class ListenerApp:
         host: str,
         token: str | None,
         *,
-        observe: bool = False,
         public_url: str | None = None,
         origins: Sequence[str] = (),
     ) -> None:
@@ -76,7 +75,7 @@ class ListenerApp:
         self._public_url = public_url
         self._token = token or None  # an empty environment variable counts as unset
         self._security = _build_security_middleware(host, public_url, origins, has_token=self._token is not None)
-        connect = partial(open_daemon_connection, config_path, observe=observe, hides_reason=self._token is None)
+        connect = partial(open_daemon_connection, config_path, hides_reason=self._token is None)
         self._sessions = HttpSessionManager(connect)
         self._sessionless = SessionlessHandler(connect)
         self._authenticator: UpstreamAuthenticator | None = None
@@ -108,16 +107,17 @@ class ListenerApp:
             self._config_version = version
         return self._authenticator
 
-    async def require_auth_if_exposed(self) -> None:
-        """Raise UsageError if other machines could use the server without any token."""
-        if self._token is not None or (self._host in _LOOPBACK_HOSTS and self._public_url is None):
+    async def require_auth(self) -> None:
+        """Raise UsageError if a client without any token could use the server, even only on loopback."""
+        if self._token is not None:
             return
-        authenticator = self.load_authenticator() if self._public_url is not None else None
+        has_known_url = self._host in _LOOPBACK_HOSTS or self._public_url is not None
+        authenticator = self.load_authenticator() if has_known_url else None
         if authenticator is None or not await authenticator.probe_requires_token():
             raise UsageError(
-                f"other machines reach {self._public_url or self._host}, so clients need a token: set "
-                "EPOCHFENCE_MCP_TOKEN, and have clients send it as their bearer token. "
-                "If the server has its own sign-in (HTTP 401), --public-url is enough"
+                "--listen needs a token: set EPOCHFENCE_MCP_TOKEN, and have clients send it as their bearer token. "
+                "A server behind a URL needs none if it is running and answers a client without a token with HTTP 401. "
+                "For other machines, then also pass --public-url"
             )
         self._protected_url = authenticator.url
 
@@ -262,7 +262,6 @@ def serve(
     address: str,
     token: str | None,
     *,
-    observe: bool = False,
     public_url: str | None = None,
     origins: Sequence[str] = (),
 ) -> None:
@@ -272,12 +271,12 @@ def serve(
         raise UsageError(f"invalid --listen {address!r}: write HOST:PORT, such as 127.0.0.1:8765")
     # Silence the SDK's logger, whose errors include message contents.
     logging.getLogger("mcp.server.streamable_http").setLevel(logging.CRITICAL + 1)
-    app = ListenerApp(config_path, host, token, observe=observe, public_url=public_url, origins=origins)
+    app = ListenerApp(config_path, host, token, public_url=public_url, origins=origins)
     bind_host = host.strip("[]")  # an IPv6 address is written in brackets
     settings = uvicorn.Config(app, bind_host, int(port), lifespan="off", log_config=None, timeout_graceful_shutdown=5)
 
     async def run() -> None:
-        await app.require_auth_if_exposed()
+        await app.require_auth()
         try:
             await uvicorn.Server(settings).serve()
         except SystemExit:

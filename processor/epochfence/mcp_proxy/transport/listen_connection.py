@@ -84,11 +84,11 @@ DaemonConnector = Callable[[HttpUser | None], Awaitable[DaemonConnection]]
 
 
 async def open_daemon_connection(
-    config_path: Path, user: HttpUser | None, *, observe: bool = False, hides_reason: bool = False
+    config_path: Path, user: HttpUser | None, *, hides_reason: bool = False
 ) -> DaemonConnection:
-    """Have the daemon start a server for this client. `observe` records calls unfenced. Raises EpochfenceError."""
+    """Have the daemon start a server for this client. Raises EpochfenceError."""
     forwarded_user = None if user is None else user._asdict()
-    connect = partial(connect_to_daemon, observe=observe, wants_exit_reason=True, forwarded_user=forwarded_user)
+    connect = partial(connect_to_daemon, wants_exit_reason=True, forwarded_user=forwarded_user)
     try:
         files = get_daemon_files(config_path).create()
         daemon_socket = await asyncio.get_running_loop().run_in_executor(None, connect, config_path, files)

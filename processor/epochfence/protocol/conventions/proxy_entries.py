@@ -4,6 +4,7 @@ They identify a client's account by digests of its credentials. Clients with the
 account. `identity_digest` survives token rotation, so clients with the same value may share one.
 """
 
+import hashlib
 from dataclasses import dataclass
 from typing import Annotated, Any
 
@@ -40,6 +41,32 @@ class TaskEntry(MappedEntry):
 def task_ledger(server: str, task_id_digest: str) -> Ledger[TaskEntry]:
     """Return a task's ledger. The task id is hashed, because knowing it may be enough to read the task."""
     return Ledger(f"task/{server}/{task_id_digest}", TaskEntry.from_fields)
+
+
+@dataclass(frozen=True, slots=True)
+class PossibleRefusalEntry(MappedEntry):
+    """A request got an error that may mean that it did nothing. `request` is the id in the call's logged body."""
+
+    request: str
+
+
+def possible_refusals_ledger(call_id: str) -> Ledger[PossibleRefusalEntry]:
+    """Return the ledger that keeps every daemon from undoing the call. The error may have come after its timeout."""
+    return Ledger(f"refusals/{call_id}", PossibleRefusalEntry.from_fields, is_needed_for_undo=True)
+
+
+@dataclass(frozen=True, slots=True)
+class ForgottenEntry(MappedEntry):
+    """No client got this call's outcome, and the proxy has stopped tracking it. Only the newest entry counts."""
+
+    call_id: str
+    was_repeat_rejected: Annotated[bool, JsonKey("refused")]
+
+
+def forgotten_ledger(tool: str, identity_digest: str, request_digest: str) -> Ledger[ForgottenEntry]:
+    """Return the ledger for the equal calls of clients that may share an account."""
+    digest = hashlib.sha256(f"{identity_digest} {request_digest} {tool}".encode()).hexdigest()[:32]
+    return Ledger(f"forgotten/{digest}", ForgottenEntry.from_fields)
 
 
 @dataclass(frozen=True, slots=True)
