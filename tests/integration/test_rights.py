@@ -451,6 +451,7 @@ def lines(broker: SecureBroker) -> Iterator[tuple[Role, Acl, Callable[[Settings]
 
 
 def test_without_any_right_something_fails_and_names_it(topics: SecureBroker) -> None:
+    begin_to_publish(topics.settings("publisher"))  # Kafka reports the permissions only of a topic that exists
     wrong = []
     for role, right, act in lines(topics):
         settings = topics.settings(role)
