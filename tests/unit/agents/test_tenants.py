@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 
 import pytest
+from fastmcp import Client, FastMCP
 
 from epochfence.agents import (
     Fence,
@@ -20,6 +21,7 @@ from epochfence.agents import (
     this_call,
 )
 from epochfence.agents.adapter import CallIdentity, ModelCall
+from epochfence.agents.fastmcp import FenceMiddleware
 from epochfence.agents.recall import recall_tool
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions.tenants import add_tenant, parse_tenant
@@ -239,6 +241,31 @@ async def test_an_id_that_an_adapter_reuses_across_tenants_is_refused(shop, back
     with signed_in("birch"), pytest.raises(UsageError, match="another tenant's"):
         await fence.around(call, lambda: ticket("Help"))
     assert len(backend.tickets) == 1
+
+
+@scene
+async def test_the_clients_of_an_mcp_server_may_choose_equal_idempotency_keys(shop, backend):
+    ticket = backend.open_ticket()
+    fence = await shop.open(ticket, tenant=customer.get)
+    for tenant in ("acme", "birch", "acme"):
+        with signed_in(tenant):
+            async with Client(FastMCP("desk", tools=[ticket], middleware=[FenceMiddleware(fence)])) as client:
+                await client.call_tool("open_ticket", {"title": "Help"}, meta={"idempotency-key": "1"})
+    assert [tenant for tenant, _ in backend.tickets] == ["acme", "birch"]
+
+
+@scene
+async def test_no_argument_can_name_another_tenant(shop):
+    @fenced_idempotent(key=lambda args: args["order"])
+    async def pay(order: str, **options: str) -> str:
+        return this_call().tenant
+
+    fence = await shop.open(pay, tenant=customer.get, former_tenant="birch")
+    assert await ask(shop, fence, "acme", pay, "7") == "acme"
+    for order in ("~tenant/acme/pay/7", "../~tenant/acme/pay/7", "7"):
+        assert await ask(shop, fence, "birch", pay, order, **{"@tenant": "acme"}) == "birch"
+    with signed_in("acme"), pytest.raises(UsageError, match="another tenant's"):
+        await fence.undo("key/pay/7")
 
 
 # ---- conversations --------------------------------------------------------------------------------------------------
