@@ -108,7 +108,7 @@ async def test_an_outer_call_holds_its_resource_after_a_deeply_nested_call_on_it
     await replica.start("outer", execute=outer, resources=["row"])
     waiting = await replica.start("a", resources=["row"])
     await asyncio.sleep(1)
-    with pytest.raises(BusyError, match="outer"):
+    with pytest.raises(BusyError, match="is not over yet"):
         await other.book("b", resources=["row"])
     await waiting
     assert (fleet.seats, fleet.tool.times) == (["inner", "a"], about([2, 7]))

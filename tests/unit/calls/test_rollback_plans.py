@@ -235,7 +235,7 @@ def test_any_plan_releases_a_hold_that_is_certainly_not_needed(holder, fact, has
     assert build_plan(rollback(k=1), facts).pending.releases == ({"k": [holder]} if is_released else {})
 
 
-@pytest.mark.parametrize(("has_undo_started", "obstacle"), [(False, Blocker(NotUndoneReason.HELD, "h")), (True, None)])
+@pytest.mark.parametrize(("has_undo_started", "obstacle"), [(False, Blocker(NotUndoneReason.HELD)), (True, None)])
 def test_a_holder_keeps_a_call_unless_its_undo_has_begun(has_undo_started, obstacle):
     holds = {"k": HoldState({HOLDER, Holder("unread")})}
     facts = facts_of(call("k", key="k"), call("h"), has_undo_started={"k@1": has_undo_started}, holds=holds)

@@ -96,7 +96,7 @@ async def test_a_call_stays_for_a_tool_of_another_conversation_until_that_is_und
     await shop.ask(fence, add, "a")
     await answered(shop, fence, around, "other")
     (left,) = (await fence.rollback("trip")).not_undone
-    assert (left.reason.startswith(f"{HELD} (step/"), shop.changed) == (True, {"a": 1})
+    assert (left.reason, shop.changed) == (HELD, {"a": 1})
     report = await fence.rollback("other")
     assert ((shop.ids[0], "add") in report.undone, report.not_undone, shop.changed) == (True, [], {})
 
@@ -462,7 +462,7 @@ async def test_a_rollback_of_the_end_of_a_transaction_leaves_the_holds_of_that_t
     fence, add = await shop.replica(key=by_row)
     await book(fence, add, ["first", ["a"], "a"])
     (left,) = (await fence.rollback("trip", after=shop.ids[0])).not_undone
-    assert (left.reason, shop.changed) == (f"{HELD} (transaction/trip/0)", {"first": 1, "a": 1})
+    assert (left.reason, shop.changed) == (HELD, {"first": 1, "a": 1})
     assert ((await fence.rollback("trip")).not_undone, shop.changed) == ([], {})
 
 

@@ -28,24 +28,22 @@ def test_a_fence_refuses_to_open_a_log_with_old_rules(rules_version):
     run(play())
 
 
-def test_no_tool_starts_in_a_partition_whose_old_rules_were_not_seen_at_the_start():
+def test_a_fence_refuses_a_partition_that_keeps_old_rules():
     async def play():
         shop = Shop(rules_version=2)
         shop.cluster.parameters = Parameters()  # what the fence reads. The partitions keep rules 2
         async with shop.stack:
-            _, add = await shop.replica(resource=None, before=None, key="row")
             with pytest.raises(UsageError, match=UPGRADE_STEP):
-                await add("a")
-            assert shop.started == []
+                await shop.replica(resource=None, before=None, key="row")
 
     run(play())
 
 
-def test_opening_a_fence_writes_nothing_to_a_current_log():
+def test_opening_a_fence_only_asks_a_current_log_whether_the_agent_has_tenants():
     async def play():
         cluster = MemoryCluster()
         async with Fence.open([], connection=cluster.connect()):
-            assert cluster.decisions(ledgers=True) == []
+            assert [each.decision.call_id for each in cluster.decisions(ledgers=True)] == ["~ledger/key/~tenants/"]
 
     run(play())
 

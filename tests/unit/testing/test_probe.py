@@ -296,6 +296,7 @@ WRONG = {
     ReturnsUndeclaredErrors: ProbeCheck.REFUSAL,
     WritesBeforeItsRefusal: ProbeCheck.REFUSAL,
 }
+ONE_CUSTOMER_CHECKS = set(ProbeCheck) - {ProbeCheck.UNDO_SPARES_OTHER_TENANT}  # see agents/test_tenants.py
 
 
 @pytest.mark.parametrize("reset", [True, False])
@@ -304,11 +305,11 @@ def test_a_wrong_tool_fails_exactly_its_check(backend, reset):
     report = backend().probed(QUICK, reset=reset)
     assert report.failed == [WRONG[backend]], report
     assert not report.ok
-    assert sorted([*report.passed, *report.failed, *report.skipped]) == sorted(ProbeCheck)
+    assert sorted([*report.passed, *report.failed, *report.skipped]) == sorted(ONE_CUSTOMER_CHECKS)
 
 
 def test_each_check_has_a_wrong_tool():
-    assert set(WRONG.values()) == set(ProbeCheck) - {ProbeCheck.NETWORK_FAULTS}  # tests/system/test_probe_network.py
+    assert set(WRONG.values()) == ONE_CUSTOMER_CHECKS - {ProbeCheck.NETWORK_FAULTS}  # see test_probe_network.py
 
 
 # ---- lag ------------------------------------------------------------------------------------------------------------

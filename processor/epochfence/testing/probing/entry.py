@@ -199,7 +199,7 @@ def _find_skip_reason(session: ProbeSession, check: ProbeCheck) -> str | None:
     if check is ProbeCheck.UNDO_SPARES_OTHER_TENANT and tool.shared:
         return "the tool is shared"
     if check is ProbeCheck.UNDO_SPARES_OTHER_TENANT and session.other_tenant is None:
-        return "if the agent has tenants, give tenant= and other_tenant="
+        return "give other_tenant=, with the name of a second tenant"
     if check is ProbeCheck.ONE_EFFECT_PER_KEY and not tool.idempotent:
         return "the tool is not declared idempotent"
     if check is ProbeCheck.REFUSAL and session.refused_overrides is None:
@@ -226,6 +226,8 @@ async def _run_probe(session: ProbeSession) -> None:
         skip_reason = "the probe had to stop"
     for check in ProbeCheck:
         results.add_skip(check, skip_reason)  # affects only the checks without a result
+    if session.tenant is None:
+        del results.skipped[ProbeCheck.UNDO_SPARES_OTHER_TENANT]  # a program with one customer misses nothing
 
 
 def _require_fence_opens(tool: FencedTool) -> None:

@@ -89,7 +89,7 @@ class ProbeSession:
         tenant: str | None = None,
         other_tenant: str | None = None,
     ) -> None:
-        self._tenant = tenant
+        self.tenant = tenant
         self.other_tenant = other_tenant
         self.tool = invoker.tool
         self.settle_s = self.tool.settle_ms / 1000
@@ -344,7 +344,7 @@ class ProbeSession:
         async def prepare() -> ProbedCall:
             call_arguments = await invoke_and_intercept(self._invoker, arguments, call=None)
             self._masks.append(call_arguments.redact)
-            call = ProbedCall(call_arguments, self._keyed_calls, self._state_changes, tenant=tenant or self._tenant)
+            call = ProbedCall(call_arguments, self._keyed_calls, self._state_changes, tenant=tenant or self.tenant)
             await call.prepare()
             return call
 
