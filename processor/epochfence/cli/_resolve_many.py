@@ -277,6 +277,8 @@ def _print_dry_run(
             print_json_line(encode_call_json(LocatedCall(call.partition, call.record)))
     elif calls:
         _print_calls(printer, calls, request.resolution, tools_without_undo)
+    elif call_filter.tenant is not None and not call_filter.ids:
+        printer.print_text(f"none of the chosen calls with exactly the tenant {call_filter.tenant!r} needs a person")
     else:
         printer.print_text("no call is selected" if call_filter.ids else "none of the chosen calls needs a person")
     print_message = notify if request.as_json else printer.print_text

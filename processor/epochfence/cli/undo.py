@@ -122,7 +122,10 @@ async def _run_rollback(
         rollback = OperatorRollback(CallLog(connection, f"operator {get_user_name()}", _RESPONSE_TIMEOUT_MS))
         await _select_calls(rollback, selection)
         if selection.tenant is not None and await rollback.fetch_tenant() != selection.tenant:
-            raise UsageError(f"the log does not show this as the tenant {selection.tenant!r}'s. Nothing was undone")
+            raise UsageError(
+                f"the log does not show this as the tenant {selection.tenant!r}'s, so nothing was undone. "
+                "For what began before the agent had tenants, omit --tenant"
+            )
         statuses = await rollback.preview()
         if selection.call_id and [status.reason for status in statuses] == [NotUndoneReason.EXPIRED.value]:
             notify(

@@ -25,7 +25,7 @@ class ProbeCheck(StrEnum):
     UNDO_LATE_EFFECT = "undo-late-effect"
     UNDO_SPARES_EQUAL_CALL = "undo-spares-equal-call"
     UNDO_SPARES_NEWER_RECORD = "undo-spares-newer-record"
-    UNDO_SPARES_OTHER_TENANT = "undo-spares-other-tenant"
+    TENANTS_STAY_APART = "tenants-stay-apart"
     ONE_EFFECT_PER_KEY = "one-effect-per-key"
     LOOKUP_BEFORE_CALL = "lookup-before-call"
     LOOKUP_AFTER_CALL = "lookup-after-call"

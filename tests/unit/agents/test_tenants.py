@@ -568,7 +568,45 @@ def test_the_probe_fails_an_undo_that_ignores_its_tenant(backend, account_of, is
         tenant="acme",
         other_tenant="birch",
     )
-    assert (report.ok, report.failed) == (is_ok, [] if is_ok else ["undo-spares-other-tenant"]), report
+    assert (report.ok, report.failed) == (is_ok, [] if is_ok else ["tenants-stay-apart"]), report
+
+
+def probe_two_tenants(tool, state):
+    report = probe_blocking(tool, {"name": "a"}, observe=lambda: state, network=False, tenant="acme", other_tenant="b")
+    return report.failed
+
+
+@pytest.mark.parametrize("is_per_tenant", [True, False])
+def test_the_probe_fails_a_tool_without_an_undo_that_ignores_its_tenant(is_per_tenant):
+    paid = set()
+
+    @fenced_idempotent(key="name", settle=0)
+    def pay(name):
+        paid.add((this_call().tenant if is_per_tenant else None, name))
+
+    assert probe_two_tenants(pay, paid) == ([] if is_per_tenant else ["tenants-stay-apart"])
+
+
+@pytest.mark.parametrize("is_per_tenant", [True, False])
+def test_the_probe_fails_shared_data_that_is_declared_private(is_per_tenant):
+    holders = {}
+
+    def row(tenant, name):
+        return f"{tenant}/{name}" if is_per_tenant else name
+
+    def read(args):
+        return holders.get(row(this_call().tenant, args["name"]))
+
+    def restore(undo):
+        holders.pop(row(undo.tenant, undo.args["name"]), None)
+        if undo.before is not None:
+            holders[row(undo.tenant, undo.args["name"])] = undo.before
+
+    @fenced_overwrite(resource=lambda args: args["name"], before=read, undo=restore, shared=False, settle=0)
+    def book(name):
+        holders[row(this_call().tenant, name)] = this_call().tenant
+
+    assert probe_two_tenants(book, holders) == ([] if is_per_tenant else ["tenants-stay-apart"])
 
 
 def test_unfenced_names_a_tenant(backend):

@@ -296,7 +296,7 @@ WRONG = {
     ReturnsUndeclaredErrors: ProbeCheck.REFUSAL,
     WritesBeforeItsRefusal: ProbeCheck.REFUSAL,
 }
-ONE_CUSTOMER_CHECKS = set(ProbeCheck) - {ProbeCheck.UNDO_SPARES_OTHER_TENANT}  # see agents/test_tenants.py
+ONE_CUSTOMER_CHECKS = set(ProbeCheck) - {ProbeCheck.TENANTS_STAY_APART}  # see agents/test_tenants.py
 
 
 @pytest.mark.parametrize("reset", [True, False])

@@ -60,8 +60,8 @@ class ConversationOwners:
             known = await self._find_owner(conversation, head)
             if known is not None and known.tenant != tenant:
                 raise OtherTenantError(
-                    "nothing was done, because another tenant has a conversation or a transaction with this name. "
-                    'If tenants choose their own names, write f"{tenant}/{name}"'
+                    "no tool has run, because another tenant has a conversation or a transaction with this name. "
+                    'Write f"{tenant}/{name}", which also keeps them apart in your framework\'s store'
                 )
             if known is not None and (self._is_trusted(known) or head.closed):
                 return known

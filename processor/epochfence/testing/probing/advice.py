@@ -44,7 +44,7 @@ FIX_BY_CHECK = {
         "Before deleting by undo.result, check that the record holds undo.uuid. Any undo can run again, also with "
         "deferred=False: after a late result, or when its own answer was lost."
     ),
-    ProbeCheck.UNDO_SPARES_OTHER_TENANT: (
+    ProbeCheck.TENANTS_STAY_APART: (
         "Choose the account by this_call().tenant in the tool and in before, and by undo.tenant in the undo. If two "
         "tenants can change the same thing, declare shared=True."
     ),
@@ -204,5 +204,5 @@ NO_RECONNECT_FIX = (
 
 def get_default_fix(check: ProbeCheck, *, has_before: bool) -> str:
     """The undo of a tool with `before` restores a value, so advice to search by UUID would mislead."""
-    restores = has_before and check.startswith("undo-") and check is not ProbeCheck.UNDO_SPARES_OTHER_TENANT
+    restores = has_before and check.startswith("undo-") and check is not ProbeCheck.TENANTS_STAY_APART
     return RESTORE_FIX if restores else FIX_BY_CHECK[check]

@@ -46,20 +46,27 @@ async def check_undo_spares_equal_call(session: ProbeSession) -> None:
         raise CheckSkippedError(skip_reason)
 
 
-async def check_undo_spares_other_tenant(session: ProbeSession) -> None:
+async def check_tenants_stay_apart(session: ProbeSession) -> None:
+    """Undo the older call first, which on shared data erases the newer one or is refused."""
+    if session.tool.undo is None:
+        return  # `send_for_other_tenant` has followed the first call
     own = await session.send_repeated_call()
-    own_state = await session.wait_for_effect(advice.REUSED_KEY_FIX)
+    other = await send_for_other_tenant(session, await session.wait_for_effect(advice.REUSED_KEY_FIX))
+    await session.undo(own, with_result=True)
+    await session.wait_out_lag()
+    if await session.observe() == session.start_state:
+        raise CheckFailedError("the undo of call A has also removed the other tenant's effect")
+    await session.undo(other, with_result=True)
+    await session.expect_restored(session.start_state, "the undos have not removed each tenant's own effect")
+
+
+async def send_for_other_tenant(session: ProbeSession, own_state: Any) -> ProbedCall:
     other = await session.open_call(tenant=session.other_tenant)
     await session.send(other, description="is sent for the other tenant")
     await session.wait_out_lag()
     if not other.has_succeeded or await session.observe() == own_state:
         raise CheckFailedError("an equal call for the other tenant has no effect of its own that observe shows")
-    await session.undo(other, with_result=True)
-    await session.expect_restored(
-        own_state, "the undo for the other tenant has not removed exactly that tenant's effect"
-    )
-    await session.undo(own, with_result=True)
-    await session.expect_restored(session.start_state, "call A cannot be undone after the other tenant's call")
+    return other
 
 
 async def _undo_second_calls(session: ProbeSession, state: Any, overrides: Arguments | None, description: str) -> None:

@@ -196,9 +196,9 @@ def _find_skip_reason(session: ProbeSession, check: ProbeCheck) -> str | None:
         return "the tool has no undo"
     if check.startswith("lookup-") and tool.lookup is None:
         return "the tool has no lookup"
-    if check is ProbeCheck.UNDO_SPARES_OTHER_TENANT and tool.shared:
+    if check is ProbeCheck.TENANTS_STAY_APART and tool.shared:
         return "the tool is shared"
-    if check is ProbeCheck.UNDO_SPARES_OTHER_TENANT and session.other_tenant is None:
+    if check is ProbeCheck.TENANTS_STAY_APART and session.other_tenant is None:
         return "give other_tenant=, with the name of a second tenant"
     if check is ProbeCheck.ONE_EFFECT_PER_KEY and not tool.idempotent:
         return "the tool is not declared idempotent"
@@ -227,7 +227,7 @@ async def _run_probe(session: ProbeSession) -> None:
     for check in ProbeCheck:
         results.add_skip(check, skip_reason)  # affects only the checks without a result
     if session.tenant is None:
-        del results.skipped[ProbeCheck.UNDO_SPARES_OTHER_TENANT]  # a program with one customer misses nothing
+        del results.skipped[ProbeCheck.TENANTS_STAY_APART]  # a program with one customer misses nothing
 
 
 def _require_fence_opens(tool: FencedTool) -> None:

@@ -21,9 +21,10 @@ from epochfence.clients.tool_errors.returned_errors import ToolReportedError
 from epochfence.stories.probe_report import ProbeCheck
 from epochfence.testing.probing import advice
 from epochfence.testing.probing.bystanders import (
+    check_tenants_stay_apart,
     check_undo_spares_equal_call,
     check_undo_spares_newer_record,
-    check_undo_spares_other_tenant,
+    send_for_other_tenant,
 )
 from epochfence.testing.probing.calls import ProbedCall
 from epochfence.testing.probing.exchanges import Traffic
@@ -79,6 +80,9 @@ async def _check_sibling_and_rollback(session: ProbeSession, call: ProbedCall, s
         with session.run_check(ProbeCheck.LOOKUP_IGNORES_EQUAL_CALL):
             await _check_lookup_ignores_sibling(session, state_after_call)
     if session.tool.undo is None:
+        if ProbeCheck.TENANTS_STAY_APART not in session.results.skipped:
+            with session.run_check(ProbeCheck.TENANTS_STAY_APART):
+                await send_for_other_tenant(session, await session.observe())
         return
     if session.results.findings and await session.observe() != state_after_call:
         return  # a failed check has left extra effects, for which the undo would be blamed
@@ -342,5 +346,5 @@ SCENARIOS = (
         check_undo_spares_newer_record,
         (ProbeCheck.UNDO_WITH_ANSWER, ProbeCheck.UNDO_TWICE, ProbeCheck.UNDO_SPARES_EQUAL_CALL),
     ),
-    ProbeScenario(ProbeCheck.UNDO_SPARES_OTHER_TENANT, check_undo_spares_other_tenant, (ProbeCheck.UNDO_WITH_ANSWER,)),
+    ProbeScenario(ProbeCheck.TENANTS_STAY_APART, check_tenants_stay_apart, (ProbeCheck.UNDO_WITH_ANSWER,)),
 )
