@@ -19,7 +19,7 @@ from epochfence.engine.closed_calls_on_disk import write_to_store
 from epochfence.engine.task import TaskState
 from epochfence.errors import LogError
 from epochfence.log.archive_marks import reconstruct_ledger_record
-from epochfence.log.interface import Bounds, PartitionHistory, TopicLayout
+from epochfence.log.interface import Bounds, PartitionHistory, TopicLayout, is_stand_in
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.ledgers import parse_ledger_response, to_table_key
@@ -62,6 +62,7 @@ class TableReplayer:
         self._decisions_topic = topic_metadata.decisions_topic
         self._output_decoder = output_decoder
         self._state = state
+        self._has_stand_in = False  # in the current transaction
         state.partition.attach_closed_store(state.store)  # the store of finished calls
         ends = [position.next_offset for position in target.inputs]
         bounds = [Bounds(*pair) for pair in zip(state.next_offsets, ends, strict=True)]
@@ -95,6 +96,9 @@ class TableReplayer:
         # The processor capped the stream time at its wall clock. The checkpoint stands in for that clock here.
         table_changes = call_table.end_transaction(checkpoint.stream_time_ms, parameters)
         head = self._state.chain.compute_next_head()
+        if self._has_stand_in:  # up to format 9, the processor hashed the record itself
+            head = head._replace(inputs=checkpoint.chain.inputs)
+        self._has_stand_in = False
         if call_table.stream_time_ms != checkpoint.stream_time_ms:
             reason = f"its stream time is {checkpoint.stream_time_ms}, the fold's is {call_table.stream_time_ms}"
             raise self._divergence_error(last, reason)
@@ -121,6 +125,7 @@ class TableReplayer:
         else:
             self._require_equal(fold_input.replay(call_table, logged), logged)
         record = fold_input.record
+        self._has_stand_in |= is_stand_in(record)
         self._state.chain.add_input(logged.input.topic.encode(), record.offset, record.key, record.value)
 
     def _restore_row_or_skip(self, logged: Decision, fold_input: ReplayInput, archive_end: int) -> bool:

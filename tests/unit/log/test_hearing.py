@@ -2,6 +2,7 @@
 
 import time
 from collections.abc import Iterator
+from itertools import count
 from typing import Any, ClassVar
 
 import pytest
@@ -62,6 +63,13 @@ def ear(monkeypatch: pytest.MonkeyPatch) -> Iterator[Ear]:
 def test_a_long_backlog_is_no_silence_while_it_is_read(ear: Ear) -> None:
     assert [ear.lost(position) for position in (0, 40, 80)] == [None] * 3
     assert ear.lost(80) == "no record of results[0] has arrived, although there are more"
+
+
+def test_a_consumer_that_unpacks_a_large_batch_is_waited_for_a_minute(ear: Ear, monkeypatch) -> None:
+    cpu_s = count(5)
+    monkeypatch.setattr(reconnect, "_read_broker_threads_cpu_s", lambda: {"thread": next(cpu_s)})
+    ear.consumer.forgotten = ("offsets_for_times",)
+    assert [ear.lost(0) is None for _ in range(13)] == [True] * 12 + [False]
 
 
 def test_a_partition_that_could_not_move_is_not_missed(ear: Ear) -> None:

@@ -10,7 +10,7 @@ from hashlib import sha256
 from epochfence.audit.archive import LogSource
 from epochfence.audit.erasure import is_marked_erased
 from epochfence.audit.verification.findings import FindingKind, PartitionFindings, describe_difference
-from epochfence.log.interface import TopicLayout
+from epochfence.log.interface import LogRecord, TopicLayout, is_stand_in
 from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.replay.sealed_runs import LoggedDecision
@@ -63,8 +63,8 @@ class CheckpointChecker:
 class ChainChecker:
     """Recomputes the hash chain.
 
-    Per transaction, call `detect_erasure`, add each input and each decision's `strip_unhashed_fields` to
-    `running_hashes`, then call `check_and_advance`. One that readers ignore gets only `check_unlinked_transaction`.
+    Per transaction, call `detect_erasure`, then `add_input` and add each decision's `strip_unhashed_fields` to
+    `running_hashes`, then `check_and_advance`. One that readers ignore gets only `check_unlinked_transaction`.
     """
 
     def __init__(self, log: LogSource, findings: PartitionFindings) -> None:
@@ -74,6 +74,11 @@ class ChainChecker:
         self.is_erased = False
         """Whether the current transaction's payloads were erased, so that its hashes cannot match."""
         self.erased_count = 0
+        self._has_stand_in = False
+
+    def add_input(self, topic: bytes, record: LogRecord) -> None:
+        self.running_hashes.add_input(topic, record.offset, record.key, record.value)
+        self._has_stand_in |= is_stand_in(record)
 
     def strip_unhashed_fields(self, logged: LoggedDecision, decision: Decision) -> bytes:
         """Clear the fields that the hash chain does not cover, in place, and return the bytes that it does."""
@@ -124,8 +129,12 @@ class ChainChecker:
         if not self.is_erased and computed.decisions != checkpoint.chain.decisions:
             diff = describe_difference("chain.decisions", checkpoint.chain.decisions, computed.decisions)
             self._findings.add(FindingKind.DECISIONS_CHAIN, last.offset, last.decision, detail, *diff)
-        if not self.is_erased and not has_deleted_inputs and computed.inputs != checkpoint.chain.inputs:
+        breaks_inputs = not self.is_erased and not has_deleted_inputs and computed.inputs != checkpoint.chain.inputs
+        if breaks_inputs and self._has_stand_in:  # up to format 9, the processor hashed the record itself
+            self._findings.mark_partly_checked(frozenset({FindingKind.INPUTS_CHAIN}))
+        elif breaks_inputs:
             diff = describe_difference("chain.inputs", checkpoint.chain.inputs, computed.inputs)
             self._findings.add(FindingKind.INPUTS_CHAIN, last.offset, last.decision, detail, *diff)
+        self._has_stand_in = False
         # Adopt the logged value, so that one break does not fail every later checkpoint.
         self.running_hashes.commit(checkpoint.chain)

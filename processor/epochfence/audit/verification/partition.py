@@ -260,9 +260,7 @@ class PartitionVerifier:
         else:
             matched_input, is_input_lost = self._inputs.consume_input(logged, decision)
             if matched_input is not None and not chain.is_erased:
-                record = matched_input.record
-                topic = self._encoded_topics[matched_input.topic_index]
-                chain.running_hashes.add_input(topic, record.offset, record.key, record.value)
+                chain.add_input(self._encoded_topics[matched_input.topic_index], matched_input.record)
             event = self._replay.check_input(logged.offset, decision, matched_input, is_input_lost or chain.is_erased)
         self._replay.end_decision(decision)
 

@@ -11,13 +11,15 @@ import time
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final
 
-from confluent_kafka import Consumer, Message, TopicPartition
+from confluent_kafka import Consumer, KafkaError, Message, TopicPartition
 
 from epochfence.engine.kafka import read_probe
 from epochfence.engine.kafka.consumer_errors import PartitionFaultError, classify_fetch_error, is_end_of_partition
 from epochfence.engine.kafka.end_tracker import EndTracker, InputKey, Tasks
 from epochfence.engine.task import PartitionTask
-from epochfence.errors import ClusterError
+from epochfence.errors import ClusterError, LogError
+from epochfence.log.interface import STAND_IN_VALUE, is_too_large_to_keep
+from epochfence.log.kafka.large_batches import LargeBatchReader
 from epochfence.log.kafka.reconnect import StallDetector
 from epochfence.logger import Logger
 
@@ -48,6 +50,7 @@ class Fetcher:
         self._group = group
         self._topics = input_topics
         self._index_by_topic = {topic: input_index for input_index, topic in enumerate(input_topics)}
+        self._large_batches = LargeBatchReader(reader_config)
         self._stall_detector = StallDetector()
         self._paused: set[InputKey] = set()  # for backpressure
         self._halted_partitions: set[int] = set()
@@ -114,7 +117,7 @@ class Fetcher:
             task = tasks.get(partition)
             if message.error() is not None:
                 if not is_end_of_partition(message):
-                    rewound |= self._handle_error(task, message)
+                    rewound |= self._handle_error(task, message, rewound)
                 elif task is not None:
                     input_index = self._index_by_topic[message.topic() or ""]
                     if (input_index, partition) not in rewound:
@@ -122,11 +125,32 @@ class Fetcher:
             elif task is not None:
                 input_index = self._index_by_topic[message.topic() or ""]
                 if not rewound or (input_index, partition) not in rewound:
-                    timestamp_ms = message.timestamp()[1]
-                    task.merge.offer(input_index, timestamp_ms, message.offset() or 0, message.key(), message.value())
+                    key, value = message.key(), message.value()
+                    if is_too_large_to_keep(key, value):
+                        key, value = None, STAND_IN_VALUE
+                    task.merge.offer(input_index, message.timestamp()[1], message.offset() or 0, key, value)
 
-    def _handle_error(self, task: PartitionTask | None, message: Message) -> set[InputKey]:
+    def _offer_large_batch(self, task: PartitionTask, input_index: int, batch_offset: int) -> None:
+        topic, partition = self._topics[input_index], task.partition_id
+        try:
+            batch = self._large_batches.read(topic, partition, batch_offset, task.merge.get_position(input_index))
+        except ClusterError as error:
+            log.warning("the cluster has a problem", why=str(error))
+            return  # the consumer reports the batch again
+        except LogError as error:
+            raise PartitionFaultError(partition, str(error)) from None
+        for record in batch.records:
+            task.merge.offer(input_index, record.timestamp_ms, record.offset, record.key, record.value)
+        self._consumer.seek(TopicPartition(topic, partition, batch.next_offset))
+
+    def _handle_error(self, task: PartitionTask | None, message: Message, rewound: set[InputKey]) -> set[InputKey]:
         """Handle an error event: ignore it, raise, or seek back to retry. Return the rewound input, if any."""
+        error = message.error()
+        if task is not None and error is not None and error.code() == KafkaError._BAD_COMPRESSION:
+            input_index = self._index_by_topic[message.topic() or ""]
+            if (input_index, task.partition_id) not in rewound:
+                self._offer_large_batch(task, input_index, message.offset() or 0)
+            return {(input_index, task.partition_id)}
         fault = classify_fetch_error(message, self._group)
         if fault is None:
             return set()

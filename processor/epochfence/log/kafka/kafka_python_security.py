@@ -61,6 +61,8 @@ def translate_security_config(kafka: Mapping[str, Any], token_provider: str | No
     if token_provider is not None:
         cache = get_token_cache(token_provider)
         options["sasl_oauth_token_provider"] = _adapt_tokens(lambda: cache()[0], {})
+    elif callback := kafka.get("oauth_cb"):  # a client's config has its token_provider in this form
+        options["sasl_oauth_token_provider"] = _adapt_tokens(lambda: callback("")[0], {})
     elif options.get("sasl_mechanism") == "OAUTHBEARER":
         oauth = {name.removeprefix(_OAUTH): str(value) for name, value in kafka.items() if name.startswith(_OAUTH)}
         if oauth.get("method", "").lower() == "oidc":

@@ -33,6 +33,8 @@ LIBRDKAFKA_LOGGER.addFilter(EscapingFilter())
 MEBIBYTE = 1 << 20
 OUTPUT_MESSAGE_MAX_BYTES = 8 * MEBIBYTE
 """Largest record of `decisions` and `epoch-table`, as in topics/*.yaml: one may hold three bodies."""
+_IMPORT_MESSAGE_MAX_BYTES = 129 * MEBIBYTE
+"""Above any record that an export can hold. Compression may have brought it into the old log."""
 MAX_IDLE_MS = 20_000
 """A connection that was idle for this time is not used again. Load balancers commonly drop one after 30 s or more."""
 CONNECT_TIMEOUT_MS = 5_000
@@ -275,7 +277,8 @@ def import_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
     """Configure the producer of `epochfence import`, which writes both events and decisions."""
     return {
         **sender_config(settings, bootstrap),
-        "message.max.bytes": OUTPUT_MESSAGE_MAX_BYTES,
+        "message.max.bytes": _IMPORT_MESSAGE_MAX_BYTES,
+        "queue.buffering.max.kbytes": _IMPORT_MESSAGE_MAX_BYTES >> 10,
         # Each record must get its old offset. So no record may follow one that has failed.
         "enable.gapless.guarantee": True,
     }
@@ -285,7 +288,8 @@ def import_gap_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
     """Configure the producer with which an import reproduces the offset gaps of senders' transactions."""
     return {
         **sender_config(settings, bootstrap),
-        "message.max.bytes": OUTPUT_MESSAGE_MAX_BYTES,
+        "message.max.bytes": _IMPORT_MESSAGE_MAX_BYTES,
+        "queue.buffering.max.kbytes": _IMPORT_MESSAGE_MAX_BYTES >> 10,
         "transactional.id": f"{settings.topic_prefix}import",
         # As for the processor: the coordinator is often still busy with the last transaction.
         "retry.backoff.ms": 2,

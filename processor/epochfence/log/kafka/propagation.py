@@ -5,13 +5,19 @@ waits time out silently.
 """
 
 import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent import futures
 
 from confluent_kafka import KafkaError
-from confluent_kafka.admin import AdminClient, ConfigEntry, ConfigResource, ResourceType
+from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, ResourceType
 
-from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, failed_with
+from epochfence.log.kafka.admin_requests import (
+    RESPONSE_TIMEOUT_S,
+    failed_with,
+    fetch_broker_ids,
+    send_with_retries,
+    wait_for_response,
+)
 
 _POLL_S = 0.05
 
@@ -40,6 +46,18 @@ def wait_for_every_broker(
         return not any(_is_stale(future, expected[future]) for future in done)
 
     wait_until_propagated(all_brokers_updated)
+
+
+def set_topic_config(admin: AdminClient, names: Sequence[str], setting: str, value: str) -> None:
+    """Change one setting of these topics, and wait until every broker has it."""
+    entry = ConfigEntry(setting, value, incremental_operation=AlterConfigOpType.SET)
+    resources = [ConfigResource(ResourceType.TOPIC, name, incremental_configs=[entry]) for name in names]
+    requests = send_with_retries(lambda: admin.incremental_alter_configs(resources, request_timeout=RESPONSE_TIMEOUT_S))
+    for topic, future in requests.items():
+        required_acl = f"ALTER_CONFIGS on the topic {topic.name}"
+        wait_for_response(f"set {setting} of {topic.name}", future, required_acl)
+    brokers = fetch_broker_ids(admin, names[0])
+    wait_for_every_broker(admin, brokers, {name: {setting: value} for name in names})
 
 
 def _is_stale(future: "futures.Future[dict[str, ConfigEntry]]", expected: Mapping[str, str] | None) -> bool:

@@ -9,16 +9,18 @@ from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import closing
 from typing import Any, Final, NamedTuple
 
-from confluent_kafka import IsolationLevel, KafkaError, Message, TopicPartition
+from confluent_kafka import TIMESTAMP_LOG_APPEND_TIME, IsolationLevel, KafkaError, Message, TopicPartition
 from confluent_kafka.admin import AdminClient, OffsetSpec
 
 from epochfence.errors import LogError
 from epochfence.log.interface import (
     SNAPSHOT_HEADER,
+    STAND_IN_VALUE,
     Bounds,
     CommittedRecord,
     KeyValueBatch,
     LogRecord,
+    is_too_large_to_keep,
     iter_search_starts,
     with_snapshot,
 )
@@ -32,6 +34,7 @@ from epochfence.log.kafka.admin_requests import (
     translate_kafka_error,
 )
 from epochfence.log.kafka.errors import MISSING_OFFSET_CODES, UNKNOWN_TOPIC_CODES, is_transient_error
+from epochfence.log.kafka.large_batches import LargeBatchReader
 from epochfence.log.kafka.reconnect import ReconnectingConsumer
 from epochfence.log.table_checksum import CHECKSUM_HEADER, parse_checksum, with_checksum
 from epochfence.logger import Logger
@@ -76,6 +79,32 @@ class FetchedBatch(NamedTuple):
     at_end: set[int]  # partitions that had no more records
 
 
+class _UnpackedMessage:
+    """A record from `LargeBatchReader`, with the methods of a Message."""
+
+    def __init__(self, partition: int, record: LogRecord) -> None:
+        self._partition = partition
+        self._record = record
+
+    def partition(self) -> int:
+        return self._partition
+
+    def offset(self) -> int:
+        return self._record.offset
+
+    def timestamp(self) -> tuple[int, int]:
+        return TIMESTAMP_LOG_APPEND_TIME, self._record.timestamp_ms
+
+    def key(self) -> bytes | None:
+        return self._record.key
+
+    def value(self) -> bytes | None:
+        return self._record.value
+
+    def headers(self) -> None:
+        return None
+
+
 class CommittedReader:
     """A `read_committed` consumer on partitions of one topic, for one thread. The caller closes `consumer`."""
 
@@ -83,6 +112,7 @@ class CommittedReader:
         self.consumer = ReconnectingConsumer(config)
         self._topic = topic
         self._group = group
+        self._large_batches = LargeBatchReader(config)
         self.eof_offsets: dict[int, int] = {}
         """The end offset of each partition that reported EOF in the last `poll_batch`.
 
@@ -98,18 +128,26 @@ class CommittedReader:
     def poll_batch(self, max_records: int, timeout_s: float) -> list[Message]:
         """Return the available records, waiting up to `timeout_s` for the first. Raises for non-transient errors."""
         self.eof_offsets = {}
-        records = []
+        records: list[Message] = []
         for message in self.consumer.poll_batch(max_records, timeout_s):
             error = message.error()
             if error is None:
                 records.append(message)
             elif error.code() == KafkaError._PARTITION_EOF:
                 self.eof_offsets[message.partition() or 0] = message.offset() or 0
+            elif error.code() == KafkaError._BAD_COMPRESSION:
+                records += self._read_large_batch(message.partition() or 0, _get_offset(message))
             else:
                 raise_unless_transient(error, self._topic, message.partition(), self._group)
         if records or self.eof_offsets:
             mark_topic_present(self._topic)
         return records
+
+    def _read_large_batch(self, partition: int, batch_offset: int) -> list[Any]:
+        position = self.consumer.position(self._topic, partition)
+        records, next_offset = self._large_batches.read(self._topic, partition, batch_offset, position)
+        self.consumer.seek(TopicPartition(self._topic, partition, next_offset))
+        return [_UnpackedMessage(partition, record) for record in records]
 
     def fetch(self, max_records: int = _BATCH_SIZE, timeout_s: float = _POLL_TIMEOUT_S) -> FetchedBatch:
         """Like `poll_batch`, but also report each partition's position."""
@@ -298,6 +336,8 @@ class KafkaHistory:
                 for message in messages:
                     key = message.key()
                     value = _read_checkpoint(message) if is_table and key == CHECKPOINT_KEY else message.value()
+                    if is_too_large_to_keep(key, value):
+                        key, value = None, STAND_IN_VALUE
                     fields = message.offset(), message.timestamp()[1], key, value
                     record = _NEW_TUPLE(LogRecord, fields)
                     headers: Any = message.headers() if is_decisions else None

@@ -7,11 +7,14 @@ So an idle consumer is probed periodically, and replaced if the probe fails on i
 client is replaced after any request that gets no response.
 """
 
+import os
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import Future
+from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Any, cast
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, ThrottleEvent, TopicPartition
@@ -37,6 +40,9 @@ _DEAD_LEADER_BACKOFF_S = 30.0
 """Probe less often while a leader is dead, since each failed probe blocks the reader for seconds."""
 _ADMIN_MAX_IDLE_S = 30.0
 """After this time without a request an admin client may have lost its connection."""
+_BUSY_CPU_S = 0.3
+_MAX_BUSY_CHECKS = 12
+"""librdkafka answers no probe while it unpacks a batch, which takes 11 s for the largest that gzip brings in."""
 
 TopicPartitionKey = tuple[str, int]
 RebalanceCallback = Callable[["ReconnectingConsumer", list[TopicPartition]], None]
@@ -59,6 +65,8 @@ class StallDetector:
         self._next_probe_s = time.monotonic() + _PROBE_INTERVAL_S
         self._lagging_positions: dict[TopicPartitionKey, int] = {}
         """The position of each partition that had unread records at the last check."""
+        self._cpu_s_by_thread = _read_broker_threads_cpu_s()
+        self._busy_checks = 0  # in a row
 
     @property
     def is_due(self) -> bool:
@@ -73,7 +81,10 @@ class StallDetector:
         A symptom counts only if a new consumer with `config` can reach the cluster.
         """
         reason = self._find_symptom(consumer, positions)
-        if reason is None:
+        earlier, self._cpu_s_by_thread = self._cpu_s_by_thread, _read_broker_threads_cpu_s()
+        was_busy = any(cpu_s - earlier.get(thread, 0) > _BUSY_CPU_S for thread, cpu_s in self._cpu_s_by_thread.items())
+        self._busy_checks = self._busy_checks + 1 if reason is not None and was_busy else 0
+        if reason is None or 0 < self._busy_checks <= _MAX_BUSY_CHECKS:
             self._next_probe_s = time.monotonic() + (_FETCH_GRACE_S if self._lagging_positions else _PROBE_INTERVAL_S)
             return None
         # If the consumer still reaches some broker, the cause may be a dead leader, which affects every client. In that
@@ -104,6 +115,18 @@ class StallDetector:
     def on_process_suspended(self) -> None:
         """Skip the next progress check, since no position could advance while the process was suspended."""
         self._lagging_positions = {}
+
+
+def _read_broker_threads_cpu_s() -> dict[str, float]:
+    """Return the CPU time of each of librdkafka's threads that talk to a broker. Empty without /proc."""
+    cpu_s_by_thread = {}
+    for thread in Path("/proc/self/task").glob("*"):
+        with suppress(OSError):  # it has ended
+            name, _, fields = (thread / "stat").read_bytes().rpartition(b") ")
+            if b"(rdk:broker" in name:
+                user_ticks, system_ticks = map(int, fields.split()[11:13])
+                cpu_s_by_thread[thread.name] = (user_ticks + system_ticks) / os.sysconf("SC_CLK_TCK")
+    return cpu_s_by_thread
 
 
 def _probe_any_broker(consumer: Consumer) -> None:
@@ -192,6 +215,10 @@ class ReconnectingConsumer(ClientOwner):
         self._assignment_generation += 1
         self._positions = {(tp.topic, tp.partition): tp.offset for tp in partitions}
         self._paused = frozenset()
+
+    def seek(self, position: TopicPartition) -> None:
+        self._consumer.seek(position)
+        self._positions[position.topic, position.partition] = position.offset
 
     def unassign(self) -> None:
         self._consumer.unassign()

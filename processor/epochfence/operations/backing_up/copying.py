@@ -14,7 +14,7 @@ from epochfence.audit.export_files import encode_raw_record
 from epochfence.audit.export_manifest import ManifestHead, to_manifest_head
 from epochfence.audit.import_warnings import describe_leading_marker
 from epochfence.errors import UsageError
-from epochfence.log.interface import Bounds, LogRecord
+from epochfence.log.interface import Bounds, LogRecord, is_stand_in
 from epochfence.log.topics import DECISIONS
 from epochfence.logger import Logger
 from epochfence.operations.backing_up.consistent_ends import PointEnds, add_to_seal, build_damage_error
@@ -113,7 +113,8 @@ class RecordCopier:
 
 
 def _is_last_record(record: LogRecord | None, known: CopiedRange) -> bool:
-    return record is not None and _hash_record(record) == known.last_sha256
+    """Up to format 9, a backup had the record itself in place of a stand-in."""
+    return record is not None and (_hash_record(record) == known.last_sha256 or is_stand_in(record))
 
 
 def _extend_range(known: CopiedRange, next_offset: int, last: LogRecord | None) -> CopiedRange:

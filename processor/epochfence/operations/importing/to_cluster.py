@@ -15,7 +15,7 @@ After a crash, the next run finds CreateTime still set, compares the topics with
 from collections.abc import Iterator, Mapping
 from itertools import chain, islice
 
-from confluent_kafka.admin import AlterConfigOpType, ConfigEntry, ConfigResource, ResourceType
+from confluent_kafka.admin import ConfigResource, ResourceType
 
 from epochfence.audit.import_warnings import count_skipped_offsets
 from epochfence.errors import AccessError, UsageError
@@ -24,13 +24,12 @@ from epochfence.log.kafka.acls_by_role import is_authorized
 from epochfence.log.kafka.admin_requests import (
     RESPONSE_TIMEOUT_S,
     delete_records,
-    fetch_broker_ids,
     send_with_retries,
     wait_for_response,
 )
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config
-from epochfence.log.kafka.propagation import wait_for_every_broker
+from epochfence.log.kafka.propagation import set_topic_config
 from epochfence.log.kafka.reader import KafkaHistory
 from epochfence.log.kafka.schemas import IMPORT_KEY
 from epochfence.log.kafka.topic_metadata import fetch_topic_metadata
@@ -173,13 +172,4 @@ class ClusterImport:
 
     def _set_timestamp_type(self, value: str) -> None:
         names = [self._prefix + topic for topic in _TIMESTAMPED_TOPICS]
-        entry = ConfigEntry(_TIMESTAMP_TYPE, value, incremental_operation=AlterConfigOpType.SET)
-        resources = [ConfigResource(ResourceType.TOPIC, name, incremental_configs=[entry]) for name in names]
-        futures = send_with_retries(
-            lambda: self._admin.incremental_alter_configs(resources, request_timeout=RESPONSE_TIMEOUT_S)
-        )
-        for topic, future in futures.items():
-            required_acl = f"ALTER_CONFIGS on the topic {topic.name}"
-            wait_for_response(f"set {_TIMESTAMP_TYPE} of {topic.name}", future, required_acl)
-        brokers = fetch_broker_ids(self._admin, names[0])
-        wait_for_every_broker(self._admin, brokers, {name: {_TIMESTAMP_TYPE: value} for name in names})
+        set_topic_config(self._admin, names, _TIMESTAMP_TYPE, value)

@@ -8,10 +8,14 @@ recreates each gap with a transaction:
 
 For records at offsets 0, 2 and 6, it commits 0 (marker at 1), writes 2, aborts 3 and 4 (marker at 5), and writes 6.
 Transactions cost several round trips, so each one serves all partitions of the topic.
+
+A topic limits the compressed size, and the sender's codec may have packed a record better than ours does. So while a
+record is written that may not fit, the topic's limit is raised.
 """
 
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from enum import Enum, auto
 from functools import partial
 from itertools import chain, pairwise
@@ -21,9 +25,12 @@ from confluent_kafka import IsolationLevel, KafkaError, Message, Producer, Topic
 from confluent_kafka.admin import AdminClient, OffsetSpec
 
 from epochfence.errors import ClusterError, UsageError
-from epochfence.log.interface import LogRecord
+from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES, RECORD_OVERHEAD_BYTES, LogRecord
 from epochfence.log.kafka.admin_requests import call_kafka, list_offsets, no_response_error, translate_kafka_error
-from epochfence.log.kafka.options import import_config, import_gap_config, open_client
+from epochfence.log.kafka.options import MEBIBYTE, import_config, import_gap_config, open_client
+from epochfence.log.kafka.propagation import set_topic_config
+from epochfence.log.kafka.topic_metadata import fetch_message_limits
+from epochfence.log.kafka.topic_requirements import MESSAGE_LIMIT
 from epochfence.settings import Settings
 from epochfence.text.formatting import pluralize
 
@@ -85,6 +92,8 @@ class ImportWriter:
     def __init__(self, settings: Settings, bootstrap: str, admin: AdminClient, *, has_gaps: bool) -> None:
         self._admin = admin
         self._failures: list[Exception] = []
+        self._original_limits: dict[str, int] = {}  # of the topics whose limit is raised
+        self._limits: dict[str, int] = {}
         self._producer = open_client(Producer, import_config(settings, bootstrap))
         self._transactional_producer: Producer | None = None
         if has_gaps:
@@ -98,6 +107,7 @@ class ImportWriter:
         for record in records:
             self._send(self._producer, topic, partition, record._replace(timestamp_ms=0), offset=None)
         self._flush(self._producer, topic)
+        self._restore_limit(topic)
 
     def fill(self, topic: str, partition: int, offsets: range, progress: Callable[[str], None]) -> None:
         """Write filler at `offsets`. A callback for each record would halve the speed, so a batch's last has one."""
@@ -129,6 +139,25 @@ class ImportWriter:
                 if batch:
                     self._write_in_transaction(topic, mode, batch)
             steps = {partition: steps[partition] for partition in gap_steps}
+        self._restore_limit(topic)
+
+    def _make_room(self, topic: str, size_bytes: int) -> None:
+        if topic not in self._limits:
+            self._limits[topic] = fetch_message_limits(self._admin, [topic]).get(topic, INPUT_MESSAGE_MAX_BYTES)
+        needed = size_bytes + RECORD_OVERHEAD_BYTES
+        if needed > self._limits[topic]:
+            original, self._limits[topic] = self._limits[topic], -(-needed // MEBIBYTE) * MEBIBYTE
+            with suppress(ClusterError, UsageError):  # a hosted service has a maximum, and the record may fit anyway
+                self._set_limit(topic, self._limits[topic])
+                self._original_limits.setdefault(topic, original)
+
+    def _restore_limit(self, topic: str) -> None:
+        self._limits.pop(topic, None)
+        if topic in self._original_limits:
+            self._set_limit(topic, self._original_limits.pop(topic))
+
+    def _set_limit(self, topic: str, limit_bytes: int) -> None:
+        set_topic_config(self._admin, [topic], MESSAGE_LIMIT, str(limit_bytes))
 
     def _write_until_gap(self, topic: str, partition: int, steps: Iterator[WriteStep]) -> WriteStep | None:
         """Write up to the first step that needs a transaction and return it, or None if there is none."""
@@ -164,9 +193,15 @@ class ImportWriter:
     def _send(self, producer: Producer, topic: str, partition: int, record: LogRecord, offset: int | None) -> None:
         """Produce a record. If `offset` is set, verify on delivery that it got that offset and kept its timestamp."""
         _, timestamp_ms, key, value = record
+        size_bytes = len(key or b"") + len(value or b"")
+        if size_bytes > RECORD_OVERHEAD_BYTES:  # a smaller one shares a batch, which fits into every topic
+            self._make_room(topic, size_bytes)
 
         def on_delivery(error: KafkaError | None, message: Message) -> None:
-            if error is not None:
+            if error is not None and error.code() == KafkaError.MSG_SIZE_TOO_LARGE:
+                reason = f"{topic} refuses a record of {size_bytes:,} bytes, and its {MESSAGE_LIMIT} cannot be raised"
+                self._failures.append(UsageError(f'{reason}: set "compression.type" = "zstd" under [kafka], and rerun'))
+            elif error is not None:
                 self._failures.append(translate_kafka_error(f"write to {topic}", error, f"WRITE on the topic {topic}"))
             elif offset is not None and (message.offset(), message.timestamp()[1]) != (offset, timestamp_ms):
                 reason = (
