@@ -23,7 +23,7 @@ from tests.support.waiting import until
 HUGE = b"x" * 100_000_001
 
 
-def send_batch(sandbox, compression, records, transaction=None):
+def send_batch(sandbox, compression, records, transaction=None, *, is_refused=False):
     """Send keys, values and headers to `tool-calls` in one batch."""
     config = {"bootstrap.servers": sandbox.bootstrap, "compression.type": compression, "linger.ms": 30_000}
     config |= {"message.max.bytes": 10**9, "batch.size": 10**9}
@@ -37,7 +37,7 @@ def send_batch(sandbox, compression, records, transaction=None):
         producer.produce(
             f"{sandbox.prefix}tool-calls", value, key, 0, headers=headers, on_delivery=lambda e, _: errors.append(e)
         )
-    assert (producer.flush(60), errors) == (0, [None] * len(records))
+    assert (producer.flush(60), list(map(bool, errors))) == (0, [is_refused] * len(records))
     if transaction:
         getattr(producer, f"{transaction}_transaction")(60)
 
@@ -67,6 +67,7 @@ def verify(*where):
 def test_huge_records_are_rejected_backed_up_and_restored_and_their_neighbours_count(cluster, prefix, tmp_path):
     with open_sandbox(cluster, prefix, tmp_path / "log", partitions=1) as sandbox:
         processor = start(sandbox)
+        send_batch(sandbox, "none", [(b"refused", bytes(2 << 20))], "abort", is_refused=True)  # leaves only a marker
         padded = [call(f"padded-{number}", b" " * 200_000) for number in range(100)]  # more than one slice
         send_batch(sandbox, "zstd", [call("before"), (b"huge", HUGE), *padded, (*call("header"), ("h", HUGE))])
         send_batch(sandbox, "zstd", [call("aborted"), (b"huge", HUGE)], "abort")
@@ -93,13 +94,13 @@ def test_huge_records_are_rejected_backed_up_and_restored_and_their_neighbours_c
 
         reader = CommittedReader(lookup_config(sandbox.settings, sandbox.bootstrap), f"{prefix}tool-calls")
         with closing(reader.consumer):
-            reader.assign({0: 3})  # as a client reads a call's arguments
+            reader.assign({0: 4})  # as a client reads a call's arguments
             records = []
             until(lambda: records.extend(reader.fetch(1).records) or records)
             assert records[0].value == padded[1][1]
         run(sandbox, tmp_path / "backup")
         inputs = read_inputs(open_export(tmp_path / "backup"))
-        assert [record.value for record in inputs].count(STAND_IN_VALUE) == 3
+        assert (inputs[0].offset, [record.value for record in inputs].count(STAND_IN_VALUE)) == (1, 3)
 
         recreate_topics(sandbox)
         limits = fetch_message_limits(sandbox.admin, [f"{prefix}tool-calls"])

@@ -82,6 +82,13 @@ def test_a_file_is_backed_up_verified_and_restored(location, tmp_path):
         run(path, location)
 
 
+def test_a_store_tells_the_size_of_an_object(location):
+    store = open_store(location)
+    store.create("whole", b"data")
+    store.create("emptied", b"")
+    assert [store.fetch_size(name) for name in ("whole", "emptied", "missing")] == [4, 0, None]
+
+
 def test_of_eight_runs_at_once_one_wins(location, log):
     run(log.path, location)
     log.calls(["second"])

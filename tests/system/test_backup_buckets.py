@@ -75,6 +75,19 @@ def test_a_broken_upload_is_sent_again(fault, monkeypatch):
         write_and_read()
 
 
+def test_a_download_that_breaks_off_is_repeated(monkeypatch):
+    class Broken(Bucket):
+        is_first = True
+
+        def transmit(self, data):
+            if data and Broken.is_first:
+                Broken.is_first, data = False, data[:2]
+            super().transmit(data)
+
+    with serve(Broken, monkeypatch):
+        write_and_read()
+
+
 def test_an_upload_has_the_checksum_that_object_lock_needs(monkeypatch):
     class Locked(Bucket):
         def do_PUT(self):

@@ -13,7 +13,7 @@ from epochfence.audit.backups.stores import FolderStore
 from epochfence.audit.verification.findings import CLAIMS
 from epochfence.audit.verification.verifier import prove
 from epochfence.errors import LogError
-from epochfence.operations.backing_up import copying, damage, run
+from epochfence.operations.backing_up import damage, run
 from epochfence.operations.backing_up.live_logs import LiveFile
 from epochfence.operations.importing.source import ImportSource
 from epochfence.operations.importing.to_file import import_to_file
@@ -123,20 +123,6 @@ def test_a_table_that_is_not_in_the_backup_is_not_claimed_to_be_right(folder):
     proof = prove(open_export(folder), at_rest=False)
     [claim] = [claim for claim in CLAIMS if claim.text.startswith("the epoch table")]
     assert (proof.verdict_on(claim), proof.complete) == ("part", True)
-
-
-@pytest.mark.parametrize("first_offset", [0, 1, 2])
-def test_a_log_that_kafka_cannot_import_is_a_warning(first_offset, tmp_path, monkeypatch):
-    warnings, cluster = [], ArchivedCluster(1)
-    monkeypatch.setattr(
-        copying, "log", type("Log", (), {"warning": lambda *words, **fields: warnings.append(fields)})()
-    )
-    cluster.partition(0).end_offsets[f"{PREFIX}tool-calls"] = first_offset
-    for name in ("first", "second"):
-        cluster.call(name)
-        run.back_up(cluster, FolderStore(tmp_path))
-    blocker = ImportSource(open_export(tmp_path), PREFIX, lambda words: None).kafka_import_blocker
-    assert [fields["why"] for fields in warnings] == ([blocker] if first_offset == 1 else [])
 
 
 HARMS = {

@@ -7,7 +7,6 @@ input events by offset, so an import must reproduce every input offset, includin
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from epochfence.audit.archive import LogSource
 from epochfence.audit.export_manifest import ExportedFile, Manifest
 from epochfence.audit.export_source import ExportSource
 from epochfence.audit.missing_data import describe_missing_data
@@ -20,20 +19,6 @@ _MAX_EXAMPLES = 3
 def count_skipped_offsets(manifest: Manifest) -> int:
     """Count the input offsets occupied by transaction markers and aborted records."""
     return sum(file.next_offset - file.first_offset - file.records for file in _get_input_files(manifest))
-
-
-def find_kafka_import_blocker(export: LogSource, manifest: Manifest) -> str | None:
-    """Return why Kafka cannot take the export, or None. It can reproduce any gap except a first record at offset 1."""
-    for file in _get_input_files(manifest):
-        if file.first_offset == 0 and file.records != file.next_offset:
-            records = export.partition(file.partition).read(manifest.prefix + file.topic, 0, 2)
-            if next((record.offset for record in records), file.next_offset) == 1:
-                return describe_leading_marker(file.topic, file.partition)
-    return None
-
-
-def describe_leading_marker(topic: str, partition: int) -> str:
-    return f"{topic}[{partition}] begins with the marker of an empty transaction, which a producer cannot reproduce"
 
 
 def iter_import_warnings(directory: Path, manifest: Manifest, unknown_schemas: Collection[str]) -> Iterator[str]:
@@ -49,10 +34,6 @@ def iter_import_warnings(directory: Path, manifest: Manifest, unknown_schemas: C
             f"The schemas of some events were not found ({examples}). Unless the processor has rejected these events, "
             "this export cannot be imported: set schema_registry_url as for the processor, and export again."
         )
-        return
-    blocker = find_kafka_import_blocker(export, manifest)
-    if blocker is not None:
-        yield f"This export can be imported only into a file: {blocker}."
         return
     if gaps := count_skipped_offsets(manifest):
         offsets = pluralize(gaps, "offset")

@@ -23,13 +23,9 @@ from tests.support.processes.audit_verb import run_audit
 def test_every_record_gets_its_offset():
     for present in product((0, 1), repeat=9):
         records = [LogRecord(offset, 5, b"k", b"v") for offset in compress(range(9), present)]
-        if present[:2] == (0, 1):
-            with pytest.raises(UsageError, match="cannot restore the record at offset 1"):
-                list(plan_write_steps(records, 0))
-            continue
         partition = []
         for mode, record, offsets in plan_write_steps(records, 0):
-            assert offsets[0] == len(partition)
+            assert offsets.start == len(partition)
             partition += [None if mode is WriteMode.ABORTED else record] * len(offsets)
             partition += [] if mode is WriteMode.NON_TRANSACTIONAL else [None]
         assert [record._replace(offset=at) for at, record in enumerate(partition) if record] == records

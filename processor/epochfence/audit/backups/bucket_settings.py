@@ -43,7 +43,7 @@ class BucketSettings(NamedTuple):
 def read_bucket_settings(prefix: str) -> BucketSettings:
     """`prefix` is that of the store's variables, such as AWS_. Raises UsageError."""
     _validate_variables(prefix)
-    options = {option: value for option in _CLIENT_OPTIONS if (value := os.environ.get(prefix + option.upper()))}
+    options: dict[str, Any] = {name: value for name in _CLIENT_OPTIONS if (value := os.getenv(prefix + name.upper()))}
     if prefix != "AWS_":
         return BucketSettings({}, options)
     _refuse_unsupported_variables()

@@ -148,8 +148,8 @@ class Point(_Part):
 
     @model_validator(mode="after")
     def _check_ranges(self) -> Self:
-        topic_lists = self.topic_ids, *(partition.ranges for partition in self.partitions)
-        if any(topics.keys() != set(COPIED_TOPICS) for topics in topic_lists):
+        topic_sets = [set(self.topic_ids), *(set(partition.ranges) for partition in self.partitions)]
+        if any(topics != set(COPIED_TOPICS) for topics in topic_sets):
             raise ValueError("the topics are not those of a log")
         if [(piece.topic, piece.partition) for piece in self.schemas.pieces] != [(SCHEMAS, 0)]:
             raise ValueError("the schemas are missing")

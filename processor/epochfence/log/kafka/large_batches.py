@@ -63,7 +63,8 @@ class LargeBatchReader:
                     return BatchSlice(records, record.offset + 1)
         except CannotAskError as error:
             raise LogError(
-                f"{location}: only kafka-python can fetch this compressed batch, but {error}. Nothing was skipped"
+                f"{location}: this compressed batch needs kafka-python, but {error}. Nothing was skipped. To unpack it "
+                'in memory, set "receive.message.max.bytes" = 1000000000 under [kafka]'
             ) from None
         except (zstandard.ZstdError, EOFError, ValueError):
             raise LogError(f"{location}: a compressed batch is damaged. Nothing was skipped") from None

@@ -12,18 +12,14 @@ from epochfence.audit.archive import LogSource
 from epochfence.audit.backups.points import CopiedPartition, CopiedRange
 from epochfence.audit.export_files import encode_raw_record
 from epochfence.audit.export_manifest import ManifestHead, to_manifest_head
-from epochfence.audit.import_warnings import describe_leading_marker
 from epochfence.errors import UsageError
 from epochfence.log.interface import Bounds, LogRecord, is_stand_in
 from epochfence.log.topics import DECISIONS
-from epochfence.logger import Logger
 from epochfence.operations.backing_up.consistent_ends import PointEnds, add_to_seal, build_damage_error
 from epochfence.operations.backing_up.live_logs import Offsets
 from epochfence.operations.backing_up.objects import ObjectWriter
 from epochfence.protocol.seal import Seal, SealHead
 from epochfence.wire.codec import OutputDecoder
-
-log = Logger()
 
 KEEP_AND_START_ANEW = "Keep this backup, and give the log a new location"
 _PROGRESS_EVERY = 2_000
@@ -69,24 +65,12 @@ class RecordCopier:
 
     def _read_new_records(self, topic: str, partition: int, known: CopiedRange, bounds: Bounds) -> Iterator[LogRecord]:
         history, name = self.source.partition(partition), self.source.prefix + topic
-        if known.last_offset is not None and known.last_offset >= self.log_starts[topic, partition]:
-            records = history.read(name, known.last_offset, bounds.high_watermark)
-            if not _is_last_record(next(records, None), known):
-                raise self._build_other_log_error(
-                    topic, partition, f"has another record at offset {known.last_offset:,}"
-                )
-        else:
-            records = history.read(name, *bounds)
-        if topic != DECISIONS and known.last_offset is None and known.first_offset == 0:
-            first = next(records, None)
-            if first is None:
-                return
-            if first.offset == 1:
-                log.warning(
-                    "this backup can be imported only into a file", why=describe_leading_marker(topic, partition)
-                )
-            yield first
-        yield from records
+        if known.last_offset is None or known.last_offset < self.log_starts[topic, partition]:
+            return history.read(name, *bounds)
+        records = history.read(name, known.last_offset, bounds.high_watermark)
+        if not _is_last_record(next(records, None), known):
+            raise self._build_other_log_error(topic, partition, f"has another record at offset {known.last_offset:,}")
+        return records
 
     def _report_progress(self, records: Iterator[LogRecord], topic: str, partition: int) -> Iterator[LogRecord]:
         for count, record in enumerate(records):

@@ -17,7 +17,6 @@ from epochfence.audit.backups.reading import BackupSource, JoinedPoint
 from epochfence.audit.erasure import NOT_RECOMPUTED
 from epochfence.audit.export_manifest import read_manifest
 from epochfence.audit.export_source import ExportSource
-from epochfence.audit.import_warnings import find_kafka_import_blocker
 from epochfence.audit.missing_data import describe_missing_data
 from epochfence.audit.verification.final_checks import START_IS_MISSING
 from epochfence.audit.verification.findings import FindingKind, Proof
@@ -75,7 +74,6 @@ class ImportSource:
         if self._backup is None:
             self._require_complete(describe_missing_data(self._export, self._export.partitions))
         proof = self._verify()
-        self.kafka_import_blocker = find_kafka_import_blocker(self._export, self.manifest)
         with translate_scratch_errors():
             self._scratch = ScratchDirectory()
             self._partitions = self._prepare_partitions(parameters or Parameters())

@@ -87,7 +87,7 @@ class ClusterImport:
 
     def run(self, source: ImportSource) -> None:
         """Write the export. Safe to retry after a ClusterError."""
-        self._validate_source(source)
+        self.require_partition_count(source.topic_metadata.partition_count)
         # Check again: a processor may have started while the export was being verified.
         self._require_no_processors()
         partitions = range(self._topic_metadata.partition_count)
@@ -141,11 +141,6 @@ class ClusterImport:
                 f"but the topics have {self._topic_metadata.partition_count}: "
                 f"create them with `epochfence topics apply --partitions {count}`. Nothing was written"
             )
-
-    def _validate_source(self, source: ImportSource) -> None:
-        self.require_partition_count(source.topic_metadata.partition_count)
-        if source.kafka_import_blocker is not None:
-            raise UsageError(f"{source.kafka_import_blocker}: import the export into a file. Nothing was written")
 
     def _plan_remaining_steps(self, source: ImportSource, topic: str, partition: int) -> Iterator[WriteStep]:
         """Plan the writes, skipping what an earlier attempt wrote. Raises UsageError if the topic has other records."""

@@ -5,6 +5,7 @@ recreates each gap with a transaction:
 
 - A gap of one offset: commit the preceding record in a transaction, whose commit marker fills the gap.
 - A longer gap: write empty records and abort. The abort marker fills the last offset.
+- One offset without a preceding record: abort a record that the broker has refused, which leaves only the marker.
 
 For records at offsets 0, 2 and 6, it commits 0 (marker at 1), writes 2, aborts 3 and 4 (marker at 5), and writes 6.
 Transactions cost several round trips, so each one serves all partitions of the topic.
@@ -13,6 +14,7 @@ A topic limits the compressed size, and the sender's codec may have packed a rec
 record is written that may not fit, the topic's limit is raised.
 """
 
+import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -46,6 +48,7 @@ class WriteMode(Enum):
     NON_TRANSACTIONAL = auto()
     COMMITTED = auto()
     ABORTED = auto()
+    MARKER_ONLY = auto()
 
 
 class WriteStep(NamedTuple):
@@ -65,15 +68,15 @@ def plan_write_steps(records: Iterable[LogRecord], end_offset: int) -> Iterator[
     for record, next_record in pairwise(chain(records, [None])):
         assert record is not None
         gap = record.offset - end_offset
-        # An aborted transaction takes at least two offsets: a record and its marker.
-        if gap < 0 or gap == 1:
+        if gap < 0:
             raise UsageError(
                 f"cannot restore the record at offset {record.offset}, because its partition ends at {end_offset}: an "
                 "import was stopped inside a transaction. Delete the topics, create them again, and import again"
             )
         if gap:
             filler = record._replace(key=None, value=None)
-            yield WriteStep(WriteMode.ABORTED, filler, range(end_offset, record.offset - 1))
+            mode = WriteMode.ABORTED if gap > 1 else WriteMode.MARKER_ONLY
+            yield WriteStep(mode, filler, range(end_offset, record.offset - 1))
         end_offset = record.offset + 1
         if next_record is not None and next_record.offset == end_offset + 1:
             yield WriteStep(WriteMode.COMMITTED, record, range(record.offset, end_offset))
@@ -95,12 +98,14 @@ class ImportWriter:
         self._original_limits: dict[str, int] = {}  # of the topics whose limit is raised
         self._limits: dict[str, int] = {}
         self._producer = open_client(Producer, import_config(settings, bootstrap))
-        self._transactional_producer: Producer | None = None
-        if has_gaps:
-            config = import_gap_config(settings, bootstrap)
-            self._transactional_producer = producer = open_client(Producer, config)
-            required_acl = f"WRITE on the transactional id {config['transactional.id']}"
-            call_kafka("begin transactions", partial(producer.init_transactions, _TIMEOUT_S), required_acl)
+        self._gap_config = import_gap_config(settings, bootstrap)
+        self._transactional_producer = self._open_transactional_producer() if has_gaps else None
+
+    def _open_transactional_producer(self) -> Producer:
+        producer = open_client(Producer, self._gap_config)
+        required_acl = f"WRITE on the transactional id {self._gap_config['transactional.id']}"
+        call_kafka("begin transactions", partial(producer.init_transactions, _TIMEOUT_S), required_acl)
+        return producer
 
     def append(self, topic: str, partition: int, records: Iterable[LogRecord]) -> None:
         """Write records whose offsets and times do not matter."""
@@ -138,12 +143,15 @@ class ImportWriter:
                 batch = {partition: step for partition, step in gap_steps.items() if step.mode is mode}
                 if batch:
                     self._write_in_transaction(topic, mode, batch)
+            for partition, step in gap_steps.items():
+                if step.mode is WriteMode.MARKER_ONLY:
+                    self._write_marker(topic, partition, step)
             steps = {partition: steps[partition] for partition in gap_steps}
         self._restore_limit(topic)
 
     def _make_room(self, topic: str, size_bytes: int) -> None:
         if topic not in self._limits:
-            self._limits[topic] = fetch_message_limits(self._admin, [topic]).get(topic, INPUT_MESSAGE_MAX_BYTES)
+            self._limits[topic] = self._fetch_limit(topic)
         needed = size_bytes + RECORD_OVERHEAD_BYTES
         if needed > self._limits[topic]:
             original, self._limits[topic] = self._limits[topic], -(-needed // MEBIBYTE) * MEBIBYTE
@@ -178,6 +186,21 @@ class ImportWriter:
         end_transaction = producer.commit_transaction if mode is WriteMode.COMMITTED else producer.abort_transaction
         call_kafka(f"write to {topic}", partial(end_transaction, _TIMEOUT_S))
         self._wait_for_markers(topic, steps)
+
+    def _write_marker(self, topic: str, partition: int, step: WriteStep) -> None:
+        """librdkafka adds a partition to a transaction only for a record, so send one that is too large."""
+        producer = self._transactional_producer
+        assert producer is not None, "the manifest has shown the gaps"
+        too_large = os.urandom(self._fetch_limit(topic) + 1)  # which no codec can pack
+        call_kafka(f"write to {topic}", producer.begin_transaction)
+        call_kafka(f"write to {topic}", partial(producer.produce, topic, too_large, None, partition))
+        self._flush(producer, topic)
+        call_kafka(f"write to {topic}", partial(producer.abort_transaction, _TIMEOUT_S))
+        self._wait_for_markers(topic, {partition: step})
+        self._transactional_producer = self._open_transactional_producer()  # the old one would fail its next write
+
+    def _fetch_limit(self, topic: str) -> int:
+        return fetch_message_limits(self._admin, [topic]).get(topic, INPUT_MESSAGE_MAX_BYTES)
 
     def _wait_for_markers(self, topic: str, steps: Mapping[int, WriteStep]) -> None:
         """Wait for the transaction markers. They are written asynchronously, so the next record could overtake them."""
