@@ -9,11 +9,10 @@ from confluent_kafka import Producer
 
 from epochfence.audit import open_export
 from epochfence.audit.live_sources import ClusterSource
-from epochfence.log.interface import STAND_IN_VALUE
 from epochfence.log.kafka.options import lookup_config
 from epochfence.log.kafka.reader import CommittedReader
 from epochfence.log.kafka.topic_metadata import fetch_message_limits
-from epochfence.wire.codec import OutputDecoder, encode_event
+from epochfence.wire.codec import STAND_IN_VALUE, OutputDecoder, encode_event
 from tests.integration.test_backup_cluster import open_sandbox, recreate_topics, run, start
 from tests.releases.earlier_version import VERSION_0_9_0, EarlierProcessor, unpack_commit
 from tests.support.logs import builders

@@ -19,7 +19,7 @@ from epochfence.engine.closed_calls_on_disk import write_to_store
 from epochfence.engine.task import TaskState
 from epochfence.errors import LogError
 from epochfence.log.archive_marks import reconstruct_ledger_record
-from epochfence.log.interface import Bounds, PartitionHistory, TopicLayout, is_stand_in
+from epochfence.log.interface import Bounds, PartitionHistory, TopicLayout
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.ledgers import parse_ledger_response, to_table_key
@@ -27,7 +27,7 @@ from epochfence.protocol.vocabulary import Reason
 from epochfence.replay.input_matching import InputCursors, InputMatcher, InputStatus, ReplayInput
 from epochfence.replay.sealed_runs import LoggedDecision
 from epochfence.text.formatting import pluralize
-from epochfence.wire.codec import EventDecoder, OutputDecoder
+from epochfence.wire.codec import EventDecoder, OutputDecoder, is_stand_in
 
 _IGNORED_FIELDS: Final = ("decided_at_ms", "checkpoint")
 _COMPARED_FIELDS: Final = tuple(field.name for field in fields(Decision) if field.name not in _IGNORED_FIELDS)
@@ -125,7 +125,7 @@ class TableReplayer:
         else:
             self._require_equal(fold_input.replay(call_table, logged), logged)
         record = fold_input.record
-        self._has_stand_in |= is_stand_in(record)
+        self._has_stand_in |= is_stand_in(record.key, record.value)
         self._state.chain.add_input(logged.input.topic.encode(), record.offset, record.key, record.value)
 
     def _restore_row_or_skip(self, logged: Decision, fold_input: ReplayInput, archive_end: int) -> bool:

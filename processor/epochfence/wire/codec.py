@@ -57,6 +57,9 @@ MAX_RECORD_BYTES: Final = 1 << 20
 
 They can arrive because max.message.bytes limits only the compressed batch.
 """
+MAX_KEPT_RECORD_BYTES: Final = 100_000_000
+STAND_IN_VALUE: Final = b"epochfence: a record of over 100 MB"
+"""A larger record reads as this value without a key, which gets the same decision."""
 
 _TOOL_CALL_V1: Final = versioned_schema_name(1, "tool_call")
 _DECISION_V1: Final = versioned_schema_name(1, "decision")
@@ -205,6 +208,14 @@ class EventDecoder:
 
 def is_oversize(key: bytes | None, value: bytes | None) -> bool:
     return len(key or b"") + len(value or b"") > MAX_RECORD_BYTES
+
+
+def is_too_large_to_keep(key: bytes | None, value: bytes | None) -> bool:
+    return len(key or b"") + len(value or b"") > MAX_KEPT_RECORD_BYTES
+
+
+def is_stand_in(key: bytes | None, value: bytes | None) -> bool:
+    return key is None and value == STAND_IN_VALUE
 
 
 def fallback_call_id(key: bytes | None, value: bytes | None) -> str:

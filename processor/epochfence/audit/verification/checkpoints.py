@@ -10,11 +10,11 @@ from hashlib import sha256
 from epochfence.audit.archive import LogSource
 from epochfence.audit.erasure import is_marked_erased
 from epochfence.audit.verification.findings import FindingKind, PartitionFindings, describe_difference
-from epochfence.log.interface import LogRecord, TopicLayout, is_stand_in
+from epochfence.log.interface import LogRecord, TopicLayout
 from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.replay.sealed_runs import LoggedDecision
-from epochfence.wire.codec import OutputDecoder
+from epochfence.wire.codec import OutputDecoder, is_stand_in
 
 
 class CheckpointChecker:
@@ -78,7 +78,7 @@ class ChainChecker:
 
     def add_input(self, topic: bytes, record: LogRecord) -> None:
         self.running_hashes.add_input(topic, record.offset, record.key, record.value)
-        self._has_stand_in |= is_stand_in(record)
+        self._has_stand_in |= is_stand_in(record.key, record.value)
 
     def strip_unhashed_fields(self, logged: LoggedDecision, decision: Decision) -> bytes:
         """Clear the fields that the hash chain does not cover, in place, and return the bytes that it does."""

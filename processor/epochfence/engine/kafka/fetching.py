@@ -18,10 +18,10 @@ from epochfence.engine.kafka.consumer_errors import PartitionFaultError, classif
 from epochfence.engine.kafka.end_tracker import EndTracker, InputKey, Tasks
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import ClusterError, LogError
-from epochfence.log.interface import STAND_IN_VALUE, is_too_large_to_keep
 from epochfence.log.kafka.large_batches import LargeBatchReader
 from epochfence.log.kafka.reconnect import StallDetector
 from epochfence.logger import Logger
+from epochfence.wire.codec import STAND_IN_VALUE, is_too_large_to_keep
 
 log = Logger()
 

@@ -12,9 +12,10 @@ from contextlib import closing
 from typing import IO, Any, NamedTuple
 
 from epochfence.errors import ClusterError, LogError
-from epochfence.log.interface import MAX_KEPT_RECORD_BYTES, STAND_IN_VALUE, LogRecord
+from epochfence.log.interface import LogRecord
 from epochfence.log.kafka.kafka_python_security import CannotAskError, translate_security_config
 from epochfence.log.kafka.options import REQUEST_TIMEOUT_MS
+from epochfence.wire.codec import MAX_KEPT_RECORD_BYTES, STAND_IN_VALUE
 
 _SLICE_BYTES = 16 << 20
 _SLICE_RECORDS = 50_000

@@ -15,12 +15,10 @@ from confluent_kafka.admin import AdminClient, OffsetSpec
 from epochfence.errors import LogError
 from epochfence.log.interface import (
     SNAPSHOT_HEADER,
-    STAND_IN_VALUE,
     Bounds,
     CommittedRecord,
     KeyValueBatch,
     LogRecord,
-    is_too_large_to_keep,
     iter_search_starts,
     with_snapshot,
 )
@@ -38,7 +36,7 @@ from epochfence.log.kafka.large_batches import LargeBatchReader
 from epochfence.log.kafka.reconnect import ReconnectingConsumer
 from epochfence.log.table_checksum import CHECKSUM_HEADER, parse_checksum, with_checksum
 from epochfence.logger import Logger
-from epochfence.wire.codec import CHECKPOINT_KEY
+from epochfence.wire.codec import CHECKPOINT_KEY, STAND_IN_VALUE, is_too_large_to_keep
 
 log = Logger()
 

@@ -13,13 +13,13 @@ from epochfence.audit.backups.points import CopiedPartition, CopiedRange
 from epochfence.audit.export_files import encode_raw_record
 from epochfence.audit.export_manifest import ManifestHead, to_manifest_head
 from epochfence.errors import UsageError
-from epochfence.log.interface import Bounds, LogRecord, is_stand_in
+from epochfence.log.interface import Bounds, LogRecord
 from epochfence.log.topics import DECISIONS
 from epochfence.operations.backing_up.consistent_ends import PointEnds, add_to_seal, build_damage_error
 from epochfence.operations.backing_up.live_logs import Offsets
 from epochfence.operations.backing_up.objects import ObjectWriter
 from epochfence.protocol.seal import Seal, SealHead
-from epochfence.wire.codec import OutputDecoder
+from epochfence.wire.codec import OutputDecoder, is_stand_in
 
 KEEP_AND_START_ANEW = "Keep this backup, and give the log a new location"
 _PROGRESS_EVERY = 2_000
@@ -98,7 +98,7 @@ class RecordCopier:
 
 def _is_last_record(record: LogRecord | None, known: CopiedRange) -> bool:
     """Up to format 9, a backup had the record itself in place of a stand-in."""
-    return record is not None and (_hash_record(record) == known.last_sha256 or is_stand_in(record))
+    return record is not None and (_hash_record(record) == known.last_sha256 or is_stand_in(record.key, record.value))
 
 
 def _extend_range(known: CopiedRange, next_offset: int, last: LogRecord | None) -> CopiedRange:

@@ -247,6 +247,7 @@ class _Run:
         if not damage:
             return base, {}, []
         self.require_not_overtaken()
+        points.read_point(self.store, previous.number)  # a volume that has gone is not to be filled again
         self.on_damage(str(damage[0]))
         log.warning("the backup is damaged: copying the lost records again", why=str(damage[0]))
         names = {error.name for error in damage}
