@@ -72,7 +72,7 @@ def test_a_file_is_backed_up_verified_and_restored(location, tmp_path):
     assert json.loads(run_verb("audit", "find", "later", "--json", "--from", location).stdout)["outcome"] == "done"
     path = tmp_path / "new"
     assert b"It ends at point 2 of 20" in run_verb("import", location, "--log", f"file:{path}").stdout
-    assert proof_of(path).heads == proof_of(log.path).heads
+    assert len(set(proof_of(path).heads) - set(proof_of(log.path).heads)) == 1  # the running call is escalated
     try:
         go_on(f"file:{path}", incarnation)
     finally:

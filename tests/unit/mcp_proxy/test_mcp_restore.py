@@ -16,7 +16,7 @@ TABLES = {
     "overwrite": WRITE_BACK,
     "key": f'{DELETE}key = "$.arguments.key"\n',
     "finish": FINISH,
-    "lookup": f'{FINISH}{LOOKUP}lookup_absent = "not found"\n',
+    "lookup": FINISH + LOOKUP,
 }
 
 
