@@ -1,10 +1,12 @@
 """A broker dies, and its partitions are without a leader for a moment: no reader may take that for a damaged log."""
 
+import struct
 from typing import Any
 from unittest import mock
 
 import pytest
 from confluent_kafka import KafkaError
+from kafka.record.util import calc_crc32c
 
 from epochfence.engine.kafka.consumer_errors import classify_fetch_error
 from epochfence.errors import EpochfenceError, LogError
@@ -47,6 +49,13 @@ class Told:
         return 7
 
 
+def build_damaged_batch() -> bytes:
+    """One record at offset 7, with a right checksum over bytes that are not zstd."""
+    checked = struct.pack(">hiqqqhii", 4, 0, 0, 0, -1, -1, -1, 1) + b"no zstd frame"
+    rest = struct.pack(">ibI", 0, 2, calc_crc32c(checked)) + checked
+    return struct.pack(">qi", 7, len(rest)) + rest
+
+
 def the_processor_says(code: int) -> EpochfenceError | None:
     told: Any = Told(code)
     return classify_fetch_error(told)
@@ -56,8 +65,13 @@ def a_start_says(code: int) -> EpochfenceError | None:
     """It reads three offsets and is told the error before the end."""
     admin: Any = None
     consumer = mock.Mock(poll_batch=mock.Mock(side_effect=[[Told(code)], [Told(KafkaError._PARTITION_EOF)]]))
+    consumer.position.return_value = 4
+    response = mock.Mock(records=build_damaged_batch(), aborted_transactions=[])
     try:
-        with mock.patch("epochfence.log.kafka.reader.ReconnectingConsumer", return_value=consumer):
+        with (
+            mock.patch("epochfence.log.kafka.reader.ReconnectingConsumer", return_value=consumer),
+            mock.patch("epochfence.log.kafka.large_batches._fetch", return_value=response),
+        ):
             assert list(KafkaHistory(0, admin, {}).read("decisions", 4, 7)) == []
     except EpochfenceError as error:
         return error
@@ -92,6 +106,10 @@ def test_a_broker_that_cannot_answer_just_now_says_nothing_of_the_log(says: Any,
 @pytest.mark.parametrize("code", [KafkaError._BAD_MSG, KafkaError._BAD_COMPRESSION, KafkaError.INVALID_MSG])
 def test_a_record_that_cannot_be_read_is_never_passed(says: Any, code: int) -> None:
     assert says(code) is not None
+
+
+def test_a_batch_that_no_library_can_unpack_is_damage() -> None:
+    assert "decisions[0]@7: a compressed batch is damaged" in str(a_start_says(KafkaError._BAD_COMPRESSION))
 
 
 @pytest.mark.parametrize("says", READERS)
