@@ -6,7 +6,7 @@ from collections import defaultdict
 from contextlib import asynccontextmanager
 
 from epochfence.clients.start_rights import AbandonedStartRights
-from epochfence.protocol.ledgers import is_ledger_request
+from epochfence.protocol.ledgers import HEAD, is_ledger_request
 from epochfence.system.contexts import keep_in_empty_context
 from epochfence.testing import VirtualTimeLoop
 
@@ -60,7 +60,13 @@ class Machine:
     async def connect(self, cluster):
         async with cluster.connect() as connection:
             append = connection.append
-            connection.append = lambda event: self.request(_in_words(event), lambda: append(event))
+
+            def send(event):
+                if _is_read_at_start(event):  # a process that stops here has done nothing yet
+                    return append(event)
+                return self.request(_in_words(event), lambda: append(event))
+
+            connection.append = send
             if self._lags:
                 let_lag(connection, VIEW_LAG_S)
             yield connection
@@ -76,6 +82,10 @@ def let_lag(connection, seconds):
             yield batch
 
     connection.read = lagging
+
+
+def _is_read_at_start(event):
+    return is_ledger_request(event) and event.tool == HEAD and "/~tenants/" in event.call_id
 
 
 def _in_words(event):
