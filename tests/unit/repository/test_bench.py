@@ -170,6 +170,7 @@ def test_the_fenced_calls_have_the_events_that_a_fence_sends(tmp_path: Path) -> 
         for _, _, key, value in log.read_rows(topic, number, 0, 9)
     ]
     log.close()
+    sent = [event for event in sent if "/~tenants/" not in event.call_id]  # a fence asks that once, when it opens
     requests, _, story_of = fenced_story(0, b"{}", 0, random.Random(1))
     assert Counter(map(shape, sent)) == Counter(map(shape, [*requests, *(event for event, _ in story_of(0))]))
 
