@@ -24,6 +24,7 @@ from epochfence.calls.unfinished_call import UnfinishedCall
 from epochfence.clients.cluster_retries import retry
 from epochfence.errors import LogError
 from epochfence.protocol.conventions.relations import KEY_LABEL
+from epochfence.protocol.conventions.tenants import parse_tenant
 
 OUTCOME_LOST = "its outcome was lost in a restore, and its caller may rely on the effect"
 STATE_LOST = "the state before the call was lost in a restore"
@@ -82,4 +83,4 @@ class RestoredCalls:
             if self._is_open(call):
                 self._open_calls.targets.add(call.call_id, call.tool, event.arguments)
             if KEY_LABEL in event.labels and await used_keys.fetch_key_use(self._call_log, call.call_id) is None:
-                await used_keys.try_record_start(self._call_log, call.ref)
+                await used_keys.try_record_start(self._call_log, call.ref, tenant=parse_tenant(event.arguments))
