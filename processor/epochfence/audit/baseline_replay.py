@@ -14,17 +14,17 @@ from epochfence.audit.archive import LogSource, read_decisions
 from epochfence.audit.erasure import is_marked_erased
 from epochfence.audit.verification.findings import find_first_difference
 from epochfence.errors import LogError
-from epochfence.protocol.admission import Parameters
-from epochfence.protocol.decisions import Checkpoint, Decision
-from epochfence.protocol.partition import Partition
-from epochfence.protocol.vocabulary import Reason
-from epochfence.replay.input_matching import (
+from epochfence.log.replay.input_matching import (
     InputCursors,
     InputMatcher,
     InputStatus,
     ReplayInput,
     describe_unknown_schema,
 )
+from epochfence.protocol.admission import Parameters
+from epochfence.protocol.decisions import Checkpoint, Decision
+from epochfence.protocol.partition import Partition
+from epochfence.protocol.vocabulary import Reason
 from epochfence.wire.codec import build_event_decoders
 
 _DECISION_FIELDS = tuple(field.name for field in fields(Decision))

@@ -19,9 +19,9 @@ from epochfence.audit.archive import (
 from epochfence.audit.missing_data import GapDetector
 from epochfence.audit.time_ranges import TimeRange, fetch_offset_bounds
 from epochfence.log.interface import LogRecord
+from epochfence.log.replay.sealed_runs import decode_logged_decision
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event
-from epochfence.replay.sealed_runs import decode_logged_decision
 from epochfence.wire.codec import OutputDecoder, build_event_decoders
 
 

@@ -4,10 +4,9 @@ There are two sources: records that the processor rejected through the sender's 
 in partitions that were added after the partition count was pinned, so they never get a decision.
 """
 
-from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Iterator, Mapping
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from epochfence.audit.archive import LogSource, read_checkpointed_records
 from epochfence.audit.call_history import fetch_events
@@ -17,18 +16,23 @@ from epochfence.audit.time_ranges import ALL_TIME, TimeRange, fetch_offset_bound
 from epochfence.errors import AccessError, ClusterError
 from epochfence.log.interface import Bounds, LiveHistory, LogRecord
 from epochfence.log.kafka.extra_partitions import StrayRecords
-from epochfence.log.rejections import EXTRA_PARTITION, MAX_KINDS, RejectionKind, classify_rejection, is_sender_fault
+from epochfence.log.rejections import (
+    EXTRA_PARTITION,
+    MAX_ID_CHARS,
+    MAX_KINDS,
+    RejectionGroup,
+    RejectionKind,
+    classify_rejection,
+    is_sender_fault,
+)
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, Input
 from epochfence.protocol.vocabulary import Verdict
-from epochfence.text.formatting import pluralize
-from epochfence.text.printable import printable
 from epochfence.wire.codec import FRAME_BYTES, OutputDecoder, build_event_decoders, fallback_call_id, get_frame
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.varint import read_length, read_long
 
 MAX_EXAMPLE_CALLS = 10
-_MAX_ID_CHARS = 256
 _BATCH_SIZE = 1_000
 _REJECT_AVRO_INDEX = list(Verdict).index(Verdict.REJECT)
 
@@ -119,27 +123,6 @@ def _read_strays(log: LogSource, topic: str, partition: int, bounds: Bounds) -> 
         yield RejectedInput(classify_rejection(EXTRA_PARTITION, topic, event), call_id, input_ref, event, None)
 
 
-@dataclass
-class RejectionGroup:
-    kind: RejectionKind
-    fix: str
-    newest: Input
-    count: int = 0
-    call_ids: list[str] = field(default_factory=list)
-    """The most recently read examples."""
-
-    def __str__(self) -> str:
-        records = pluralize(self.count, "record")
-        sender = f"the sender {self.kind.sender}" if self.kind.sender else "an unknown sender"
-        location = f"{self.newest.topic}[{self.newest.partition}]@{self.newest.offset}"
-        calls = f" Calls include {format_call_ids(self.call_ids)}." if self.call_ids else ""
-        return f"{self.kind.reason}: {records} from {sender}, the newest at {location}.{calls} Fix: {self.fix}"
-
-    def to_json(self) -> dict[str, Any]:
-        details = {"count": self.count, "newest_ms": self.newest.timestamp_ms, "call_ids": self.call_ids}
-        return {**self.kind._asdict(), **details, "fix": self.fix}
-
-
 def add_to_groups(groups: dict[RejectionKind, RejectionGroup], rejected: RejectedInput, partition_count: int) -> None:
     """Count an input in its group. Beyond MAX_KINDS groups, senders are no longer distinguished."""
     kind = rejected.kind
@@ -151,11 +134,6 @@ def add_to_groups(groups: dict[RejectionKind, RejectionGroup], rejected: Rejecte
     group.count += 1
     if rejected.input.timestamp_ms >= group.newest.timestamp_ms:
         group.newest = rejected.input
-    call_id = rejected.call_id[:_MAX_ID_CHARS]
+    call_id = rejected.call_id[:MAX_ID_CHARS]
     if call_id and call_id not in group.call_ids:
         group.call_ids = [*group.call_ids, call_id][-MAX_EXAMPLE_CALLS:]
-
-
-def format_call_ids(call_ids: Iterable[str]) -> str:
-    """Join untrusted call ids, truncated and escaped for a terminal."""
-    return ", ".join(printable(call_id[:_MAX_ID_CHARS]) for call_id in call_ids)

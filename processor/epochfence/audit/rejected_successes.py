@@ -16,14 +16,12 @@ from epochfence.audit.archive import LogSource
 from epochfence.audit.rejected_inputs import (
     OffsetRanges,
     RejectedInput,
-    RejectionGroup,
     add_to_groups,
-    format_call_ids,
     read_rejected,
 )
 from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS, read_decisions_by_key
 from epochfence.log.kafka.reader import Stopped
-from epochfence.log.rejections import RejectionKind
+from epochfence.log.rejections import RejectionGroup, RejectionKind, format_call_ids
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Result
 from epochfence.protocol.vocabulary import Action, EventType, Outcome, Reason, Status

@@ -23,11 +23,11 @@ from epochfence.audit.call_history import fetch_events
 from epochfence.audit.time_ranges import TimeRange, fetch_offset_bounds
 from epochfence.errors import AccessError
 from epochfence.log.interface import SearchableHistory
+from epochfence.log.replay.sealed_runs import decode_logged_decision
 from epochfence.protocol.conventions.relations import get_conversation, is_undo, parse_undo_order, to_undo_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.vocabulary import EventType, Outcome, Verdict
-from epochfence.replay.sealed_runs import decode_logged_decision
 from epochfence.stories import State
 from epochfence.stories.story import CallSummary
 from epochfence.wire.codec import OutputDecoder, build_event_decoders

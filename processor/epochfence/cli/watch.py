@@ -17,10 +17,7 @@ from epochfence.cli._streams import (
     raise_if_pipe_closed,
     set_write_error_policy,
 )
-from epochfence.engine.process.supervisor import StopFlag
-from epochfence.errors import ClusterError, EpochfenceError, UsageError
-from epochfence.operations.watch import AlertDispatcher
-from epochfence.operations.watch_receivers import (
+from epochfence.clients.alert_receivers import (
     AlertSubject,
     CommandReceiver,
     Receiver,
@@ -29,6 +26,9 @@ from epochfence.operations.watch_receivers import (
     find_command_fault,
     format_alert_text,
 )
+from epochfence.engine.process.supervisor import StopFlag
+from epochfence.errors import ClusterError, EpochfenceError, UsageError
+from epochfence.operations.watch import AlertDispatcher
 from epochfence.operations.watch_rejections import RejectionWatcher
 from epochfence.protocol.vocabulary import Status
 

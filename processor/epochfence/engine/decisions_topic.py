@@ -14,9 +14,9 @@ from typing import NamedTuple, TypeVar
 from epochfence.engine.table_topic import PROGRESS_EVERY, ProgressCallback, startup_error
 from epochfence.errors import LogError
 from epochfence.log.interface import Bounds, LogRecord, PartitionHistory, iter_search_starts
+from epochfence.log.replay.sealed_runs import DecisionReader, LoggedDecision
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.seal import Seal
-from epochfence.replay.sealed_runs import DecisionReader, LoggedDecision
 from epochfence.wire.codec import OutputDecoder
 from epochfence.wire.errors import DecodeError
 

@@ -29,6 +29,7 @@ from epochfence.engine.task import TaskState
 from epochfence.errors import LogError
 from epochfence.log.archive_marks import TIMEOUTS_INDEX, read_cut_checkpoints
 from epochfence.log.interface import Bounds, PartitionHistory, TopicLayout
+from epochfence.log.replay.sealed_runs import LoggedDecision
 from epochfence.log.running_hash import INITIAL_CHAIN, RunningChain
 from epochfence.logger import Logger
 from epochfence.protocol.admission import Parameters
@@ -43,7 +44,6 @@ from epochfence.protocol.table_checksum import (
     judge_table,
 )
 from epochfence.protocol.vocabulary import RULES_VERSION
-from epochfence.replay.sealed_runs import LoggedDecision
 from epochfence.text.formatting import pluralize
 from epochfence.wire.codec import EventDecoder, OutputDecoder
 from epochfence.wire.schemas import INPUT_TOPICS

@@ -20,12 +20,12 @@ from epochfence.engine.task import TaskState
 from epochfence.errors import LogError
 from epochfence.log.archive_marks import reconstruct_ledger_record
 from epochfence.log.interface import Bounds, PartitionHistory, TopicLayout
+from epochfence.log.replay.input_matching import InputCursors, InputMatcher, InputStatus, ReplayInput
+from epochfence.log.replay.sealed_runs import LoggedDecision
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.ledgers import parse_ledger_response, to_table_key
 from epochfence.protocol.vocabulary import Reason
-from epochfence.replay.input_matching import InputCursors, InputMatcher, InputStatus, ReplayInput
-from epochfence.replay.sealed_runs import LoggedDecision
 from epochfence.text.formatting import pluralize
 from epochfence.wire.codec import EventDecoder, OutputDecoder, is_stand_in
 

@@ -4,18 +4,22 @@ Other rejections, such as STALE_EPOCH and DUPLICATE, are part of normal fencing.
 `doctor`, `watch` and the audit all share this table.
 """
 
-from typing import Final, NamedTuple
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Any, Final, NamedTuple
 
 from epochfence.protocol.decisions import Decision
-from epochfence.protocol.events import Event
+from epochfence.protocol.events import Event, Input
 from epochfence.protocol.ledgers import LEDGER_PREFIX, MIN_LEDGER_RULES_VERSION
 from epochfence.protocol.vocabulary import EventType, Reason
+from epochfence.text.formatting import pluralize
 from epochfence.text.printable import printable
 
 EXTRA_PARTITION: Final = "EXTRA_PARTITION"
 """A pseudo-reason for records beyond the log's fixed partition count, which never get a decision."""
 MAX_KINDS: Final = 100
 """Caps cardinality, since sender names are arbitrary. Further kinds are counted without the sender."""
+MAX_ID_CHARS: Final = 256
 _MAX_SENDER_LENGTH: Final = 100
 
 _FIX_BY_REASON: Final[dict[str, str]] = {
@@ -88,3 +92,29 @@ def count_rejections(counts: dict[RejectionKind, int], kind: RejectionKind, incr
     if kind not in counts and len(counts) >= MAX_KINDS:
         kind = kind.without_sender()
     counts[kind] = counts.get(kind, 0) + increment
+
+
+@dataclass
+class RejectionGroup:
+    kind: RejectionKind
+    fix: str
+    newest: Input
+    count: int = 0
+    call_ids: list[str] = field(default_factory=list)
+    """The most recently read examples."""
+
+    def __str__(self) -> str:
+        records = pluralize(self.count, "record")
+        sender = f"the sender {self.kind.sender}" if self.kind.sender else "an unknown sender"
+        location = f"{self.newest.topic}[{self.newest.partition}]@{self.newest.offset}"
+        calls = f" Calls include {format_call_ids(self.call_ids)}." if self.call_ids else ""
+        return f"{self.kind.reason}: {records} from {sender}, the newest at {location}.{calls} Fix: {self.fix}"
+
+    def to_json(self) -> dict[str, Any]:
+        details = {"count": self.count, "newest_ms": self.newest.timestamp_ms, "call_ids": self.call_ids}
+        return {**self.kind._asdict(), **details, "fix": self.fix}
+
+
+def format_call_ids(call_ids: Iterable[str]) -> str:
+    """Join untrusted call ids, truncated and escaped for a terminal."""
+    return ", ".join(printable(call_id[:MAX_ID_CHARS]) for call_id in call_ids)

@@ -17,9 +17,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from epochfence.audit.escalated_calls import EscalatedCalls
+from epochfence.clients.alert_receivers import AlertSubject, NotTakenError, Receiver, RejectionAlert
 from epochfence.errors import UsageError
-from epochfence.operations.watch_receivers import AlertSubject, NotTakenError, Receiver
-from epochfence.operations.watch_rejections import RejectionAlert, RejectionWatcher
+from epochfence.operations.watch_rejections import RejectionWatcher
 from epochfence.protocol.conventions.relations import to_undo_id
 from epochfence.stories.story import CallSummary
 from epochfence.system.backoff import backoff_delay

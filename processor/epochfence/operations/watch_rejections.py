@@ -5,65 +5,17 @@ each (kind, `hour_ms`) only once, so a kind raises one alert per hour for as lon
 """
 
 import time
-from dataclasses import dataclass
-from typing import Any
 
 from epochfence.audit.archive import LogSource
-from epochfence.audit.rejected_inputs import RejectionGroup, add_to_groups, fetch_offset_ranges, read_rejected
+from epochfence.audit.rejected_inputs import add_to_groups, fetch_offset_ranges, read_rejected
+from epochfence.clients.alert_receivers import RejectionAlert
 from epochfence.log.interface import Bounds
-from epochfence.log.rejections import RejectionKind
-from epochfence.stories import State
-from epochfence.stories.story import CallSummary, derive_dedup_key
+from epochfence.log.rejections import RejectionGroup, RejectionKind
 from epochfence.system.clock import wall_clock_ms
 
-_HOUR_MS = 3_600_000
-_RETENTION_MS = 24 * _HOUR_MS
+_RETENTION_MS = 24 * 3_600_000
 _INITIAL_LOOKBACK_OFFSETS = 5_000
 _POLL_INTERVAL_S = 3.0
-
-
-@dataclass
-class RejectionAlert:
-    """An alert for one kind of rejection. Mimics a call summary, so receivers can treat both alike."""
-
-    group: RejectionGroup
-    log_options: str = ""  # the CLI options that select this log
-    log_id: str = ""
-    tool: str = ""  # this and the next two exist only to match `CallSummary`
-    tenant: None = None
-    conversation: None = None
-
-    @property
-    def hour_ms(self) -> int:
-        return self.group.newest.timestamp_ms // _HOUR_MS * _HOUR_MS
-
-    @property
-    def dedup_key(self) -> str:
-        return derive_dedup_key(self.log_id, *self.group.kind)
-
-    @property
-    def call_id(self) -> str:
-        """The id of one affected call, or "" if none is known."""
-        return next(reversed(self.group.call_ids), "")
-
-    @property
-    def cause(self) -> str:
-        """The reason, the sender and the fix."""
-        return f"{self.group}."
-
-    @property
-    def command(self) -> str:
-        return f"epochfence audit rejected {self.log_options}".strip()
-
-    def __str__(self) -> str:
-        return f"Inputs are rejected. {self.cause} To list the calls: {self.command}"
-
-    def to_json(self) -> dict[str, Any]:
-        """Include every field of a call alert, the only format that receivers written up to 0.4.0 know."""
-        timestamp_ms = self.group.newest.timestamp_ms
-        state = {"outcome": str(State.NEEDS_A_PERSON), "opened_at_ms": timestamp_ms, "changed_at_ms": timestamp_ms}
-        shared = {name: getattr(self, name) for name in ("call_id", "tool", "conversation", "cause", "command")}
-        return CallSummary(self.call_id).to_json() | state | shared | self.group.to_json()
 
 
 class RejectionWatcher:

@@ -15,7 +15,7 @@ from epochfence.agents.tool_errors.restored_errors import deserialize_error
         ("OtherTryInDoubtError", "calls.run_until_deadline", "calls.single_attempt"),
         ("GapError", "engine.recovery_at_start", "engine.startup_recovery"),
         ("_KilledError", "log.file.starting", "log.file.processor_launcher"),
-        ("NotTakenError", "operations.watch_webhooks", "operations.watch_receivers"),
+        ("NotTakenError", "operations.watch_webhooks", "clients.alert_receivers"),
         ("NotFoundError", "console.pages", "audit.console.pages"),
     ],
 )

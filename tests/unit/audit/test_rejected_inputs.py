@@ -9,10 +9,10 @@ from structlog.testing import capture_logs
 from epochfence.audit.escalated_calls import EscalatedCalls
 from epochfence.audit.rejected_inputs import fetch_offset_ranges
 from epochfence.audit.rejected_successes import EffectState, read_rejections
+from epochfence.clients.alert_receivers import encode_alert_json
 from epochfence.engine.rejection_log import INTERVAL_S, RejectionLog
 from epochfence.log.rejections import MAX_KINDS, RejectionKind
 from epochfence.operations.watch import AlertDispatcher
-from epochfence.operations.watch_receivers import encode_alert_json
 from epochfence.operations.watch_rejections import RejectionWatcher
 from epochfence.protocol.conventions.state_queries import build_state_query_event
 from epochfence.protocol.vocabulary import Action, Orphans, Outcome

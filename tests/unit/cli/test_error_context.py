@@ -15,9 +15,9 @@ from epochfence.agents.tool_errors.stored_errors import serialize_error
 from epochfence.cli._line_printer import fix_plurals
 from epochfence.cli._missing_log import explain_location
 from epochfence.cli.main import app
+from epochfence.clients import alert_receivers
 from epochfence.errors import Missing, UsageError, get_missing, tag_not_found
 from epochfence.log.kafka.admin_requests import no_response_error
-from epochfence.operations import watch_receivers
 from epochfence.stories.states import State, parse_state
 
 MCP_CONFIG = '[server]\nname = "notes"\ncommand = ["A=1", "server"]\n[tools.add]\nin_doubt = "finish"'
@@ -111,10 +111,10 @@ def test_an_alert_script_that_cannot_start(command: str, hint: str, monkeypatch:
     Path("alert.sh").touch()
     monkeypatch.setenv("PATH", os.defpath)
     for name in ("get_alert_type", "format_alert_text", "printable"):
-        monkeypatch.setattr(watch_receivers, name, str)
-    monkeypatch.setattr(watch_receivers, "encode_alert_json", lambda _: b"")
-    with pytest.raises(watch_receivers.NotTakenError, match=hint):
-        watch_receivers.CommandReceiver(command)(MagicMock())
+        monkeypatch.setattr(alert_receivers, name, str)
+    monkeypatch.setattr(alert_receivers, "encode_alert_json", lambda _: b"")
+    with pytest.raises(alert_receivers.NotTakenError, match=hint):
+        alert_receivers.CommandReceiver(command)(MagicMock())
 
 
 @pytest.mark.parametrize("program", ["TOKEN=s3cr3t", "no-server --token s3cr3t", "no-server postgres://a:s3cr3t@db"])

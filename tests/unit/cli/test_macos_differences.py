@@ -9,7 +9,7 @@ from unittest.mock import MagicMock, Mock
 import pytest
 
 from epochfence.cli import _streams
-from epochfence.operations import watch_receivers
+from epochfence.clients import alert_receivers
 
 
 def test_a_closed_pipe_is_noticed_although_only_pollout_reports_it(monkeypatch):
@@ -26,9 +26,9 @@ def test_an_alert_command_that_times_out_may_be_a_zombie(monkeypatch):
     monkeypatch.setattr(subprocess, "Popen", Mock(return_value=process))
     monkeypatch.setattr("os.killpg", Mock(side_effect=PermissionError))
     for name in ("printable", "format_alert_text", "encode_alert_json"):
-        monkeypatch.setattr(watch_receivers, name, str)
-    with pytest.raises(watch_receivers.NotTakenError, match="timed out"):
-        watch_receivers.CommandReceiver("page")(MagicMock())
+        monkeypatch.setattr(alert_receivers, name, str)
+    with pytest.raises(alert_receivers.NotTakenError, match="timed out"):
+        alert_receivers.CommandReceiver("page")(MagicMock())
 
 
 def test_makefile_loops_stop_at_a_failure_without_shellflags():

@@ -7,7 +7,7 @@ import pytest
 from typer.testing import CliRunner
 
 from epochfence.cli.main import app
-from epochfence.operations.watch_receivers import find_command_fault
+from epochfence.clients.alert_receivers import find_command_fault
 
 
 @pytest.fixture(autouse=True)

@@ -12,6 +12,7 @@ from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import LogRecord, RecordWithSnapshot, with_snapshot
 from epochfence.log.memory import MemoryLog, build_memory_metadata
+from epochfence.log.replay.sealed_runs import DecisionReader
 from epochfence.log.running_hash import RunningChain
 from epochfence.log.snapshots import fetch_snapshot_work, find_newest_snapshot
 from epochfence.protocol.admission import Parameters
@@ -19,7 +20,6 @@ from epochfence.protocol.events import Compensation, Result, Timeout, ToolCall
 from epochfence.protocol.partition import Partition
 from epochfence.protocol.snapshot import MAX_CONSECUTIVE_RETRY_MARKS, SnapshotEntry
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
-from epochfence.replay.sealed_runs import DecisionReader
 from epochfence.wire.codec import NoLookup, OutputDecoder, build_event_decoders, encode_event
 from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_BY_EVENT_CLASS
 from epochfence.wire.snapshots import encode_snapshot

@@ -5,10 +5,10 @@ import json
 import pytest
 
 from epochfence.audit.escalated_calls import EscalatedCalls
+from epochfence.clients.alert_receivers import NotTakenError, encode_alert_json
 from epochfence.errors import UsageError
 from epochfence.operations import watch as alarms
 from epochfence.operations.watch import AlertDispatcher
-from epochfence.operations.watch_receivers import NotTakenError, encode_alert_json
 from epochfence.protocol.conventions.finishing import ResultSource
 from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.conventions.relations import to_undo_id

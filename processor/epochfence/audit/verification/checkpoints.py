@@ -11,9 +11,9 @@ from epochfence.audit.archive import LogSource
 from epochfence.audit.erasure import is_marked_erased
 from epochfence.audit.verification.findings import FindingKind, PartitionFindings, describe_difference
 from epochfence.log.interface import LogRecord, TopicLayout
+from epochfence.log.replay.sealed_runs import LoggedDecision
 from epochfence.log.running_hash import RunningChain
 from epochfence.protocol.decisions import Checkpoint, Decision
-from epochfence.replay.sealed_runs import LoggedDecision
 from epochfence.wire.codec import OutputDecoder, is_stand_in
 
 

@@ -8,9 +8,9 @@ from typing import Final
 
 from epochfence.audit.verification.findings import Finding, FindingKind, PartitionFindings, Proof, describe_difference
 from epochfence.log.interface import TopicLayout
+from epochfence.log.replay.input_matching import InputMatcher, InputStatus, ReplayInput, SkippedRecords
+from epochfence.log.replay.sealed_runs import LoggedDecision
 from epochfence.protocol.decisions import Decision
-from epochfence.replay.input_matching import InputMatcher, InputStatus, ReplayInput, SkippedRecords
-from epochfence.replay.sealed_runs import LoggedDecision
 
 SKIPPED_BUT_KEPT: Final = "they were not deleted here, which is right only in a backup or a log restored from one"
 

@@ -34,13 +34,13 @@ from epochfence.audit.verification.findings import (
 from epochfence.audit.verification.on_disk import ReplayedCalls
 from epochfence.audit.verification.replay_filter import ReplayFilter, to_record_key
 from epochfence.audit.verification.table import TableChecker
+from epochfence.log.replay.input_matching import ReplayInput, describe_unknown_schema
+from epochfence.log.replay.sealed_runs import LoggedDecision
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.events import Event
 from epochfence.protocol.partition import Partition
 from epochfence.protocol.vocabulary import Reason
-from epochfence.replay.input_matching import ReplayInput, describe_unknown_schema
-from epochfence.replay.sealed_runs import LoggedDecision
 from epochfence.wire.codec import SchemaLookup
 
 _DECISION_FIELDS: Final = tuple(field.name for field in fields(Decision))

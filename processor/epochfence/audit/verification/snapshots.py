@@ -16,10 +16,10 @@ Each decision has a *mark*, which says whether a snapshot lists it:
 from typing import Final
 
 from epochfence.log.interface import RecordWithSnapshot
+from epochfence.log.replay.sealed_runs import LoggedDecision
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.snapshot import Snapshot, SnapshotEntry, to_snapshot_mark
 from epochfence.protocol.vocabulary import Status, Verdict
-from epochfence.replay.sealed_runs import LoggedDecision
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.snapshots import decode_snapshot
 

@@ -11,7 +11,7 @@ from typing import Annotated
 import typer
 
 from epochfence.audit.archive import LogSource
-from epochfence.audit.rejected_inputs import fetch_offset_ranges, fetch_strays, format_call_ids, limit_to_newest
+from epochfence.audit.rejected_inputs import fetch_offset_ranges, fetch_strays, limit_to_newest
 from epochfence.audit.rejected_successes import EffectState, read_rejections
 from epochfence.cli import _log_options
 from epochfence.cli._line_printer import LinePrinter, no_wrap
@@ -19,6 +19,7 @@ from epochfence.cli._log_options import FromDir, Since, Until, format_current_op
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._streams import notify, print_json
 from epochfence.errors import LogError, UsageError
+from epochfence.log.rejections import format_call_ids
 from epochfence.wire.jsonl import to_json
 
 _WARNING_SCAN_OFFSETS = 5_000  # a warning covers this many of each partition's newest offsets

@@ -1,4 +1,4 @@
-"""Alert receivers for `epochfence watch`: a shell command and a webhook.
+"""Alert receivers for `epochfence watch` and the MCP proxy: a shell command and a webhook.
 
 An alert is about an escalated call or rejected input events. An all-clear follows when an alerted call is closed.
 """
@@ -12,13 +12,15 @@ import urllib.error
 import urllib.request
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from http.client import HTTPException
 from typing import Any
 from urllib.parse import urlsplit
 
 from epochfence.errors import EpochfenceError, UsageError
-from epochfence.operations.watch_rejections import RejectionAlert
-from epochfence.stories.story import CallSummary
+from epochfence.log.rejections import RejectionGroup
+from epochfence.stories import State
+from epochfence.stories.story import CallSummary, derive_dedup_key
 from epochfence.text.printable import printable
 
 RECEIVER_TIMEOUT_S = 30.0
@@ -28,6 +30,52 @@ _HINT_BY_EXIT_CODE = {
     127: ". If a script was not found, write its path, as in ./alert.sh",
 }
 _STDERR_FD = 2
+_HOUR_MS = 3_600_000
+
+
+@dataclass
+class RejectionAlert:
+    """An alert for one kind of rejection. Mimics a call summary, so receivers can treat both alike."""
+
+    group: RejectionGroup
+    log_options: str = ""  # the CLI options that select this log
+    log_id: str = ""
+    tool: str = ""  # this and the next two exist only to match `CallSummary`
+    tenant: None = None
+    conversation: None = None
+
+    @property
+    def hour_ms(self) -> int:
+        return self.group.newest.timestamp_ms // _HOUR_MS * _HOUR_MS
+
+    @property
+    def dedup_key(self) -> str:
+        return derive_dedup_key(self.log_id, *self.group.kind)
+
+    @property
+    def call_id(self) -> str:
+        """The id of one affected call, or "" if none is known."""
+        return next(reversed(self.group.call_ids), "")
+
+    @property
+    def cause(self) -> str:
+        """The reason, the sender and the fix."""
+        return f"{self.group}."
+
+    @property
+    def command(self) -> str:
+        return f"epochfence audit rejected {self.log_options}".strip()
+
+    def __str__(self) -> str:
+        return f"Inputs are rejected. {self.cause} To list the calls: {self.command}"
+
+    def to_json(self) -> dict[str, Any]:
+        """Include every field of a call alert, the only format that receivers written up to 0.4.0 know."""
+        timestamp_ms = self.group.newest.timestamp_ms
+        state = {"outcome": str(State.NEEDS_A_PERSON), "opened_at_ms": timestamp_ms, "changed_at_ms": timestamp_ms}
+        shared = {name: getattr(self, name) for name in ("call_id", "tool", "conversation", "cause", "command")}
+        return CallSummary(self.call_id).to_json() | state | shared | self.group.to_json()
+
 
 AlertSubject = CallSummary | RejectionAlert
 Receiver = Callable[[AlertSubject], None]
