@@ -4,7 +4,7 @@ from unittest import mock
 
 import pytest
 
-from epochfence.calls.finishing import attempt, attempt_state
+from epochfence.calls.attempts import attempt_state, finish_policy
 from tests.support.replicas.finishing import Scene, explore, scenes
 
 
@@ -50,5 +50,6 @@ def test_the_judge_notices_a_refusal_that_is_taken_for_the_whole_call():
     assert wrong(explore([second_request, key_in_use], every=11)) == []
     with mock.patch.object(attempt_state, "mark_given_up", attempt_state.mark_no_effect):
         assert wrong(explore([second_request], every=1_001))
-    with mock.patch.object(attempt, "choose_failure_action", return_value=attempt.FailureAction.STOP_WAITING):
+    stop_waiting = finish_policy.FailureAction.STOP_WAITING
+    with mock.patch.object(finish_policy, "choose_failure_action", return_value=stop_waiting):
         assert wrong(explore([key_in_use], every=1_001))

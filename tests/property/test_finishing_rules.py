@@ -3,7 +3,8 @@
 import random
 from itertools import product
 
-from epochfence.calls.finishing import attempt_state, rules
+from epochfence.calls.attempts import attempt_state
+from epochfence.calls.finishing import rules
 from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
 
 TIMES_MS = [0, 1_000, 4_000, 10_000, 20_000, 25 * 3_600_000]

@@ -7,9 +7,9 @@ call is *kept*: it counts as a success and must be rolled back like one.
 
 import asyncio
 
+from epochfence.calls.attempts.attempt_ledger import AttemptLedger
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState, OpenedState, is_settled, require_known, to_call_ref
-from epochfence.calls.finishing.attempt_ledger import AttemptLedger
 from epochfence.clients.call_state import CallSubscription
 from epochfence.clients.outcomes import Committed, Compensating, Failed, Permit
 from epochfence.clients.round_trip import new_id

@@ -25,8 +25,8 @@ Requests with the same key share one success, so each acquires a *hold* on it, w
 from dataclasses import replace
 
 from epochfence.calls import repetition_rules, undo_refusals
+from epochfence.calls.attempts.attempt_ledger import read_attempt_outcome
 from epochfence.calls.call_states import CallState, to_call_ref
-from epochfence.calls.finishing.attempt_ledger import read_attempt_outcome
 from epochfence.calls.finishing.opened_call import to_recovery_options
 from epochfence.calls.finishing.rules import can_rerun
 from epochfence.calls.repetition_rules import EarlierRun, RunAction, RunOutcome

@@ -16,8 +16,8 @@ from functools import partial
 from typing import Any
 
 from epochfence.calls import used_keys
+from epochfence.calls.attempts.attempt_state import extend_effect_deadline
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.finishing.attempt_state import extend_effect_deadline
 from epochfence.calls.finishing.rules import RecoveryInputs
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.unfinished_call import UnfinishedCall

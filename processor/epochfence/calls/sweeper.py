@@ -17,10 +17,10 @@ from collections.abc import Coroutine
 from functools import partial
 from typing import Any
 
+from epochfence.calls.attempts import attempt_state
+from epochfence.calls.attempts.attempt_ledger import AttemptLedger, initial_attempts
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import to_call_ref
-from epochfence.calls.finishing import attempt_state
-from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_attempts
 from epochfence.calls.liveness import fetch_alive_until_ms
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.calls.unfinished_call import UnfinishedCall

@@ -6,7 +6,8 @@ and the proxy waits for the late result and then calls `cancel_booking`.
     client <-stdio-> `pipe` <-Unix socket-> `daemon` <-stdio or HTTP-> upstream server
 
 The client launches only the pipe. The daemon is a detached process, so it can undo the calls of a killed client.
-`transport/` relays messages, `fence/` handles calls to fenced tools, and `authoring/` helps users write a config.
+`transport/` relays messages, `fence/` handles calls to fenced tools, `deliveries/` tracks which outcomes have reached
+their clients, and `authoring/` helps users write a config.
 """
 
 from epochfence.errors import require_posix

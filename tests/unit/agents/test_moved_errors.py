@@ -12,7 +12,8 @@ from epochfence.agents.tool_errors.restored_errors import deserialize_error
     [
         ("OverloadedError", "calls.earlier_call_wait", "calls.admission"),
         ("InnerCallsStandError", "calls.inner_calls", "calls.nested_calls"),
-        ("OtherTryInDoubtError", "calls.run_until_deadline", "calls.single_attempt"),
+        ("OtherTryInDoubtError", "calls.run_until_deadline", "calls.attempts.undo_policy"),
+        ("OtherTryInDoubtError", "calls.single_attempt", "calls.attempts.undo_policy"),
         ("GapError", "engine.recovery_at_start", "engine.startup_recovery"),
         ("_KilledError", "log.file.starting", "log.file.processor_launcher"),
         ("NotTakenError", "operations.watch_webhooks", "clients.alert_receivers"),

@@ -2,8 +2,9 @@
 
 import pytest
 
-from epochfence.calls.finishing import attempt_state, rules
-from epochfence.calls.finishing.retry_rules import FailedInvocation, choose_failure_action
+from epochfence.calls.attempts import attempt_state
+from epochfence.calls.attempts.retry_rules import FailedInvocation, choose_failure_action
+from epochfence.calls.finishing import rules
 from epochfence.calls.finishing.rules import (
     RecoveryInputs,
     RecoveryOptions,

@@ -5,8 +5,8 @@ import json
 
 import pytest
 
-from epochfence.calls.finishing.deliveries import DeliveryTracker
 from epochfence.errors import ClusterError
+from epochfence.mcp_proxy.deliveries.tracker import DeliveryTracker
 from epochfence.mcp_proxy.fence import (
     unconfigured_tools,
 )

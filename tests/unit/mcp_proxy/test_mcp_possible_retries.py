@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from epochfence.calls.finishing import deliveries
+from epochfence.mcp_proxy.deliveries import tracker
 from epochfence.mcp_proxy.transport.client_presence import build_stream_notification
 from epochfence.mcp_proxy.transport.messages import to_line
 from tests.support.mcp_peers.fenced_store import DELETE
@@ -82,8 +82,8 @@ async def test_if_the_stream_for_the_answer_of_a_tool_with_an_undo_has_broken(pr
 @pytest.mark.parametrize(("later_calls", "is_restarted"), [(3, False), (3, True), (12, True)])
 @with_proxy
 async def test_beyond_the_stored_answers(proxy, later_calls, is_restarted):
-    proxy.patch(deliveries, "_READ_WINDOW", 16)
-    proxy.patch(deliveries, "_MAX_UNDELIVERED", 2)
+    proxy.patch(tracker, "_READ_WINDOW", 16)
+    proxy.patch(tracker, "_MAX_UNDELIVERED", 2)
     client = await proxy.start("")
     for key in ["k", *map(str, range(later_calls))]:
         await client.give_up("put", TIMEOUT, **SLOW | {"key": key})

@@ -4,14 +4,12 @@ A call is *in doubt* if it has no result but may have had a side effect. Say `ch
 charge is undone. This package completes it instead: it waits for a late result, searches the backend with the tool's
 `lookup` function, or retries with the same idempotency key.
 
-- `rules`, `retry_rules`: the decision logic, as pure functions.
-- `attempt_state`, `attempt_ledger`: the attempt state that replicas share through the log.
-- `lease`: the right to run an attempt. Also used by `idempotent` tools that are undone when in doubt.
+- `rules`: the decision logic, as pure functions.
 - `retry_loop`: runs lookups and retries for a `waiting_caller`, based on what the `call_observer` has read.
-- `attempt_launcher`, `attempt`, `attempt_report`: start one attempt, run it, and record how it ended.
+- `attempt_launcher`, `attempt_report`: start one attempt, and record how it ended.
 - `retry_schedule`, `lookup_runner`: the backoff after an error, and between lookups.
 - `reconciler`: takes over once the call is aborted. It keeps a late result or lets the undo start.
 - `duplicate_calls`: gives a model that repeats a call the result of the original, using `duplicate_index`.
 - `resend_offers`: lets it send an escalated call again, with `allow_resend`.
-- `client_retries`, `deliveries`, `delivery_ledger`, `outcome_watcher`, `remote_attempt`: the same for the MCP proxy.
+- `duplicate_rules`, `remote_attempt`: the same for the MCP proxy.
 """

@@ -15,14 +15,14 @@ from collections.abc import Coroutine
 from functools import partial
 from typing import Any
 
-from epochfence.calls.finishing import attempt_state
-from epochfence.calls.finishing.attempt import ToolAttempt
+from epochfence.calls.attempts import attempt_state
+from epochfence.calls.attempts.finish_policy import ToolAttempt
+from epochfence.calls.attempts.lease import AttemptLease
+from epochfence.calls.attempts.retry_rules import FailureAction
 from epochfence.calls.finishing.attempt_report import fail_without_effect
 from epochfence.calls.finishing.call_observer import CallStateCache
-from epochfence.calls.finishing.lease import AttemptLease
 from epochfence.calls.finishing.lookup_runner import LookupRunner
 from epochfence.calls.finishing.opened_call import FIRST_EPOCH, OpenedCall
-from epochfence.calls.finishing.retry_rules import FailureAction
 from epochfence.calls.finishing.waiting_caller import WaitingCaller
 from epochfence.calls.request import Services
 from epochfence.calls.resources import FreeResource

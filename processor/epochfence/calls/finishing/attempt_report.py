@@ -13,8 +13,8 @@ import asyncio
 from functools import partial
 
 from epochfence.calls import landing
-from epochfence.calls.finishing import attempt_state
-from epochfence.calls.finishing.lease import AttemptLease
+from epochfence.calls.attempts import attempt_state
+from epochfence.calls.attempts.lease import AttemptLease
 from epochfence.calls.finishing.opened_call import OpenedCall
 from epochfence.calls.finishing.retry_schedule import RetrySchedule
 from epochfence.calls.nested_calls import InnerCallsStandError, roll_back_nested_calls

@@ -5,8 +5,8 @@ two ways. The log's *decisions*, such as "timed out", are pushed to a subscripti
 the call's new state. The record of its *attempts*, which all processes update, has to be polled with `refresh`.
 """
 
+from epochfence.calls.attempts.attempt_ledger import AttemptSnapshot
 from epochfence.calls.call_states import CallState, require_known
-from epochfence.calls.finishing.attempt_ledger import AttemptSnapshot
 from epochfence.calls.finishing.opened_call import OpenedCall
 from epochfence.calls.open_calls import OpenCalls
 from epochfence.clients.call_state import CallSubscription

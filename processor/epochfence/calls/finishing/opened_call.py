@@ -13,8 +13,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
+from epochfence.calls.attempts.attempt_ledger import AttemptLedger
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.finishing.attempt_ledger import AttemptLedger
 from epochfence.calls.finishing.rules import RecoveryOptions
 from epochfence.calls.large_results import replace_if_oversized
 from epochfence.calls.tools import Tool

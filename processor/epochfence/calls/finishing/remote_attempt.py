@@ -9,10 +9,10 @@ from collections.abc import Awaitable
 from contextlib import suppress
 from functools import partial
 
+from epochfence.calls.attempts import attempt_state
+from epochfence.calls.attempts.attempt_ledger import AttemptLedger
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import to_call_ref
-from epochfence.calls.finishing import attempt_state
-from epochfence.calls.finishing.attempt_ledger import AttemptLedger
 from epochfence.calls.finishing.opened_call import OpenedCall
 from epochfence.calls.run_state import ToolExecution
 from epochfence.calls.tools import Tool

@@ -17,17 +17,18 @@ Times in `_s` use the event loop's clock, and those in `_ms` the log's.
 import asyncio
 import math
 
+from epochfence.calls.attempts import attempt_state
+from epochfence.calls.attempts.attempt_ledger import AttemptLedger, initial_attempts
+from epochfence.calls.attempts.lookup import build_lookup_argument
 from epochfence.calls.call_states import CallState, require_known
-from epochfence.calls.finishing import attempt_state, rules
+from epochfence.calls.finishing import rules
 from epochfence.calls.finishing.attempt_launcher import AttemptLauncher
-from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_attempts
 from epochfence.calls.finishing.attempt_report import fail_without_effect
 from epochfence.calls.finishing.call_observer import CallStateCache
 from epochfence.calls.finishing.lookup_runner import LookupRunner
 from epochfence.calls.finishing.opened_call import FIRST_EPOCH, OpenedCall
 from epochfence.calls.finishing.rules import RecoveryAction, RecoveryInputs, can_rerun_without_operator
 from epochfence.calls.finishing.waiting_caller import WaitingCaller
-from epochfence.calls.lookup_polling import build_lookup_argument
 from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.repetition_rules import RunOutcome, is_final
 from epochfence.calls.request import Request, Services

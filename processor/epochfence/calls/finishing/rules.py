@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple
 
-from epochfence.calls.finishing import attempt_state
-from epochfence.calls.finishing.attempt_state import KEY_LIFETIME_MS, LEASE_MARGIN_MS, lease_end_ms
+from epochfence.calls.attempts import attempt_state
+from epochfence.calls.attempts.attempt_state import KEY_LIFETIME_MS, LEASE_MARGIN_MS, lease_end_ms
 from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
 
 

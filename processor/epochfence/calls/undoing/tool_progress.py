@@ -13,7 +13,7 @@ timeout. An *attempt* here is one such start. Times use the log's clock.
 
 from dataclasses import replace
 
-from epochfence.calls.finishing.attempt_state import settled_at_ms
+from epochfence.calls.attempts.attempt_state import settled_at_ms
 from epochfence.calls.run_state import ExecutionPhase
 from epochfence.calls.start_limit import MAX_START_DELAY_MS, max_lost_ms
 from epochfence.calls.tools import Tool

@@ -4,8 +4,8 @@
 up and started or retried `book`, the seat would stay booked. So before the undo, both are forbidden in the shared log.
 """
 
+from epochfence.calls.attempts.attempt_ledger import AttemptLedger, initial_attempts
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_attempts
 from epochfence.calls.finishing.opened_call import OpenedCall
 from epochfence.calls.finishing.reconciler import Reconciler
 from epochfence.calls.tools import Effect, PersonNeeded, Tool

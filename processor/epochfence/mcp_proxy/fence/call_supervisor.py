@@ -18,12 +18,12 @@ If the status stays UNKNOWN, the runtime's last resort is the tool's undo, if on
 import asyncio
 from functools import partial
 
-from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.deliveries import DeliveryTracker
-from epochfence.calls.finishing.outcome_watcher import TrackedOutcome
+from epochfence.calls.finishing.duplicate_rules import EffectStatus
 from epochfence.calls.request import CallResult
 from epochfence.clients.outcomes import Committed, UnderWay
 from epochfence.logger import Logger
+from epochfence.mcp_proxy.deliveries.outcome_watcher import TrackedOutcome
+from epochfence.mcp_proxy.deliveries.tracker import DeliveryTracker
 from epochfence.mcp_proxy.fence import model_messages, result_notices
 from epochfence.mcp_proxy.fence.call_replies import build_reply, list_missing_declarations
 from epochfence.mcp_proxy.fence.client_retries import DuplicateHandler

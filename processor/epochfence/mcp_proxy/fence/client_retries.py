@@ -20,9 +20,9 @@ client may give up without a sign, or just as the answer is sent. So its duplica
 from collections.abc import Iterable, Mapping
 
 from epochfence.calls.equality import DigestKeyMissingError
-from epochfence.calls.finishing.client_retries import DuplicateAction, DuplicateComparison, EffectStatus
-from epochfence.calls.finishing.deliveries import DeliveryTracker
-from epochfence.calls.finishing.outcome_watcher import TrackedOutcome
+from epochfence.calls.finishing.duplicate_rules import DuplicateAction, DuplicateComparison, EffectStatus
+from epochfence.mcp_proxy.deliveries.outcome_watcher import TrackedOutcome
+from epochfence.mcp_proxy.deliveries.tracker import DeliveryTracker
 from epochfence.mcp_proxy.fence import model_messages, result_notices
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall, ReadBody
 from epochfence.mcp_proxy.fence.finishing_call import RunToCompletionCall

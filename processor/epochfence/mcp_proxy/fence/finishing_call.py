@@ -14,11 +14,11 @@ from contextlib import contextmanager
 from functools import cached_property
 
 from epochfence.calls.equality import DigestKey
-from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.outcome_watcher import TrackedOutcome
+from epochfence.calls.finishing.duplicate_rules import EffectStatus
 from epochfence.calls.run_state import ExecutionContext, ToolExecution
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
+from epochfence.mcp_proxy.deliveries.outcome_watcher import TrackedOutcome
 from epochfence.mcp_proxy.fence import server_errors
 from epochfence.mcp_proxy.fence.bodies import BodyStore
 from epochfence.mcp_proxy.fence.call_order import SendTicket

@@ -20,10 +20,10 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from weakref import WeakKeyDictionary, WeakSet, ref
 
-from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.deliveries import DeliveryTracker
-from epochfence.calls.finishing.outcome_watcher import DELIVERY_RETENTION_S, TrackedOutcome
+from epochfence.calls.finishing.duplicate_rules import EffectStatus
 from epochfence.mcp_proxy.config import Config, ToolConfig
+from epochfence.mcp_proxy.deliveries.outcome_watcher import DELIVERY_RETENTION_S, TrackedOutcome
+from epochfence.mcp_proxy.deliveries.tracker import DeliveryTracker
 from epochfence.mcp_proxy.fence import model_messages, result_notices
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall, ReadBody
 from epochfence.mcp_proxy.fence.runtime_mapping import strip_server_name

@@ -3,11 +3,11 @@
 import asyncio
 import json
 
-from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.deliveries import DeliveryTracker
-from epochfence.calls.finishing.outcome_watcher import TrackedOutcome
+from epochfence.calls.finishing.duplicate_rules import EffectStatus
 from epochfence.calls.runtime import CallRuntime
 from epochfence.clients.outcomes import Permit
+from epochfence.mcp_proxy.deliveries.outcome_watcher import TrackedOutcome
+from epochfence.mcp_proxy.deliveries.tracker import DeliveryTracker
 from epochfence.mcp_proxy.fence.fenced_call import ReadBody
 from epochfence.mcp_proxy.fence.runtime_mapping import hash_call
 from epochfence.mcp_proxy.state_directory import DaemonFiles

@@ -2,11 +2,11 @@
 
 from functools import partial
 
-from epochfence.calls.finishing.deliveries import DeliveryTracker
 from epochfence.calls.finishing.remote_attempt import release_dead_attempt
 from epochfence.calls.runtime import CallRuntime
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.outcomes import Permit
+from epochfence.mcp_proxy.deliveries.tracker import DeliveryTracker
 from epochfence.mcp_proxy.fence.fenced_call import ReadBody
 from epochfence.mcp_proxy.fence.stored_outcomes import import_open_call
 from epochfence.stored.proxy_state import LegacyCallJournal

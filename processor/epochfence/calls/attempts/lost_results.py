@@ -14,14 +14,14 @@ The lookup also receives the old value of the data that the tool changes, so tha
 import asyncio
 from contextlib import suppress
 
+from epochfence.calls.attempts.attempt_ledger import AttemptLedger
+from epochfence.calls.attempts.lookup import build_lookup_argument, poll_lookup
+from epochfence.calls.attempts.takeover import try_rule_out_second_attempt
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import to_call_ref
-from epochfence.calls.finishing.attempt_ledger import AttemptLedger
 from epochfence.calls.large_results import replace_if_oversized
-from epochfence.calls.lookup_polling import build_lookup_argument, poll_lookup
 from epochfence.calls.request import Request
 from epochfence.calls.run_state import ExecutionContext, ExecutionEvent
-from epochfence.calls.takeover import try_rule_out_second_attempt
 from epochfence.clients.attempt_verdict import classify_attempt, may_appear_later
 from epochfence.clients.function_runner import NoEffect, ToolRun
 from epochfence.clients.outcomes import Permit

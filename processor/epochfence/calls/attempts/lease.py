@@ -21,9 +21,9 @@ import asyncio
 from contextlib import suppress
 from typing import NamedTuple
 
+from epochfence.calls.attempts import attempt_state
+from epochfence.calls.attempts.attempt_ledger import AttemptLedger, AttemptSnapshot
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.finishing import attempt_state
-from epochfence.calls.finishing.attempt_ledger import AttemptLedger, AttemptSnapshot
 from epochfence.calls.run_state import ToolExecution
 from epochfence.errors import ClusterError
 from epochfence.protocol.conventions.attempts import Attempts

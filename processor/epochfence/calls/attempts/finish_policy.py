@@ -11,13 +11,13 @@ import asyncio
 from contextlib import suppress
 from typing import NamedTuple
 
+from epochfence.calls.attempts.lease import AttemptLease
+from epochfence.calls.attempts.lookup import build_lookup_argument, poll_lookup
+from epochfence.calls.attempts.retry_rules import FailedInvocation, FailureAction, choose_failure_action
 from epochfence.calls.finishing.attempt_report import AttemptReporter
-from epochfence.calls.finishing.lease import AttemptLease
 from epochfence.calls.finishing.opened_call import OpenedCall
-from epochfence.calls.finishing.retry_rules import FailedInvocation, FailureAction, choose_failure_action
 from epochfence.calls.finishing.retry_schedule import RetrySchedule, schedule_retry
 from epochfence.calls.finishing.waiting_caller import WaitingCaller
-from epochfence.calls.lookup_polling import build_lookup_argument, poll_lookup
 from epochfence.calls.nested_calls import is_caused_by
 from epochfence.calls.request import Services
 from epochfence.calls.run_state import ExecutionContext

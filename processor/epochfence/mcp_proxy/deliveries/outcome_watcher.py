@@ -11,11 +11,11 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
 
+from epochfence.calls.attempts.attempt_ledger import AttemptLedger, initial_attempts
+from epochfence.calls.attempts.attempt_state import LEASE_MARGIN_MS, has_ended_without_result, lease_end_ms
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState, OpenedState, has_no_effect, is_settled, to_call_ref
-from epochfence.calls.finishing.attempt_ledger import AttemptLedger, initial_attempts
-from epochfence.calls.finishing.attempt_state import LEASE_MARGIN_MS, has_ended_without_result, lease_end_ms
-from epochfence.calls.finishing.client_retries import EffectStatus
+from epochfence.calls.finishing.duplicate_rules import EffectStatus
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Failed, Permit
 

@@ -5,9 +5,9 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.deliveries import DeliveryTracker
-from epochfence.calls.finishing.outcome_watcher import TrackedOutcome
+from epochfence.calls.finishing.duplicate_rules import EffectStatus
+from epochfence.mcp_proxy.deliveries.outcome_watcher import TrackedOutcome
+from epochfence.mcp_proxy.deliveries.tracker import DeliveryTracker
 from epochfence.protocol.events import Timeout
 from tests.support.logs.scripted_calls import (
     FAILS,

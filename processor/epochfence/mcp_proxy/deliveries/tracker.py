@@ -19,12 +19,12 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.delivery_ledger import DeliveryEvent, DeliveryLedger, PeerEntry
-from epochfence.calls.finishing.outcome_watcher import DELIVERY_RETENTION_S, OutcomeWatcher, TrackedOutcome
+from epochfence.calls.finishing.duplicate_rules import EffectStatus
 from epochfence.calls.typed_ledger import TypedLedger
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.round_trip import cancel_and_wait
+from epochfence.mcp_proxy.deliveries.ledger import DeliveryEvent, DeliveryLedger, PeerEntry
+from epochfence.mcp_proxy.deliveries.outcome_watcher import DELIVERY_RETENTION_S, OutcomeWatcher, TrackedOutcome
 from epochfence.protocol.conventions.proxy_entries import DeliveryView, ForgottenEntry, forgotten_ledger
 
 _READ_WINDOW = 1_000

@@ -6,9 +6,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from epochfence.calls.finishing.client_retries import EffectStatus
-from epochfence.calls.finishing.deliveries import DeliveryTracker
-from epochfence.calls.finishing.outcome_watcher import TrackedOutcome
+from epochfence.calls.finishing.duplicate_rules import EffectStatus
+from epochfence.mcp_proxy.deliveries.outcome_watcher import TrackedOutcome
+from epochfence.mcp_proxy.deliveries.tracker import DeliveryTracker
 from tests.support.logs.scripted_calls import FAILS, HANGS, REFUSES, Reply, about, now, scenario
 
 
@@ -140,7 +140,7 @@ async def test_a_ledger_that_was_forgotten_is_read_from_its_new_start(fleet):
 
 @scenario
 async def test_memory_does_not_grow_with_the_accounts_of_another_replica(fleet, monkeypatch):
-    monkeypatch.setattr("epochfence.calls.finishing.deliveries._READ_WINDOW", 2)
+    monkeypatch.setattr("epochfence.mcp_proxy.deliveries.tracker._READ_WINDOW", 2)
     async with two_views(await fleet.replica()) as (first, second):
         for account in "abcd":
             await first.record_request(delivery_of(account, account=account))

@@ -13,11 +13,12 @@ import asyncio
 from contextlib import nullcontext
 from functools import partial
 
+from epochfence.calls.attempts.attempt_ledger import AttemptLedger
+from epochfence.calls.attempts.lease import AttemptLease
+from epochfence.calls.attempts.lost_results import complete_by_lookup, execute_with_lookup
+from epochfence.calls.attempts.takeover import Takeover, create_attempt_ledger, try_rule_out_second_attempt
 from epochfence.calls.call_states import CallState, require_known, to_call_ref
-from epochfence.calls.finishing.attempt_ledger import AttemptLedger
-from epochfence.calls.finishing.lease import AttemptLease
 from epochfence.calls.large_results import replace_if_oversized
-from epochfence.calls.lost_results import complete_by_lookup, execute_with_lookup
 from epochfence.calls.nested_calls import roll_back_nested_calls
 from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.repetition_rules import RunOutcome
@@ -25,7 +26,6 @@ from epochfence.calls.request import Request, Services
 from epochfence.calls.resources import FreeResource
 from epochfence.calls.run_state import ExecutionContext, ExecutionEvent, ExecutionPhase, ToolExecution
 from epochfence.calls.start_limit import MAX_START_DELAY_MS
-from epochfence.calls.takeover import Takeover, create_attempt_ledger, try_rule_out_second_attempt
 from epochfence.clients import tracing
 from epochfence.clients.call_state import CallSubscription
 from epochfence.clients.function_runner import NoEffect, ToolRun

@@ -13,9 +13,9 @@ import asyncio
 from dataclasses import dataclass
 from functools import partial
 
-from epochfence.calls.finishing import attempt_state
-from epochfence.calls.finishing.attempt_ledger import AttemptLedger, AttemptSnapshot
-from epochfence.calls.finishing.lease import AttemptLease, lease_duration_ms
+from epochfence.calls.attempts import attempt_state
+from epochfence.calls.attempts.attempt_ledger import AttemptLedger, AttemptSnapshot
+from epochfence.calls.attempts.lease import AttemptLease, lease_duration_ms
 from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.request import Request, Services
 from epochfence.calls.run_state import ToolExecution

@@ -1,0 +1,1 @@
+"""Runs the tool of an open call. An *attempt* is one start of that tool."""
