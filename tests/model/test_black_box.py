@@ -85,10 +85,10 @@ def request_time(lease, started_ms, ended_ms=None):
 @pytest.mark.parametrize(
     ("rule", "mutant", "hardships", "seed"),
     [
-        ("undos_in_flight.RecentUndos.find_in_flight", {"return_value": None}, [LATE_UNDOS], 5),
+        ("recovery.undos_in_flight.RecentUndos.find_in_flight", {"return_value": None}, [LATE_UNDOS], 5),
         ("undoing.undo_lease.UndoLease._lands_until_ms", {"new": request_time}, [LATE_UNDOS, LATE_LEASES], 56),
         ("undoing.undo_target.fetch_result_ms", {"return_value": 0}, [ACCEPTED], 49),
-        ("open_calls.EvictionAwareDict.may_have_evicted", {"return_value": False}, [SMALL_CACHES], 309),
+        ("recovery.open_calls.EvictionAwareDict.may_have_evicted", {"return_value": False}, [SMALL_CACHES], 309),
     ],
 )
 def test_each_rule_of_timing_is_needed(rule, mutant, hardships, seed):
@@ -113,7 +113,7 @@ def test_the_judge_notices_a_check_before_the_wait(function):
 @pytest.mark.parametrize("seed", [204, 617])
 def test_a_call_must_wait_for_the_running_undo_of_a_resolved_one(seed):
     assert play_plain(seed, has_operator=True).faults == []
-    with mock.patch("epochfence.calls.resources.Resources._is_undo_in_flight", return_value=False):
+    with mock.patch("epochfence.calls.locks.resources.Resources._is_undo_in_flight", return_value=False):
         assert play_plain(seed, has_operator=True).faults
 
 
@@ -127,7 +127,7 @@ def test_reused_ids_merge_no_requests(seed):
 @pytest.mark.parametrize(
     ("rule", "answer", "kind", "first_seed"),
     [
-        ("used_keys.try_record_start", True, "dropped untold", 0),
+        ("keys.used_keys.try_record_start", True, "dropped untold", 0),
         ("opening_event._choose_idempotency_key", "", "undo of another call's effect", 228),
         ("lifecycle.find_conflict", None, "dropped untold", 5),
     ],

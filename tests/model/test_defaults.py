@@ -20,5 +20,5 @@ def test_a_request_that_joins_a_call_and_sends_it_again_is_a_repeat(seed):
 
 def test_a_repeat_that_a_crash_has_cut_off_is_restored_with_its_note():
     assert play_defaults(119).faults == []
-    with mock.patch("epochfence.calls.conversation_updates.find_lost_repeat", return_value=None):
+    with mock.patch("epochfence.calls.conversation.updates.find_lost_repeat", return_value=None):
         assert "a repeat reads as a new effect" in dict(play_defaults(119).faults)

@@ -6,7 +6,7 @@ from unittest import mock
 
 import pytest
 
-from epochfence.calls.open_calls import OpenCalls
+from epochfence.calls.recovery.open_calls import OpenCalls
 from epochfence.clients.operator import NothingToResolveError, Operator
 from epochfence.clients.planner import Terms
 from epochfence.protocol.vocabulary import Outcome
@@ -43,7 +43,7 @@ def test_the_explorer_notices_a_late_success_that_waits():
 
 
 def test_the_explorer_notices_the_undo_of_a_kept_call():
-    with mock.patch("epochfence.calls.sweeper.may_be_kept_by_operator", return_value=False):
+    with mock.patch("epochfence.calls.recovery.sweeper.may_be_kept_by_operator", return_value=False):
         assert "an undo was dispatched for a kept call" in play(Case("plain", AFTER_A_RESTART, "keep"))
 
 

@@ -11,7 +11,7 @@ import pytest
 
 from epochfence.agents import Fence, NotDone, fenced_create, fenced_idempotent, fenced_irreversible, fenced_overwrite
 from epochfence.audit.summaries import read_summaries
-from epochfence.calls.restored_calls import STATE_LOST
+from epochfence.calls.recovery.restored_calls import STATE_LOST
 from epochfence.clients import Committed, Compensator, MemoryJournal, Planner, Terms, ToolGateway
 from epochfence.clients.connections.interface import ConnectionClosedError
 from epochfence.clients.operator import Operator

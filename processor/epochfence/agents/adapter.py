@@ -5,7 +5,7 @@ from epochfence.agents.history.rules import MessageKind, without_notes
 from epochfence.agents.history.turns import turn_of
 from epochfence.agents.scope.accessors import current_conversation, current_model_call
 from epochfence.agents.scope.call_sites import CallIdentity, ErrorAnswer, ModelCall
-from epochfence.calls.exclusive_runs import ExclusiveRun
+from epochfence.calls.conversation.exclusive_runs import ExclusiveRun
 
 __all__ = [
     "CallIdentity",

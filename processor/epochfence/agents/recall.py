@@ -12,7 +12,7 @@ from epochfence.agents.event_loop_bridge import Query
 from epochfence.agents.fence import Fence
 from epochfence.agents.history import call_descriptions
 from epochfence.agents.scope.accessors import current_conversation
-from epochfence.calls.conversation_calls import attach_parent_undo
+from epochfence.calls.conversation.listing import attach_parent_undo
 
 RECALL_TOOL_NAME = "recall_call"
 """Notices mention the tool only if the model has a tool with this name."""

@@ -16,7 +16,7 @@ from epochfence.agents.tool_options import FencedTool
 from epochfence.agents.values.serialization import pack_value
 from epochfence.agents.values.shapes import has_omitted_fields
 from epochfence.agents.values.stored_arguments import SECRETS_DIGEST_KEY, StoredArguments
-from epochfence.calls.equality import DigestKey
+from epochfence.calls.keys.equality import DigestKey
 from epochfence.clients.tool_errors.classification import classify
 from epochfence.clients.tool_errors.table import ErrorKind
 from epochfence.protocol.conventions.ledgers import StateChange

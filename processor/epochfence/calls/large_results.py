@@ -4,7 +4,7 @@ Otherwise the log would reject the result, and a successful call would time out.
 """
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.state_history import add_after, get_after
+from epochfence.calls.locks.state_history import add_after, get_after
 from epochfence.calls.tools import Tool
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.connections.log_reader import as_log_reader

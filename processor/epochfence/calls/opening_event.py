@@ -3,9 +3,9 @@
 import os
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.identity import Identity
+from epochfence.calls.keys.identity import Identity
 from epochfence.calls.request import Request
-from epochfence.calls.run_sequence import RunSequence
+from epochfence.calls.reruns.run_sequence import RunSequence
 from epochfence.clients import tracing
 from epochfence.clients.start_rights import new_opening_id
 from epochfence.protocol.conventions import relations

@@ -10,7 +10,7 @@ Two replicas request `book(seat=12)`. In each, `RunOpener.open` does the followi
 5. If the id already held a call with other bytes, ask whether that `is_ours`. The same arguments in another encoding
    are. `book(seat=14)` is not: the identity then raises, or rules out that id, and step 1 chooses another.
 
-A *deduplication key*, such as an order number, fixes the call_id. `key_conflicts.py` compares the arguments.
+A *deduplication key*, such as an order number, fixes the call_id. `keys/key_conflicts.py` compares the arguments.
 A call that left no effect can *run* again, under a call_id derived from that of run 0, so it skips steps 1 and 5.
 """
 
@@ -24,7 +24,7 @@ from epochfence.calls.call_states import CallState, is_settled, require_known
 from epochfence.calls.opening_event import build_opening_event
 from epochfence.calls.registration import Registration
 from epochfence.calls.request import OuterCallEndedError, Request, Services
-from epochfence.calls.run_sequence import RunSequence
+from epochfence.calls.reruns.run_sequence import RunSequence
 from epochfence.calls.start_limit import MAX_START_DELAY_MS, StartLimit
 from epochfence.clients.call_state import CallSubscription
 from epochfence.clients.outcomes import Cancelled, Escalated, Permit

@@ -2,7 +2,7 @@
 
 from dataclasses import fields
 
-from epochfence.calls.open_calls import OpenCalls
+from epochfence.calls.recovery.open_calls import OpenCalls
 from epochfence.calls.tools import Tool
 from epochfence.calls.undoing.rules import retry_delay_ms
 from epochfence.clients.open_dispatches import OpenDispatches

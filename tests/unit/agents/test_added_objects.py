@@ -193,7 +193,7 @@ async def test_application_code_is_refused_for_another_user(shop):
 
 @scene
 async def test_the_id_is_logged_only_as_a_slow_digest(shop, monkeypatch):
-    monkeypatch.setattr("epochfence.calls.equality.DigestKey.digest", lambda *_, **__: "0" * 32)
+    monkeypatch.setattr("epochfence.calls.keys.equality.DigestKey.digest", lambda *_, **__: "0" * 32)
     fence = await shop.open(pay := build_pay([]))
     for order in (7, 8):
         await on_loop(fence, partial(pay, user=User(f"user-{order}")), {"order": order}, "a", str(order))

@@ -415,7 +415,7 @@ async def test_only_a_hidden_value_costs_a_slow_digest(shop, scrypt_inputs, anno
 @scene
 async def test_no_digest_in_the_log_is_a_fast_hash_of_a_hidden_value(shop, monkeypatch, annotation, unlogged, keys):
     """With the slow hash made constant, whatever still depends on the PIN has bypassed it."""
-    monkeypatch.setattr("epochfence.calls.equality.DigestKey.digest", lambda *_, **__: "0" * 32)
+    monkeypatch.setattr("epochfence.calls.keys.equality.DigestKey.digest", lambda *_, **__: "0" * 32)
     if not keys:
         monkeypatch.setattr(hashlib, "scrypt", lambda *_, **__: bytes(16))
     fence = await open_with_keys(shop, pay := Till().tool(annotation, unlogged=unlogged), keys)

@@ -154,7 +154,7 @@ async def test_a_tag_chooses_the_member_of_a_union(shop, kind):
 @pytest.mark.parametrize("annotation", [Card, CheckedCard, ConditionalCard, CardKeys])
 @scene
 async def test_no_digest_of_a_models_call_is_a_fast_hash_of_it(shop, monkeypatch, ask, annotation):
-    monkeypatch.setattr("epochfence.calls.equality.DigestKey.digest", lambda *_, **__: "0" * 32)
+    monkeypatch.setattr("epochfence.calls.keys.equality.DigestKey.digest", lambda *_, **__: "0" * 32)
     monkeypatch.setattr(hashlib, "scrypt", lambda *_, **__: bytes(16))
 
     @fenced(undo=None, key=None)

@@ -2,7 +2,7 @@
 
 from itertools import permutations
 
-from epochfence.calls.turn_order import TurnOrder
+from epochfence.calls.conversation.turn_order import TurnOrder
 from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.protocol.conventions.ledgers import CallRequested, TurnMark
 

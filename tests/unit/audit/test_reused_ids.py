@@ -98,7 +98,7 @@ async def test_an_undo_in_the_range_brings_only_its_own_success(shop):
 
 @scene(retention_ms=RETENTION_MS)
 async def test_a_conversation_lacks_the_call_that_another_has_made_with_its_expired_key(shop, monkeypatch):
-    monkeypatch.setattr("epochfence.calls.used_keys.RETENTION_MS", 0)  # as after a month
+    monkeypatch.setattr("epochfence.calls.keys.used_keys.RETENTION_MS", 0)  # as after a month
     fence, add = await shop.replica(key=lambda args: args["row"])
     for name in ("monday", "friday"):
         await shop.ask(fence, add, "a", conversation=name)

@@ -8,7 +8,7 @@ from epochfence.calls import Key
 from epochfence.calls.advice.inputs import load_request_inputs
 from epochfence.calls.advice.rules import AdviceInputs, ErrorSummary, choose_advice
 from epochfence.calls.advice.texts import describe_advice, describe_failure, describe_rollback
-from epochfence.calls.repetition_rules import TAKEN_BACK
+from epochfence.calls.reruns.repetition_rules import TAKEN_BACK
 from epochfence.clients.outcomes import Compensated, Compensating, Escalated, Kept, UnderWay
 from tests.support.logs.scripted_calls import FAILS, HANGS, REFUSES, Reply, scenario
 from tests.support.logs.shop import scene

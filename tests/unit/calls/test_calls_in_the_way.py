@@ -8,12 +8,12 @@ import pytest
 
 from epochfence.calls import BusyError, PersonNeeded
 from epochfence.calls.call_states import to_call_ref
-from epochfence.calls.resource_conflicts import (
+from epochfence.calls.locks.resource_conflicts import (
     RESOURCE_CHANGED_REASON,
     ResourceConflicts,
     fetch_own_and_ancestor_resources,
 )
-from epochfence.calls.resource_queue import TicketsAhead
+from epochfence.calls.locks.resource_queue import TicketsAhead
 from epochfence.protocol.conventions.replica_coordination import QueueJoined, QueueLeft, queue_ledger
 from tests.support.logs.scripted_calls import (
     FAILS,

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 
 from epochfence.calls import Key, PersonNeeded
-from epochfence.calls.bookmarks import Bookmark
-from epochfence.calls.conversation_calls import attach_parent_undo, fetch_call_ids_before
+from epochfence.calls.conversation.bookmarks import Bookmark
+from epochfence.calls.conversation.listing import attach_parent_undo, fetch_call_ids_before
 from epochfence.clients.operator import Operator
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated, Kept
 from epochfence.protocol.conventions import ledgers

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from epochfence.calls import Identity, lifecycle
-from epochfence.calls.open_calls import compute_target
+from epochfence.calls.recovery.open_calls import compute_target
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import (
     Committed,

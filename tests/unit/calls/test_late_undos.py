@@ -7,7 +7,8 @@ from functools import wraps
 import pytest
 
 from epochfence.agents import Fence, NotDone, this_call
-from epochfence.calls import PersonNeeded, open_calls
+from epochfence.calls import PersonNeeded
+from epochfence.calls.recovery import open_calls
 from epochfence.clients import NotCompensated
 from epochfence.clients.operator import Operator
 from epochfence.testing import MemoryCluster, run

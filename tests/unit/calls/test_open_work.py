@@ -186,7 +186,7 @@ async def test_a_rollback_whose_calls_are_lost_all_the_same_needs_a_person(shop,
 
 @scene(**BRIEF)
 async def test_a_rollback_does_not_undo_a_new_call_that_has_taken_the_key_of_a_forgotten_one(shop, monkeypatch):
-    monkeypatch.setattr("epochfence.calls.used_keys.RETENTION_MS", 0)  # as after a month
+    monkeypatch.setattr("epochfence.calls.keys.used_keys.RETENTION_MS", 0)  # as after a month
     fence, add = await shop.replica(key=by_row)
     rollback = await with_a_stuck_rollback(shop, fence, add)
     await shop.pass_hours(0.5)
@@ -221,7 +221,7 @@ async def test_an_agent_without_the_tool_leaves_the_undo_to_one_that_has_it(shop
 
 @scene(**BRIEF)
 async def test_an_undo_that_has_failed_for_long_does_not_run_after_a_new_call_has_taken_its_key(shop, monkeypatch):
-    monkeypatch.setattr("epochfence.calls.used_keys.RETENTION_MS", 0)  # as after a month
+    monkeypatch.setattr("epochfence.calls.keys.used_keys.RETENTION_MS", 0)  # as after a month
     fence, add = await shop.replica(key=by_row, resource=None, before=None, undo=undo_without_before(shop))
     rollback = await with_a_stuck_rollback(shop, fence, add)
     await shop.pass_hours(0.5)

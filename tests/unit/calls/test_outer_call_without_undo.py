@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from epochfence.agents import fenced
-from epochfence.calls.resource_conflicts import PARENT_EFFECT_REASON
+from epochfence.calls.locks.resource_conflicts import PARENT_EFFECT_REASON
 from tests.support.logs.shop import scene
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from epochfence.agents import NotDone
 from epochfence.calls.call_states import parse_call_kind
-from epochfence.calls.transactions import NestedCall
+from epochfence.calls.transactions.transaction import NestedCall
 from epochfence.clients.outcomes import (
     Committed,
     Compensated,

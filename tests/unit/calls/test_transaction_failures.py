@@ -5,7 +5,7 @@ from functools import partial
 
 import pytest
 
-from epochfence.calls.transactions import NestedCall
+from epochfence.calls.transactions.transaction import NestedCall
 from epochfence.clients.outcomes import Committed, Compensating
 from epochfence.errors import ClusterError
 from epochfence.protocol.events import ToolCall

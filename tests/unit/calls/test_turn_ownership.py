@@ -5,8 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from epochfence.calls.exclusive_runs import ExclusiveRun, SupersededError, read_unsuperseded_records
-from epochfence.calls.turn_order import TurnOrder, validate_turn_id
+from epochfence.calls.conversation.exclusive_runs import ExclusiveRun, SupersededError, read_unsuperseded_records
+from epochfence.calls.conversation.turn_order import TurnOrder, validate_turn_id
 from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions import ledgers

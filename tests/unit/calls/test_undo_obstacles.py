@@ -69,7 +69,7 @@ async def test_a_rollback_whose_conversation_is_forgotten_meanwhile_is_escalated
 @pytest.mark.parametrize("ledger", ["conversation/", "reach/"])
 @scenario
 async def test_a_waiting_rollback_repeats_a_failed_renewal_of_its_ledgers(fleet, monkeypatch, ledger):
-    monkeypatch.setattr("epochfence.calls.sweeper._SWEEP_INTERVAL_S", DAY_S)  # a day of polling would be slow
+    monkeypatch.setattr("epochfence.calls.recovery.sweeper._SWEEP_INTERVAL_S", DAY_S)  # a day of polling would be slow
     replica = await fleet.replica(timeout_ms=2 * DAY_S * 1000)
     await replica.book("a")
     fleet.undo.replies = [Reply(DAY_S + 10)]

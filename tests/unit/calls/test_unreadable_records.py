@@ -13,8 +13,8 @@ import pytest
 from epochfence.agents import KeyConflictError
 from epochfence.calls import Key
 from epochfence.calls.monitoring.monitor import Monitor
-from epochfence.calls.open_calls import compute_target
-from epochfence.calls.skipped_calls import SkippedCalls
+from epochfence.calls.recovery.open_calls import compute_target
+from epochfence.calls.recovery.skipped_calls import SkippedCalls
 from epochfence.calls.typed_ledger import parse_json_object
 from epochfence.clients.outcomes import Committed, Compensated
 from epochfence.errors import ClusterError, LogError

@@ -24,7 +24,7 @@ from epochfence.agents.tool_options import FencedTool
 from epochfence.calls import TAKEN_BACK as ROLLED_BACK_REASON
 from epochfence.calls.advice.texts import describe_rollback
 from epochfence.calls.call_states import has_no_effect
-from epochfence.calls.conversations import LoggedCall
+from epochfence.calls.conversation.logged_calls import LoggedCall
 from epochfence.calls.typed_ledger import parse_json_object
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated
 from epochfence.text.formatting import ellipsize

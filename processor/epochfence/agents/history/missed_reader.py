@@ -19,8 +19,8 @@ from epochfence.agents.history.reused_ids import fetch_tools_by_id
 from epochfence.agents.history.step_outcomes import StepOutcomes
 from epochfence.agents.scope.call_sites import CallScope
 from epochfence.agents.tool_options import FencedTool
-from epochfence.calls.conversations import ConversationUpdates, LoggedCall
-from epochfence.calls.exclusive_runs import ExclusiveRun
+from epochfence.calls.conversation.exclusive_runs import ExclusiveRun
+from epochfence.calls.conversation.logged_calls import ConversationUpdates, LoggedCall
 from epochfence.calls.runtime import CallRuntime
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Committed, Kept

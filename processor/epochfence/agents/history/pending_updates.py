@@ -28,7 +28,7 @@ from epochfence.agents.tool_options import FencedTool
 from epochfence.calls.advice.texts import describe_rollback
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import parse_call_kind
-from epochfence.calls.conversations import ConversationUpdates, LoggedCall
+from epochfence.calls.conversation.logged_calls import ConversationUpdates, LoggedCall
 from epochfence.clients.outcomes import Committed
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.relations import TRANSACTION

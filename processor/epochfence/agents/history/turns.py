@@ -15,8 +15,8 @@ from typing import Any, Self
 
 from epochfence.agents.history.rules import ContentReader, Item, Message, MessageKind
 from epochfence.agents.history.text_digests import TurnDigests, hash_turns
-from epochfence.calls.exclusive_runs import ExclusiveRun
-from epochfence.calls.turn_order import TurnId, hash_turn_id, validate_turn_id
+from epochfence.calls.conversation.exclusive_runs import ExclusiveRun
+from epochfence.calls.conversation.turn_order import TurnId, hash_turn_id, validate_turn_id
 from epochfence.errors import UsageError, require_type
 from epochfence.protocol.conventions.ledgers import TurnMark
 from epochfence.protocol.conventions.request_metadata import build_turn_metadata

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from epochfence.agents.history.text_digests import TurnDigests, has_other_attachments, list_equal_messages
 from epochfence.agents.history.turns import Turn
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.conversation_calls import bookmark_to_position
+from epochfence.calls.conversation.listing import bookmark_to_position
 from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.protocol.conventions import ledgers

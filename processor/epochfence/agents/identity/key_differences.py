@@ -24,8 +24,8 @@ from epochfence.agents.values.differences import Difference, iter_differences
 from epochfence.agents.values.stored_arguments import StoredArguments
 from epochfence.agents.values.type_tags import has_enum
 from epochfence.agents.values.whole_values import list_texts
-from epochfence.calls.equality import Equality
-from epochfence.calls.key_conflicts import find_differing_keys
+from epochfence.calls.keys.equality import Equality
+from epochfence.calls.keys.key_conflicts import find_differing_keys
 from epochfence.protocol.conventions.ledgers import fit_into_label
 from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
 from epochfence.protocol.conventions.requests import parse_request

@@ -15,7 +15,7 @@ from epochfence.agents.history.matching import is_same_call
 from epochfence.agents.history.provider_messages import CONTENT_READER, MessageFormat
 from epochfence.agents.history.rules import Message, MessageKind, ModelToolCall
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
-from epochfence.calls.turn_order import hash_turn_id
+from epochfence.calls.conversation.turn_order import hash_turn_id
 
 
 class Reply(NamedTuple):

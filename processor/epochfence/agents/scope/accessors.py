@@ -10,7 +10,7 @@ from epochfence.agents.history.model_messages import FenceAwayError
 from epochfence.agents.scope.call_sites import ModelCall, enter_scope, get_certain_scope, get_current_scope
 from epochfence.agents.tool_options import FenceInterface
 from epochfence.calls.call_states import parse_call_kind
-from epochfence.calls.exclusive_runs import SupersededError
+from epochfence.calls.conversation.exclusive_runs import SupersededError
 from epochfence.calls.run_state import READING_CALL, ExecutionContext
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions.relations import TRANSACTION

@@ -5,7 +5,7 @@ from epochfence.agents.history.model_messages import NotDone, build_aborted_erro
 from epochfence.calls import NotUndone, OuterCallEndedError
 from epochfence.calls.advice.rules import AdviceInputs
 from epochfence.calls.request import CallResult
-from epochfence.calls.transactions import Transaction
+from epochfence.calls.transactions.transaction import Transaction
 from epochfence.clients.outcomes import Committed, Compensated, Escalated, Failed
 from epochfence.errors import UsageError
 

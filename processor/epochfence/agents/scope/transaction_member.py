@@ -15,7 +15,7 @@ from functools import partial
 from epochfence.agents.scope.pool_threads import find_thread_future, is_waiter_cancelled
 from epochfence.calls.request import CallResult
 from epochfence.calls.runtime import CallRuntime, Started
-from epochfence.calls.transactions import NestedCall, Transaction
+from epochfence.calls.transactions.transaction import NestedCall, Transaction
 from epochfence.clients.outcomes import Compensating
 
 

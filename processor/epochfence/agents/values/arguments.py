@@ -46,7 +46,7 @@ from epochfence.agents.values.stored_arguments import (
 )
 from epochfence.agents.values.undo_arguments import FlattenedArguments
 from epochfence.agents.values.whole_values import are_equal_values, is_rewindable, list_texts, read_lazy_fields
-from epochfence.calls.equality import DigestKey, RequestHasher
+from epochfence.calls.keys.equality import DigestKey, RequestHasher
 from epochfence.clients.bodies import NoBodyError, as_bytes
 from epochfence.protocol.conventions.requests import NO_REQUEST, PLAIN, StoredRequest, needs_key, parse_request
 from epochfence.wire.jsonl import canonical_json

@@ -19,7 +19,7 @@ from epochfence.agents.values.classes import JSON_SCALARS
 from epochfence.agents.values.context_parameters import is_context
 from epochfence.agents.values.exclusions import NO_EXCLUSIONS, Exclusions
 from epochfence.agents.values.whole_values import OPAQUE, ValueCopier, list_texts
-from epochfence.calls.equality import RequestPart
+from epochfence.calls.keys.equality import RequestPart
 
 _JSON_TYPES = (*JSON_SCALARS, dict, list)
 

@@ -22,7 +22,7 @@ from epochfence.calls.advice.rules import (
     choose_advice,
     classify_effect,
 )
-from epochfence.calls.repetition_rules import TAKEN_BACK
+from epochfence.calls.reruns.repetition_rules import TAKEN_BACK
 from epochfence.clients.outcomes import Compensated, Escalated, Kept
 from epochfence.clients.tool_errors.returned_errors import ToolReportedError
 from epochfence.protocol.conventions.reason_codes import ERROR_PREFIX

@@ -19,11 +19,11 @@ from epochfence.calls.attempts.lost_results import complete_by_lookup, execute_w
 from epochfence.calls.attempts.takeover import Takeover, create_attempt_ledger, try_rule_out_second_attempt
 from epochfence.calls.call_states import CallState, require_known, to_call_ref
 from epochfence.calls.large_results import replace_if_oversized
+from epochfence.calls.locks.resources import FreeResource
 from epochfence.calls.nested_calls import roll_back_nested_calls
 from epochfence.calls.prerequisites import Prerequisites
-from epochfence.calls.repetition_rules import RunOutcome
 from epochfence.calls.request import Request, Services
-from epochfence.calls.resources import FreeResource
+from epochfence.calls.reruns.repetition_rules import RunOutcome
 from epochfence.calls.run_state import ExecutionContext, ExecutionEvent, ExecutionPhase, ToolExecution
 from epochfence.calls.start_limit import MAX_START_DELAY_MS
 from epochfence.clients import tracing

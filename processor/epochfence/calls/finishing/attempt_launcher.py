@@ -24,8 +24,8 @@ from epochfence.calls.finishing.call_observer import CallStateCache
 from epochfence.calls.finishing.lookup_runner import LookupRunner
 from epochfence.calls.finishing.opened_call import FIRST_EPOCH, OpenedCall
 from epochfence.calls.finishing.waiting_caller import WaitingCaller
+from epochfence.calls.locks.resources import FreeResource
 from epochfence.calls.request import Services
-from epochfence.calls.resources import FreeResource
 from epochfence.calls.run_state import ExecutionContext, ExecutionEvent
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.round_trip import new_id

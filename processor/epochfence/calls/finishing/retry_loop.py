@@ -29,11 +29,11 @@ from epochfence.calls.finishing.lookup_runner import LookupRunner
 from epochfence.calls.finishing.opened_call import FIRST_EPOCH, OpenedCall
 from epochfence.calls.finishing.rules import RecoveryAction, RecoveryInputs, can_rerun_without_operator
 from epochfence.calls.finishing.waiting_caller import WaitingCaller
+from epochfence.calls.locks.resources import FreeResource
 from epochfence.calls.prerequisites import Prerequisites
-from epochfence.calls.repetition_rules import RunOutcome, is_final
+from epochfence.calls.recovery.restored_calls import add_restore
 from epochfence.calls.request import Request, Services
-from epochfence.calls.resources import FreeResource
-from epochfence.calls.restored_calls import add_restore
+from epochfence.calls.reruns.repetition_rules import RunOutcome, is_final
 from epochfence.calls.run_state import ExecutionPhase, ToolExecution
 from epochfence.clients.call_state import CallSubscription
 from epochfence.clients.function_runner import NoEffect

@@ -14,7 +14,7 @@ If neither works, it stays, escalated to an operator. The `Status` in a single d
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from epochfence.calls.open_calls import OpenCalls
+from epochfence.calls.recovery.open_calls import OpenCalls
 from epochfence.protocol.conventions.finishing import parse_result_source
 from epochfence.protocol.conventions.relations import get_group_kind, is_undo
 from epochfence.protocol.conventions.resolutions import Closer

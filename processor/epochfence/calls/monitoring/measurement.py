@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
 from epochfence.calls.lifecycle import Call
-from epochfence.calls.repetition_rules import RunOutcome
+from epochfence.calls.reruns.repetition_rules import RunOutcome
 from epochfence.calls.run_state import ExecutionContext
 from epochfence.clients.outcomes import Cancelled, Committed, Escalated, Failed, Kept, UnderWay
 

@@ -7,9 +7,9 @@ resumes in the same way. Each run of a call with a deduplication key has the fir
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import get_failure_kind
+from epochfence.calls.reruns.run_numbers import build_run_id
 from epochfence.calls.rollback.call_reader import CallReader
 from epochfence.calls.rollback.plan_types import LoadedCall, RollbackCandidate, SkipReason
-from epochfence.calls.run_numbers import build_run_id
 from epochfence.clients.outcomes import Failed
 from epochfence.protocol.conventions.no_effect import NoEffectKind
 from epochfence.protocol.conventions.relations import KEY_LABEL, KEY_RUN_LABEL, RESUMED_FROM_LABEL

@@ -7,7 +7,7 @@ forecast BEHIND_NEWER_UNDO is printed as "to undo", because "it waits for the un
 from enum import StrEnum
 from typing import NamedTuple
 
-from epochfence.calls.resource_conflicts import RESOURCE_CHANGED_REASON
+from epochfence.calls.locks.resource_conflicts import RESOURCE_CHANGED_REASON
 from epochfence.calls.rollback.plan_types import PlanInputs
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason
 from epochfence.calls.rollback.undo_forecast import Forecast, PreviewRow

@@ -21,8 +21,8 @@ from epochfence.calls import landing
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState, has_no_effect, to_call_ref
 from epochfence.calls.cancellation import abort_call
-from epochfence.calls.open_calls import OpenCalls
-from epochfence.calls.resource_conflicts import ResourceConflicts
+from epochfence.calls.locks.resource_conflicts import ResourceConflicts
+from epochfence.calls.recovery.open_calls import OpenCalls
 from epochfence.calls.rollback.announcements import UndoAnnouncer
 from epochfence.calls.rollback.nested_failures import is_failure
 from epochfence.calls.rollback.plan_loader import PlanLoader

@@ -26,7 +26,7 @@ from typing import NamedTuple
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import to_call_ref
-from epochfence.calls.resource_conflicts import fetch_claim_positions, fetch_own_and_ancestor_resources
+from epochfence.calls.locks.resource_conflicts import fetch_claim_positions, fetch_own_and_ancestor_resources
 from epochfence.calls.rollback.plan_types import LoadedCall, UndoStep
 from epochfence.protocol.conventions.ledgers import CallRef, ClaimPosition
 from epochfence.protocol.conventions.relations import RESUMED_FROM_LABEL

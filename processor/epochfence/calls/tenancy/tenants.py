@@ -5,7 +5,7 @@ from contextlib import suppress
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState
-from epochfence.calls.identity import Identity, Key
+from epochfence.calls.keys.identity import Identity, Key
 from epochfence.calls.tenancy.declaration import FormerTenant, declare_tenants, require_no_tenants
 from epochfence.calls.tenancy.former_keys import adopt_former_key
 from epochfence.calls.tenancy.owners import ConversationOwners

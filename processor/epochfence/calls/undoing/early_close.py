@@ -9,9 +9,9 @@ from collections.abc import Coroutine
 from typing import Any
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.open_calls import OpenCalls
+from epochfence.calls.recovery.open_calls import OpenCalls
+from epochfence.calls.recovery.unfinished_call import UnfinishedCall
 from epochfence.calls.run_state import ExecutionPhase, ToolExecution
-from epochfence.calls.unfinished_call import UnfinishedCall
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.round_trip import new_id
 from epochfence.log.committed_decision import CommittedDecision

@@ -17,8 +17,8 @@ import math
 from contextlib import suppress
 from typing import NoReturn
 
-from epochfence.calls.recovery import CallRecovery
-from epochfence.calls.unfinished_call import UnfinishedCall
+from epochfence.calls.recovery.policy import CallRecovery
+from epochfence.calls.recovery.unfinished_call import UnfinishedCall
 from epochfence.clients.compensator import CompensationRun, NoAnswer
 from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.vocabulary import Cause

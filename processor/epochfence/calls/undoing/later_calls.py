@@ -10,10 +10,10 @@ replica skipped at startup or has forgotten, and in a list in the log where call
 from collections.abc import Awaitable, Callable
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.open_calls import OpenCalls, Target, list_targets, was_closed_before_undo
-from epochfence.calls.skipped_calls import SkippedCalls
+from epochfence.calls.recovery.open_calls import OpenCalls, Target, list_targets, was_closed_before_undo
+from epochfence.calls.recovery.skipped_calls import SkippedCalls
+from epochfence.calls.recovery.unfinished_call import UnfinishedCall
 from epochfence.calls.tools import PersonNeeded, Tool
-from epochfence.calls.unfinished_call import UnfinishedCall
 from epochfence.clients.compensator import Compensator
 from epochfence.logger import Logger
 from epochfence.protocol.conventions import ledgers

@@ -8,7 +8,7 @@ clock. In the messages, "the fence" is the object that the user is closing.
 import math
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.open_calls import OpenCalls
+from epochfence.calls.recovery.open_calls import OpenCalls
 from epochfence.clients.compensator import NoAnswer
 from epochfence.logger import Logger
 

@@ -17,11 +17,11 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from functools import partial
 
+from epochfence.calls.recovery.unfinished_call import UnfinishedCall
 from epochfence.calls.tools import PersonNeeded, Tool, UndoFailedError
 from epochfence.calls.undoing.guard import UndoGuard
 from epochfence.calls.undoing.rules import LeaseState, UndoStage, evaluate_lease, is_failure_report_pending
 from epochfence.calls.undoing.undo_lease import LeaseUnconfirmedError, UndoLease
-from epochfence.calls.unfinished_call import UnfinishedCall
 from epochfence.clients.cluster_retries import retry_delays_s
 from epochfence.clients.compensator import NoAnswer
 from epochfence.protocol.conventions.ledgers import UndoLeaseEntry

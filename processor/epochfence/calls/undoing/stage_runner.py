@@ -10,7 +10,8 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 
-from epochfence.calls import older_records, used_keys
+from epochfence.calls import older_records
+from epochfence.calls.keys import used_keys
 from epochfence.calls.tools import CannotUndoNow, Effect, PersonNeeded, Tool
 from epochfence.calls.undoing import rules
 from epochfence.calls.undoing.effect_lookup import EffectLookup

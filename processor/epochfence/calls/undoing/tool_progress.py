@@ -14,6 +14,7 @@ timeout. An *attempt* here is one such start. Times use the log's clock.
 from dataclasses import replace
 
 from epochfence.calls.attempts.attempt_state import settled_at_ms
+from epochfence.calls.recovery.unfinished_call import UnfinishedCall
 from epochfence.calls.run_state import ExecutionPhase
 from epochfence.calls.start_limit import MAX_START_DELAY_MS, max_lost_ms
 from epochfence.calls.tools import Tool
@@ -21,7 +22,6 @@ from epochfence.calls.undoing.effect_lookup import EffectLookup
 from epochfence.calls.undoing.guard import UndoGuard
 from epochfence.calls.undoing.rules import UndoInputs, UndoStage
 from epochfence.calls.undoing.undo_target import UndoTarget
-from epochfence.calls.unfinished_call import UnfinishedCall
 from epochfence.clients.compensator import OWNER_HEAD_START_MS
 from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
 

@@ -11,11 +11,11 @@ from dataclasses import dataclass, replace
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.labels import get_user_labels
+from epochfence.calls.recovery.unfinished_call import UnfinishedCall
 from epochfence.calls.request import Services
 from epochfence.calls.rollback import NotUndoneReason
 from epochfence.calls.rollback.settling import fetch_result_ms
 from epochfence.calls.tools import Effect, PersonNeeded
-from epochfence.calls.unfinished_call import UnfinishedCall
 from epochfence.clients.compensator import CompensationRun
 from epochfence.clients.token import FenceToken
 from epochfence.errors import LogError

@@ -19,8 +19,8 @@ client may give up without a sign, or just as the answer is sent. So its duplica
 
 from collections.abc import Iterable, Mapping
 
-from epochfence.calls.equality import DigestKeyMissingError
 from epochfence.calls.finishing.duplicate_rules import DuplicateAction, DuplicateComparison, EffectStatus
+from epochfence.calls.keys.equality import DigestKeyMissingError
 from epochfence.mcp_proxy.deliveries.outcome_watcher import TrackedOutcome
 from epochfence.mcp_proxy.deliveries.tracker import DeliveryTracker
 from epochfence.mcp_proxy.fence import model_messages, result_notices

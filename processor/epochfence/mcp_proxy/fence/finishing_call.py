@@ -13,8 +13,8 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import cached_property
 
-from epochfence.calls.equality import DigestKey
 from epochfence.calls.finishing.duplicate_rules import EffectStatus
+from epochfence.calls.keys.equality import DigestKey
 from epochfence.calls.run_state import ExecutionContext, ToolExecution
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig

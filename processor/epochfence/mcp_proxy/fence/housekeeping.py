@@ -9,8 +9,8 @@ import json
 from contextlib import suppress
 from pathlib import Path
 
+from epochfence.calls.recovery.unfinished_call import UnfinishedCall
 from epochfence.calls.runtime import CallRuntime
-from epochfence.calls.unfinished_call import UnfinishedCall
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Logger
 from epochfence.mcp_proxy.fence.bodies import BodyStore

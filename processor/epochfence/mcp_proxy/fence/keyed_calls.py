@@ -17,7 +17,7 @@ from functools import partial
 from weakref import WeakValueDictionary
 
 from epochfence.calls.call_states import CallState
-from epochfence.calls.key_conflicts import KeyConflictError
+from epochfence.calls.keys.key_conflicts import KeyConflictError
 from epochfence.calls.request import CallResult
 from epochfence.calls.runtime import CallRuntime
 from epochfence.calls.typed_ledger import parse_json_object

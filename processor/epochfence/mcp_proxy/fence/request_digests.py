@@ -4,7 +4,7 @@ import json
 from collections.abc import Sequence
 from functools import cached_property
 
-from epochfence.calls.equality import DigestKey, DigestKeyMissingError, Equality, RequestHasher, RequestPart
+from epochfence.calls.keys.equality import DigestKey, DigestKeyMissingError, Equality, RequestHasher, RequestPart
 from epochfence.mcp_proxy.fence.accounts import scrypt_digest
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall
 from epochfence.mcp_proxy.fence.runtime_mapping import hash_call

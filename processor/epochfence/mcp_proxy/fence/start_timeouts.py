@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 
 from epochfence.calls.advice.texts import RETRY_WHEN_FREE
-from epochfence.calls.open_calls import hash_target
+from epochfence.calls.recovery.open_calls import hash_target
 from epochfence.calls.runtime import CallRuntime
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.fence import resources

@@ -27,7 +27,7 @@ from epochfence.agents.frameworks.langchain.messages import (
 )
 from epochfence.agents.history.missed_calls import MissedCall
 from epochfence.agents.restoring import Restored
-from epochfence.calls.exclusive_runs import ExclusiveRun
+from epochfence.calls.conversation.exclusive_runs import ExclusiveRun
 from epochfence.errors import extra
 from epochfence.system.bounded_dict import BoundedDict
 

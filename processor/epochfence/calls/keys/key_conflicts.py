@@ -12,7 +12,7 @@ from typing import NamedTuple
 from epochfence.calls.advice.texts import FLAGGED
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState, has_no_effect
-from epochfence.calls.identity import Identity, Key
+from epochfence.calls.keys.identity import Identity, Key
 from epochfence.clients.outcomes import Cancelled, Committed, Escalated, Kept
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.logger import Logger

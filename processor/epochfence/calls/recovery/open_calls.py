@@ -22,10 +22,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from hashlib import sha256
 
-from epochfence.calls.equality import ComparableRequest
+from epochfence.calls.keys.equality import ComparableRequest
+from epochfence.calls.recovery.unfinished_call import UnfinishedCall
 from epochfence.calls.run_state import ToolExecution
 from epochfence.calls.tools import Tool
-from epochfence.calls.unfinished_call import UnfinishedCall
 from epochfence.clients.call_state import to_decision_metadata
 from epochfence.clients.token import FenceToken
 from epochfence.log.committed_decision import CommittedDecision

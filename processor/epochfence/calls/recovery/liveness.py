@@ -13,8 +13,8 @@ Times are on the log's clock.
 from epochfence.calls.attempts.attempt_ledger import AttemptLedger, initial_attempts
 from epochfence.calls.attempts.attempt_state import deadline_ms, lease_end_ms, settled_at_ms
 from epochfence.calls.call_log import CallLog
+from epochfence.calls.recovery.unfinished_call import UnfinishedCall
 from epochfence.calls.run_state import HEARTBEAT_INTERVAL_MS
-from epochfence.calls.unfinished_call import UnfinishedCall
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.attempts import Attempts
 

@@ -24,12 +24,12 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 
-from epochfence.calls.identity import Key
+from epochfence.calls.keys.identity import Key
 from epochfence.calls.request import CallResult, Request, Services
 from epochfence.calls.rollback import NotUndone
 from epochfence.calls.run_state import ExecutionContext, ToolExecution
 from epochfence.calls.tools import Tool
-from epochfence.calls.transactions_in_flight import BlockCalls, NestedCall
+from epochfence.calls.transactions.in_flight import BlockCalls, NestedCall
 from epochfence.clients import call_ids
 from epochfence.clients.function_runner import AbortedError
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated, Failed

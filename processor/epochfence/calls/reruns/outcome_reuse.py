@@ -24,18 +24,19 @@ Requests with the same key share one success, so each acquires a *hold* on it, w
 
 from dataclasses import replace
 
-from epochfence.calls import repetition_rules, undo_refusals
+from epochfence.calls import undo_refusals
 from epochfence.calls.attempts.attempt_ledger import read_attempt_outcome
 from epochfence.calls.call_states import CallState, to_call_ref
 from epochfence.calls.finishing.opened_call import to_recovery_options
 from epochfence.calls.finishing.rules import can_rerun
-from epochfence.calls.repetition_rules import EarlierRun, RunAction, RunOutcome
 from epochfence.calls.request import CallResult, Request, Services
+from epochfence.calls.reruns import repetition_rules
+from epochfence.calls.reruns.repetition_rules import EarlierRun, RunAction, RunOutcome
+from epochfence.calls.reruns.run_sequence import RunSequence
+from epochfence.calls.reruns.step_progress import has_later_effect
 from epochfence.calls.rollback import TakenBackInPartError
 from epochfence.calls.run_opener import CancellableWait
-from epochfence.calls.run_sequence import RunSequence
 from epochfence.calls.run_state import ExecutionPhase
-from epochfence.calls.step_progress import has_later_effect
 from epochfence.clients.outcomes import Cancelled, Committed, Compensated, Escalated, Failed, Permit
 from epochfence.protocol.conventions.relations import to_undo_id
 

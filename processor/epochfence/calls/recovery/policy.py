@@ -18,17 +18,18 @@ from collections import Counter
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any
 
-from epochfence.calls import restored_calls, used_keys
 from epochfence.calls.call_log import CallLog
+from epochfence.calls.keys import used_keys
 from epochfence.calls.labels import belongs_to_agent
-from epochfence.calls.open_calls import OpenCalls
-from epochfence.calls.sweeper import CallSweeper
+from epochfence.calls.recovery import restored_calls
+from epochfence.calls.recovery.open_calls import OpenCalls
+from epochfence.calls.recovery.sweeper import CallSweeper
+from epochfence.calls.recovery.undos_in_flight import RecentUndos
+from epochfence.calls.recovery.unfinished_call import UnfinishedCall
 from epochfence.calls.undoing import early_close
 from epochfence.calls.undoing.later_calls import LaterCallFinder
 from epochfence.calls.undoing.rules import retry_delay_ms
 from epochfence.calls.undoing.shutdown import SHUTDOWN_GRACE_MS, UndoShutdown
-from epochfence.calls.undos_in_flight import RecentUndos
-from epochfence.calls.unfinished_call import UnfinishedCall
 from epochfence.clients.attention import AttentionFunction
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.compensator import Compensator

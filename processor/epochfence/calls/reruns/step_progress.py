@@ -6,7 +6,7 @@ the calls comes from the conversation's ledger, an append-only list of its reque
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import OpenedState
-from epochfence.calls.identity import Identity
+from epochfence.calls.keys.identity import Identity
 from epochfence.calls.typed_ledger import TypedLedger
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Cancelled

@@ -14,7 +14,7 @@ import math
 from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass, field
 
-from epochfence.calls.open_calls import Target, list_targets
+from epochfence.calls.recovery.open_calls import Target, list_targets
 from epochfence.calls.tools import Tool
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.connections.log_reader import as_log_reader

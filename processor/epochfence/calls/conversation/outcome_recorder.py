@@ -13,9 +13,9 @@ from dataclasses import dataclass, replace
 from epochfence.calls.advice.rules import NOT_DONE_EFFECTS, AbortedState, AdviceInputs, ReportedEffect, classify_effect
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import parse_call_kind
-from epochfence.calls.conversations import LoggedCall
-from epochfence.calls.repetition_rules import TAKEN_BACK, RunOutcome, is_final
+from epochfence.calls.conversation.logged_calls import LoggedCall
 from epochfence.calls.request import CallResult, Request, Services
+from epochfence.calls.reruns.repetition_rules import TAKEN_BACK, RunOutcome, is_final
 from epochfence.clients.outcomes import Cancelled, Committed, Failed, Kept, KeptAnswer, Permit
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.finishing import uses_forward_recovery

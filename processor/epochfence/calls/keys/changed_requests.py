@@ -6,7 +6,7 @@ in a ledger, where the later ones find it.
 """
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.equality import DigestKeyMissingError, Equality, RequestHasher
+from epochfence.calls.keys.equality import DigestKeyMissingError, Equality, RequestHasher
 from epochfence.clients import call_ids
 from epochfence.protocol.conventions import ledgers
 

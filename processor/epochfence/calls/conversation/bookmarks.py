@@ -1,7 +1,7 @@
 """A cursor that tracks which calls of a conversation have been reported to the model.
 
 Each conversation has a ledger (an append-only list in the log) of its calls. Agent frameworks store the bookmark as a
-string with their message history, and `conversation_updates.py` resumes reading from it.
+string with their message history, and `updates.py` resumes reading from it.
 """
 
 import re

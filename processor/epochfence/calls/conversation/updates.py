@@ -15,15 +15,19 @@ import asyncio
 from collections.abc import Container
 from typing import NamedTuple
 
-from epochfence.calls.bookmarks import Bookmark
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import is_settled, parse_call_kind
-from epochfence.calls.conversation_scan import ConversationRecord, ConversationScan, IsMissing, RequestRecord
-from epochfence.calls.conversations import ConversationUpdates, LoggedCall
-from epochfence.calls.exclusive_runs import ExclusiveRun, read_unsuperseded_records
-from epochfence.calls.interim_results import find_results_delivered_on_repeat, has_been_made_again, report_outcomes
-from epochfence.calls.lost_calls import LostCallCollector, LostCalls
-from epochfence.calls.repeats import find_lost_repeat
+from epochfence.calls.conversation.bookmarks import Bookmark
+from epochfence.calls.conversation.exclusive_runs import ExclusiveRun, read_unsuperseded_records
+from epochfence.calls.conversation.interim_results import (
+    find_results_delivered_on_repeat,
+    has_been_made_again,
+    report_outcomes,
+)
+from epochfence.calls.conversation.logged_calls import ConversationUpdates, LoggedCall
+from epochfence.calls.conversation.lost_calls import LostCallCollector, LostCalls
+from epochfence.calls.conversation.scan import ConversationRecord, ConversationScan, IsMissing, RequestRecord
+from epochfence.calls.keys.repeats import find_lost_repeat
 from epochfence.calls.rollback import find_first_requests
 from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.ledgers import LedgerHead

@@ -21,9 +21,9 @@ from epochfence.calls.attempts import attempt_state
 from epochfence.calls.attempts.attempt_ledger import AttemptLedger, initial_attempts
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import to_call_ref
-from epochfence.calls.liveness import fetch_alive_until_ms
-from epochfence.calls.open_calls import OpenCalls
-from epochfence.calls.unfinished_call import UnfinishedCall
+from epochfence.calls.recovery.liveness import fetch_alive_until_ms
+from epochfence.calls.recovery.open_calls import OpenCalls
+from epochfence.calls.recovery.unfinished_call import UnfinishedCall
 from epochfence.clients.closing_search import may_be_kept_by_operator
 from epochfence.clients.compensator import Compensator
 from epochfence.clients.outcomes import Permit

@@ -14,10 +14,10 @@ import math
 from collections.abc import Callable
 
 from epochfence.calls.call_states import CallState, get_failure_kind, has_no_effect
-from epochfence.calls.conversation_calls import load_call
-from epochfence.calls.conversation_scan import ConversationRecord, ConversationScan, IsMissing, RequestRecord
-from epochfence.calls.conversations import LoggedCall
-from epochfence.calls.repetition_rules import is_final
+from epochfence.calls.conversation.listing import load_call
+from epochfence.calls.conversation.logged_calls import LoggedCall
+from epochfence.calls.conversation.scan import ConversationRecord, ConversationScan, IsMissing, RequestRecord
+from epochfence.calls.reruns.repetition_rules import is_final
 from epochfence.calls.rollback.holding import record_reuse
 from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.outcomes import Cancelled, Committed, Escalated, Permit

@@ -1,4 +1,4 @@
-"""A tool call as seen in the log (`Seen`), and the changes that the model has not seen yet (`Unseen`).
+"""A tool call as seen in the log (`LoggedCall`), and the changes that the model has not seen (`ConversationUpdates`).
 
 A chat history can lose a call in a crash, so the log keeps its own list of each conversation's requests, the *ledger*.
 A *bookmark*, saved with the history, marks how much of it the model has seen.
@@ -66,8 +66,3 @@ class ConversationUpdates:
             self.lost.append(lost._replace(undo=lost.undo or outer) if has_succeeded else lost)
         elif has_succeeded:
             self.lost_and_undone.append(lost)
-
-
-# Only for pickles: see stored/class_names.py.
-Seen = LoggedCall
-Unseen = ConversationUpdates

@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState, to_call_ref
-from epochfence.calls.resources import FreeResource, Resources, get_writer
+from epochfence.calls.locks.resources import FreeResource, Resources, get_writer
 from epochfence.calls.tools import PersonNeeded
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Kept, Permit
 from epochfence.errors import LogError

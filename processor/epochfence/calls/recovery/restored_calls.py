@@ -15,12 +15,12 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from epochfence.calls import used_keys
 from epochfence.calls.attempts.attempt_state import extend_effect_deadline
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.finishing.rules import RecoveryInputs
-from epochfence.calls.open_calls import OpenCalls
-from epochfence.calls.unfinished_call import UnfinishedCall
+from epochfence.calls.keys import used_keys
+from epochfence.calls.recovery.open_calls import OpenCalls
+from epochfence.calls.recovery.unfinished_call import UnfinishedCall
 from epochfence.clients.cluster_retries import retry
 from epochfence.errors import LogError
 from epochfence.protocol.conventions.relations import KEY_LABEL

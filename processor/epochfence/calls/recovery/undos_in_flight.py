@@ -15,8 +15,8 @@ from dataclasses import dataclass
 
 from epochfence.calls import landing
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.equality import ComparableRequest
-from epochfence.calls.open_calls import OpenCalls, Target, TargetIndex
+from epochfence.calls.keys.equality import ComparableRequest
+from epochfence.calls.recovery.open_calls import OpenCalls, Target, TargetIndex
 from epochfence.calls.tools import Tool
 from epochfence.clients.cluster_retries import retry_delays_s
 from epochfence.errors import LogError

@@ -15,8 +15,8 @@ A *requester* names a tool call of a model, or a step, and is the same in each r
 from collections.abc import Iterable
 from contextlib import suppress
 
-from epochfence.calls import used_keys
 from epochfence.calls.call_log import CallLog
+from epochfence.calls.keys import used_keys
 from epochfence.calls.request import Request
 from epochfence.clients.outcomes import Committed
 from epochfence.errors import LogError

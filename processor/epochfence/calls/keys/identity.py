@@ -13,7 +13,7 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState
-from epochfence.calls.run_numbers import build_run_id, has_run_with_effect
+from epochfence.calls.reruns.run_numbers import build_run_id, has_run_with_effect
 from epochfence.clients import call_ids
 from epochfence.clients.outcomes import Cancelled
 from epochfence.clients.round_trip import CallConflictError
