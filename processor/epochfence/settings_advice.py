@@ -123,10 +123,6 @@ def _explain_error(detail: ErrorDetails, overrides: dict[str, Any], fields: _Fie
         advice = detail["msg"]
     elif name == "log" and "://" in str(detail["input"]):
         advice = f"the log is a local file or Kafka, and cannot be a URL or a database server; {advice}"
-    elif name == "log" and detail["input"] == "file:":
-        advice = "the path is empty: write file:PATH, with no space after the colon"
-    elif name == "kafka" and syntax == "file" and isinstance(detail["input"], list):
-        advice = f"must be one table, with single brackets; {advice}"
     elif name.endswith("_ms"):
         advice += " (in milliseconds)"
         if name == "retention_ms" and detail["input"] in (-1, "-1"):  # Kafka's value for "forever"

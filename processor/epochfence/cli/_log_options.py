@@ -6,7 +6,6 @@ The `open_*` functions return a `LogSource`, the read-only interface to any log:
 
 import logging
 import os
-import re
 from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
@@ -61,8 +60,6 @@ def parse_time_range(since: str | None, until: str | None) -> TimeRange:
 
 def _parse_time_option(option: str, text: str | None) -> int | None:
     with blame_option(option):
-        if text and re.fullmatch(r"\d+ ?(mo|months?|y|years?)", text):
-            raise UsageError(f"{text!r} is not a valid time. The units are s, m, h, d and w: for a month, write 30d")
         return None if text is None else parse_time_ms(text)
 
 
@@ -120,9 +117,6 @@ def open_log(bootstrap_servers: str | None, prefix: str | None, from_dir: str | 
         return open_live_log(bootstrap_servers, prefix)
     if bootstrap_servers is not None or prefix is not None:
         raise UsageError("--from reads files: leave out --bootstrap-servers and --prefix")
-    is_time = re.fullmatch(r"\d+[smhdw]|\d\d?:\d\d|\d{4}-\d\d-\d\d(T.*)?", from_dir)
-    if is_time and not os.path.lexists(from_dir):
-        raise UsageError(f"--from takes an export's directory, and {from_dir} is not one. For a time, use --since")
     if not is_backup(from_dir):
         return open_export(disambiguate(expand_home(Path(from_dir))))
     backup = open_backup(open_store(from_dir))

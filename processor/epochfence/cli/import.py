@@ -7,7 +7,6 @@ import typer
 
 from epochfence.audit.backups.reading import BackupSource, is_backup, open_backup
 from epochfence.audit.backups.stores import Store, open_store
-from epochfence.cli._file_arguments import SEND_ADVICE
 from epochfence.cli._log_options import format_current_options
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._progress import show_progress
@@ -64,11 +63,6 @@ def import_command(
     store = open_store(location) if is_backup(location) else None
     if point is not None and (store is None or not accept_loss):
         raise UsageError("--point is for a backup, and needs --accept-loss, because the calls after it are lost")
-    if directory.suffix in (".jsonl", ".ndjson") and directory.is_file():
-        raise UsageError(
-            f"{directory} is not a directory: `import` restores what `epochfence audit export DIR` wrote. "
-            f"To produce events from JSON Lines, {SEND_ADVICE}"
-        )
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     address = find_log(settings)
     cluster_import = None if is_file_address(address) else ClusterImport(settings, address)

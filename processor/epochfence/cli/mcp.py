@@ -8,7 +8,6 @@ import json
 import os
 import re
 import shlex
-from collections.abc import Iterable
 from itertools import takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -30,62 +29,25 @@ _SERVER_META_KEY = "epochfence.mcp.server"
 """The `ctx.meta` key for a server command line or URL that was passed instead of a config."""
 _SERVE_FORMS = "Write `epochfence mcp FILE`, `epochfence mcp https://HOST/mcp` or `epochfence mcp -- COMMAND ARG...`"
 _PROBE_FORMS = {
-    "FILE": "Name the config, one tool and its arguments as separate words: epochfence mcp probe FILE TOOL ARGUMENTS",
     "ARGUMENTS": """Pass the tool's arguments inline, as one JSON object in single quotes: '{"seat": "12"}'""",
     "--read": """Quote one tool and its JSON together for each --read: --read 'get_seat {"seat": "12"}'""",
-    "--ignore": "Name one tool for each --ignore: --ignore list_files --ignore get_size",
 }
-"""The correct form of each input of `probe`. An error about an input ends with it."""
+"""The correct form of each JSON input of `probe`. An error about such an input ends with it."""
 
 
 class _ServeByDefault(TyperGroup):
     """Expands `mcp FILE`, `mcp URL` and `mcp -- COMMAND` to `mcp serve ...`. Client configs use these short forms."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        if not args and ctx.parent and ctx.parent.params.get("config") and not ctx.resilient_parsing:
-            raise UsageError(
-                "--config names the settings file. Pass the proxy's config without it: epochfence mcp FILE"
-            )
         if args and args[0] not in self.commands and ("--" in args or not args[0].startswith("-")):
             args = ["serve", *args]
-        elif args and args[0].partition("=")[0] in ("--listen", "--public-url", "--allow-origin"):
-            raise UsageError("put the config or URL before the options: epochfence mcp FILE OPTIONS")
         if args[:1] == ["serve"]:
             args, ctx.meta[_SERVER_META_KEY] = _split_server_args(args)
-        if args[:1] in (["serve"], ["check"]) and not ctx.resilient_parsing:
-            self._require_separator(ctx, *args)
+            words = list(takewhile(lambda arg: not arg.startswith("--"), args[1:]))
+            # Click would blame a later word of a server command that lacks its `--`.
+            if len(words) > 1 and not _is_config_path(words[0]) and not ctx.resilient_parsing:
+                raise UsageError(_explain_missing_server(Path(words[0])))
         return super().parse_args(ctx, args)
-
-    def _require_separator(self, ctx: Any, subcommand: str, *args: str) -> None:
-        """Explain a server command without `--`, or a misspelled subcommand. Click would blame a later argument."""
-        parameters = self.commands[subcommand].get_params(ctx)
-        own_options = [name for parameter in parameters for name in parameter.opts if "-" in name]
-        terminators = {"--", *ctx.help_option_names, *own_options}
-        words = list(takewhile(lambda arg: arg.partition("=")[0] not in terminators, args))
-        if len(words) < 2 or words[0].startswith("-"):
-            return
-        if subcommand == "serve" and not _is_config_path(words[0]):  # mcp chekc fence.toml
-            raise UsageError(_explain_unknown_word(words[0], self.commands))
-        if subcommand == "serve" and words[1] in self.commands:  # mcp fence.toml check
-            raise UsageError(f"put the subcommand first: epochfence mcp {words[1]} {shlex.quote(words[0])}")
-        starts_with_command = not (_is_config_path(words[0]) and words[1].startswith("-"))
-        has_unknown_option = any(word.startswith("-") and word != "-" for word in words)
-        if subcommand == "check" and starts_with_command and has_unknown_option:  # mcp check npx -y server
-            raise UsageError(
-                "put a config file and -- before the server's command: epochfence mcp check FILE -- COMMAND"
-            )
-
-
-def _explain_unknown_word(word: str, subcommands: Iterable[str]) -> str:
-    from difflib import get_close_matches
-
-    cause = f"{word!r} is not a subcommand or a config file"
-    if matches := get_close_matches(word, subcommands, n=1, cutoff=0.75):
-        return f"{cause}. Did you mean `epochfence mcp {matches[0]}`? A server's command goes after --"
-    return (
-        f"{cause}. To list a server's tools and write a config, run `epochfence mcp check FILE --apply -- COMMAND`. "
-        f"Put -- before the server's command: epochfence mcp -- {word} ..."
-    )
 
 
 def _require_config(file: Path) -> None:
@@ -98,14 +60,10 @@ def _explain_missing_config(file: Path) -> str:
     return f"cannot read {file}: no such file. Check the path, or write a config with `{command}`"
 
 
-def _explain_missing_server(file: Path, subcommands: Iterable[str]) -> str:
-    if "http:" in file.parts or "https:" in file.parts:  # `cli.main` has made it absolute
-        return "put the URL before the options: epochfence mcp URL OPTIONS"
-    if not file.suffix and len(file.parts) == 1:
-        return _explain_unknown_word(file.name, subcommands)
+def _explain_missing_server(file: Path) -> str:
     if file.suffix == ".toml":
         return _explain_missing_config(file.absolute())
-    return f"cannot read {file.absolute()}: no such file. {_SERVE_FORMS}"
+    return f"{str(file)!r} is not a subcommand or a config file. {_SERVE_FORMS}"
 
 
 def _split_server_args(args: list[str]) -> tuple[list[str], list[str]]:
@@ -188,7 +146,7 @@ def serve(
         from epochfence.mcp_proxy.transport.listen import serve as serve_http
 
         if not os.path.exists(file):  # noqa: PTH110
-            notify(_explain_missing_server(file, ()))  # not an error: the config is read when a client connects
+            notify(_explain_missing_server(file))  # not an error: the config is read when a client connects
         if any("*" in origin.removesuffix(":*") for origin in allow_origin or []):
             notify("--allow-origin has no wildcard for hosts: repeat it for each origin, as in https://app.example.com")
         # Remove the token from the environment, so that upstream servers do not inherit it.
@@ -198,9 +156,8 @@ def serve(
     if public_url is not None or allow_origin:
         raise UsageError("--public-url and --allow-origin need --listen, such as --listen 127.0.0.1:8765")
     if not os.path.exists(file):  # noqa: PTH110
-        subcommands = getattr(context.parent and context.parent.command, "commands", ())
         # Not a UsageError: a config that cannot be read exits with 1.
-        raise EpochfenceError(_explain_missing_server(file, subcommands))
+        raise EpochfenceError(_explain_missing_server(file))
     from epochfence.mcp_proxy.pipe import run_pipe
 
     raise typer.Exit(run_pipe(file))
@@ -239,8 +196,6 @@ def check(
     - 1: a tool has warnings, which follow the table, or the server failed.
     - 2: FILE is missing or invalid.
     """
-    from shutil import which
-
     from epochfence.mcp_proxy.authoring import check as checking
     from epochfence.mcp_proxy.config import parse_config, read_config
 
@@ -255,9 +210,6 @@ def check(
         new_config = ""
     elif not server:
         raise UsageError(_explain_missing_config(file))
-    elif which(file):
-        advice = "If it is the server, write: epochfence mcp check fence.toml -- COMMAND"
-        typer.echo(f"epochfence: using {str(file)!r} as the name of the config file. {advice}", err=True)
     config = parse_config(new_config, file) if new_config else read_config(file)
     assessments = asyncio.run(checking.assess_tools(config))
     if apply and new_config:
@@ -324,8 +276,6 @@ def status(
 
     configure_logs()
     if file is not None:
-        if not file.suffix and not os.path.exists(file):  # noqa: PTH110
-            raise UsageError(f"cannot read {file}: no such file. Name a config, not a server. Leave it out to see all")
         _require_config(file)
     statuses = asyncio.run(config_status.fetch_statuses(file))
     _print_statuses(statuses, as_json=as_json)
@@ -336,12 +286,8 @@ def status(
         raise typer.Exit(ClusterError.exit_code)
 
 
-@mcp.command(
-    epilog="""Example: epochfence mcp probe fence.toml book '{"seat": "12"}' --apply""",
-    context_settings={"allow_extra_args": True},
-)
+@mcp.command(epilog="""Example: epochfence mcp probe fence.toml book '{"seat": "12"}' --apply""")
 def probe(
-    context: typer.Context,
     file: ConfigArgument,
     tool: Annotated[str, typer.Argument(metavar="TOOL", help="Call this fenced tool.")],
     arguments: Annotated[
@@ -374,11 +320,6 @@ def probe(
     from epochfence.mcp_proxy.fence.undo_plan import ToolRequest
 
     configure_logs(WARNING)
-    if tool.endswith(".toml") and not os.path.exists(file):  # noqa: PTH110
-        raise UsageError(f"put the config first: epochfence mcp probe {shlex.join([tool, str(file)])} ARGUMENTS")
-    if "{" in tool:
-        raise UsageError(f"the config or the tool's name is missing before the arguments. {_PROBE_FORMS['FILE']}")
-    _reject_extra_words(context, {"--read": read, "--ignore": ignore, "ARGUMENTS": arguments})
     reads = [ToolRequest(*_parse_read(spec)) for spec in read or []]
     tool_arguments = parse_tool_arguments(arguments or "{}")
     _require_config(file)
@@ -416,15 +357,6 @@ def probe(
     else:
         typer.echo("  the undo has run, but no tool has read the effect, so the probe has proved nothing")
         typer.echo(f"  list the server's read tools in `reads`, or name a call that reads it with --read\n\n{report}")
-
-
-def _reject_extra_words(context: typer.Context, given: dict[str, object]) -> None:
-    if not context.args:
-        return
-    if given["--read"] and context.args[0].startswith("{"):
-        context.fail(f"too many arguments. {_PROBE_FORMS['--read']}")
-    forms = ". ".join(_PROBE_FORMS[name] for name, value in given.items() if value)
-    context.fail(f"too many arguments. {forms}. --apply takes no value, and the server's command is in FILE")
 
 
 def _parse_read(spec: str) -> tuple[str, dict[str, Any]]:

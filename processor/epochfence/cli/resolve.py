@@ -24,7 +24,6 @@ from epochfence.cli._log_options import (
 from epochfence.cli._options import BootstrapServers, Prefix, TenantOption, ToolOption
 from epochfence.cli._resolve_many import ResolveRequest, resolve_many
 from epochfence.cli._streams import notify, print_json_line
-from epochfence.cli._unknown_call import suggest_search
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.connections.opening import connect
 from epochfence.clients.operator import Operator
@@ -38,7 +37,7 @@ from epochfence.operations.resolving import ResolveAction, Resolver, describe_co
 from epochfence.protocol.decisions import Decision
 from epochfence.settings import Settings, load_settings
 from epochfence.stories import State, state_after
-from epochfence.stories.commands import format_command
+from epochfence.stories.commands import format_command, suggest_search
 from epochfence.text.input import read_file
 from epochfence.text.printable import printable
 from epochfence.wire.jsonl import encode_decision_line

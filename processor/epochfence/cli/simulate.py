@@ -132,9 +132,6 @@ def _select_traces(
     if (trace_name is not None) + (trace_file is not None) + run_all > 1:
         raise UsageError("choose one of --inject, --trace-file and --all")
     if trace_name is not None:
-        if trace_name in CONTROL_DESCRIPTIONS or Path(trace_name).suffix:
-            option = "--control" if trace_name in CONTROL_DESCRIPTIONS else "--trace-file"
-            raise UsageError(f"unknown built-in trace {trace_name!r}: pass it to {option} instead of --inject")
         return (get_trace(trace_name),)
     if trace_file is not None:
         return (_read_trace(trace_file, allow_undecodable),)

@@ -16,13 +16,13 @@ from epochfence.cli._log_options import fetch_tools_without_undo, format_current
 from epochfence.cli._options import BootstrapServers, OutcomeOption, Prefix
 from epochfence.cli._print_table import STATUSES, encode_call_json, print_call, print_piped_table, print_terminal_table
 from epochfence.cli._streams import notify, print_json_line
-from epochfence.cli._unknown_call import suggest_search
 from epochfence.errors import EpochfenceError, UsageError, tag_not_found
 from epochfence.logger import configure_logs
 from epochfence.operations.table_listing import TableFilter, TableListing
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
 from epochfence.settings import load_settings
+from epochfence.stories.commands import suggest_search
 from epochfence.stories.states import parse_state
 
 

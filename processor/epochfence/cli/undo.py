@@ -32,7 +32,6 @@ from epochfence.cli._log_options import format_current_options
 from epochfence.cli._options import BootstrapServers, Prefix, TenantOption
 from epochfence.cli._print_columns import CallRow, render_columns
 from epochfence.cli._streams import notify, print_json
-from epochfence.cli._unknown_call import suggest_search
 from epochfence.clients.connections.opening import connect
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.file.paths import resolve_log_path
@@ -40,7 +39,7 @@ from epochfence.logger import configure_logs
 from epochfence.operations.resolving import get_user_name
 from epochfence.protocol.conventions.relations import is_undo
 from epochfence.settings import Settings, load_settings
-from epochfence.stories.commands import format_command
+from epochfence.stories.commands import format_command, suggest_search
 from epochfence.text.formatting import ellipsize, pluralize
 from epochfence.text.printable import printable, shell_quote
 

@@ -30,7 +30,6 @@ from epochfence.engine.process.supervisor import StopFlag
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.operations.watch import AlertDispatcher
 from epochfence.operations.watch_rejections import RejectionWatcher
-from epochfence.protocol.vocabulary import Status
 
 _POLL_INTERVAL_S = 0.5
 
@@ -85,7 +84,6 @@ def watch(
     """
     if all_clear and once and state is None:
         raise UsageError("--all-clear with --once needs --state, which stores the alerts of earlier runs")
-    _warn_if_status(state)
     receivers: list[Receiver] = []
     if command is not None:
         if fault := find_command_fault(command):
@@ -136,8 +134,3 @@ def _require_delivery(undelivered: int, should_stop: StopFlag) -> None:
         raise typer.Exit(should_stop.exit_code)
     if undelivered:
         raise EpochfenceError(f"undelivered alerts: {undelivered:,}. Check --exec or --webhook, and run it again")
-
-
-def _warn_if_status(state: Path | None) -> None:
-    if state is not None and str(state).upper() in Status.__members__ and not state.exists():
-        notify(f"--state {state} names a file, not a status: write --state watch.json. It does not filter calls")

@@ -25,10 +25,6 @@ from epochfence.text.printable import printable
 
 RECEIVER_TIMEOUT_S = 30.0
 _MAX_ENV_VALUE_LENGTH = 10_000
-_HINT_BY_EXIT_CODE = {
-    126: ". If a script is not executable, run `chmod +x` on it",
-    127: ". If a script was not found, write its path, as in ./alert.sh",
-}
 _STDERR_FD = 2
 _HOUR_MS = 3_600_000
 
@@ -156,8 +152,7 @@ class CommandReceiver:
             process.communicate()
             raise NotTakenError(f"the command timed out after {RECEIVER_TIMEOUT_S:.0f} s") from None
         if process.returncode:
-            hint = _HINT_BY_EXIT_CODE.get(process.returncode, "")
-            raise NotTakenError(f"the command exited with code {process.returncode}{hint}")
+            raise NotTakenError(f"the command exited with code {process.returncode}")
 
 
 class _NoRedirect(urllib.request.HTTPRedirectHandler):

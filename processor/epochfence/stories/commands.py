@@ -62,3 +62,8 @@ def format_tenant_option(tenant: str | None) -> str:
 
 def format_tool_option(tool: str) -> str:
     return shell_quote(f"--tool={tool}") if tool.startswith("-") else f"--tool {shell_quote(tool)}"
+
+
+def suggest_search(argument: str, log_options: str) -> str:
+    """Advice for an argument that matches no call id. Users often pass a conversation or a call's UUID instead."""
+    return f"Search for the call with `{format_command('audit find', argument, log_options)}`"

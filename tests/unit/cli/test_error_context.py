@@ -6,7 +6,6 @@ import subprocess
 import sys
 from pathlib import Path
 from typing import get_args
-from unittest.mock import MagicMock
 
 import pytest
 from typer.testing import CliRunner
@@ -15,7 +14,6 @@ from epochfence.agents.tool_errors.stored_errors import serialize_error
 from epochfence.cli._line_printer import fix_plurals
 from epochfence.cli._missing_log import explain_location
 from epochfence.cli.main import app
-from epochfence.clients import alert_receivers
 from epochfence.errors import Missing, UsageError, get_missing, tag_not_found
 from epochfence.log.kafka.admin_requests import no_response_error
 from epochfence.stories.states import State, parse_state
@@ -104,17 +102,6 @@ def test_a_variable_before_the_server_command_belongs_in_env() -> None:
     Path("m.toml").write_text(MCP_CONFIG)
     command = [sys.executable, "-m", "epochfence", "mcp", "check", "m.toml"]
     assert b"Set variables with env" in subprocess.run(command, capture_output=True, check=False, timeout=60).stderr
-
-
-@pytest.mark.parametrize(("command", "hint"), [("alert.sh", "write its path"), ("./alert.sh", "chmod")])
-def test_an_alert_script_that_cannot_start(command: str, hint: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    Path("alert.sh").touch()
-    monkeypatch.setenv("PATH", os.defpath)
-    for name in ("get_alert_type", "format_alert_text", "printable"):
-        monkeypatch.setattr(alert_receivers, name, str)
-    monkeypatch.setattr(alert_receivers, "encode_alert_json", lambda _: b"")
-    with pytest.raises(alert_receivers.NotTakenError, match=hint):
-        alert_receivers.CommandReceiver(command)(MagicMock())
 
 
 @pytest.mark.parametrize("program", ["TOKEN=s3cr3t", "no-server --token s3cr3t", "no-server postgres://a:s3cr3t@db"])

@@ -5,7 +5,6 @@ from pathlib import Path
 import pytest
 from typer.testing import CliRunner
 
-from epochfence.cli._unknown_call import suggest_search
 from epochfence.cli.main import app
 from epochfence.errors import UsageError
 from epochfence.log import topics
@@ -18,26 +17,11 @@ SERVER = '[server]\nname = "kv"\ncommand = ["sh", "-c", "$SERVER"]\n'
 @pytest.mark.parametrize(
     ("line", "fix"),
     [
-        ("mcp probe kv.toml set key=a value=b", "one JSON object"),
         ("topics apply 4", "--partitions 12"),
     ],
 )
 def test_command_line(line, fix):
     assert fix in CliRunner().invoke(app, line.split()).output
-
-
-@pytest.mark.parametrize(
-    ("text", "fix"),
-    [
-        ("[[kafka]]", "single brackets"),
-        ("log = 'file:'", "the path is empty"),
-    ],
-)
-def test_settings_file(text, fix, tmp_path, monkeypatch):
-    (tmp_path / "a.toml").write_text(text)
-    monkeypatch.setenv("EPOCHFENCE_CONFIG", str(tmp_path / "a.toml"))
-    with pytest.raises(UsageError, match=fix):
-        load_settings()
 
 
 @pytest.mark.parametrize(
@@ -59,11 +43,6 @@ def test_syntax_error_names_the_key_but_no_value(text, key, tmp_path, monkeypatc
     assert "SECRET" not in str(raised.value)
 
 
-def test_call_id_copied_with_punctuation():
-    assert "`epochfence audit find step/a/0`" in suggest_search("step/a/0,", "")
-    assert "punctuation" not in suggest_search("step/a/0", "") + suggest_search(",", "")
-
-
 def test_setting_in_an_mcp_config():
     with pytest.raises(UsageError, match="settings file"):
         parse_config(f'{SERVER}log = "file:a"', Path("kv.toml"))
@@ -75,9 +54,7 @@ def test_prefix_without_its_dot():
         assert not any(topics.suggest_prefix_dot(prefix + name) for prefix in ("", "shop.", "shop-"))
 
 
-@pytest.mark.parametrize(
-    ("line", "fix"), [("audit find --since 1mo", "30d"), ("archive old --older-than 2026-12-01", "90d or 12w")]
-)
+@pytest.mark.parametrize(("line", "fix"), [("archive old --older-than 2026-12-01", "90d or 12w")])
 def test_time_examples_suit_the_option(line, fix):
     with pytest.raises(UsageError, match=fix):
         CliRunner().invoke(app, line.split(), catch_exceptions=False)

@@ -8,17 +8,10 @@ from typer.testing import CliRunner
 from epochfence.cli.main import app
 
 MISTAKES_BY_FORM = {
-    "probe FILE TOOL ARGUMENTS": ["probe set {}", "probe a.toml 'set {}'"],
-    "inline, as one JSON object": [f"probe a.toml set {text}" for text in ("a.json", "[1]", "a=1 b=2")],
+    "inline, as one JSON object": [f"probe a.toml set {text}" for text in ("a.json", "[1]")],
     "--read 'get_seat {": [
-        f"probe a.toml set {{}} --read {text}" for text in ("get {}", "'get a=1'", "get({})", "{}", "--apply")
+        f"probe a.toml set {{}} --read {text}" for text in ("'get a=1'", "get({})", "{}", "--apply")
     ],
-    "--ignore list_files --ignore": ["probe a.toml set {} --ignore a b"],
-    "--apply takes no value": ["probe a.toml set {} --apply true"],
-    "name is missing": ["probe a.toml {}"],
-    "Leave it out to see all": ["status desk"],
-    "mcp FILE OPTIONS": ["--listen=127.0.0.1:0 a.toml"],
-    "mcp URL OPTIONS": ["serve --listen 127.0.0.1:0 http://127.0.0.1:0/mcp"],
     "mcp https://HOST/mcp": ["127.0.0.1:0/mcp", "'python server.py'", "serve"],
 }
 

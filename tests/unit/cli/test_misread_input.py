@@ -11,7 +11,6 @@ from epochfence.clients import confluent
 @pytest.mark.parametrize(
     ("command", "wrong", "right", "fix"),
     [
-        ("watch --once --state", "ESCALATED", "escalated.json", "not a status"),
         ("undo --conversation trip", "--wait 5", "--wait 0 --apply", "--wait does nothing without --apply"),
         ("undo --conversation trip --agent", "shoop", "shop", "Leave out --agent"),
         ("audit export out --partition 0 --from-offset 5 --to-offset", "2", "9", "must be greater"),
@@ -28,7 +27,6 @@ def test_command_lines(tmp_path, monkeypatch, command, wrong, right, fix):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("EPOCHFENCE_LOG", f"file:{tmp_path}/log")
     monkeypatch.setattr("epochfence.cli.undo.configure_logs", lambda: None)
-    monkeypatch.setattr("epochfence.cli.watch.StopFlag", lambda: lambda: False)  # keep pytest's signal handlers
     with Fence.start([book], name="shop", tenant=None) as fence, fence.step("trip", step=1, tool_call_id="a"):
         book()
     assert fix in run(wrong)

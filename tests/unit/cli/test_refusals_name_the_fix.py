@@ -54,12 +54,10 @@ def test_list_of_tools():
     [
         ("mcp status no.toml", "epochfence mcp check"),
         ("mcp probe no.toml set", "epochfence mcp check"),
-        ("import calls.jsonl --log file:new.epochfence", "`epochfence send < FILE`"),
         ("decisions --after 5", "--json --follow"),
     ],
 )
 def test_command_line(line, fix):
-    Path("calls.jsonl").write_text("{}")
     result = CliRunner().invoke(app, line.split())
     assert fix in f"{result.output}{result.exception}"
 

@@ -20,8 +20,6 @@ def project(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_DATA_HOME", str(tmp_path))
     LogFile(tmp_path / "a.epochfence", writable=True, prefix="epochfence.").close()
     Path("export").mkdir()
-    for name in ("kv.toml", "agent.py", "calls.jsonl", "export/manifest.json"):
-        Path(name).write_text("some text\n" * 20)
 
 
 def run(command):
@@ -32,11 +30,6 @@ def run(command):
 @pytest.mark.parametrize(
     ("command", "fix"),
     [
-        (f"audit find a.epochfence {LOG}", "use --log file:PATH"),
-        (f"audit conversation a.epochfence {LOG}", "use --log file:PATH"),
-        (f"audit find export {LOG}", "--from DIR"),
-        (f"audit find needs-a-person {LOG}", "--outcome needs-a-person"),
-        (f"audit find tool=book {LOG}", "--tool"),
         ("table", "EPOCHFENCE_BOOTSTRAP_SERVERS"),
         (f"table --prefix b. {LOG}", "(from --log)"),
         ("table --unsettled true", "take no value"),

@@ -16,16 +16,12 @@ from epochfence.protocol.conventions.proxy_entries import AccountEntry, accounts
 @pytest.mark.parametrize(
     ("arguments", "exit_code", "advice"),
     [
-        ("npx -y server --token secret", 2, "epochfence mcp -- npx ..."),
-        ("serve python server.py", 2, "epochfence mcp -- python ..."),
-        ("chek x.toml", 2, "Did you mean `epochfence mcp check`?"),
-        ("stauts", 1, "Did you mean `epochfence mcp status`?"),
-        ("check x.toml npx -y server", 2, "mcp check FILE -- COMMAND"),
+        ("npx -y server --token secret", 2, "epochfence mcp -- COMMAND"),
+        ("serve python server.py", 2, "epochfence mcp -- COMMAND"),
+        ("chek x.toml", 2, "is not a subcommand"),
+        ("stauts", 1, "is not a subcommand"),
         ("check x.toml", 2, "mcp check x.toml --apply -- COMMAND"),
-        ("init", 1, "mcp check FILE --apply"),
-        ("kv.toml check", 2, "epochfence mcp check kv.toml"),
         ("check .", 2, "fence.toml"),
-        ("--config kv.toml", 2, "epochfence mcp FILE"),
         ("missing/x.toml", 1, "--apply -- COMMAND"),
     ],
 )
@@ -37,11 +33,6 @@ def test_command_line_mistake_gets_its_fix(arguments, exit_code, advice, tmp_pat
     assert advice in str(error)
     assert "secret" not in str(error)
     assert error.exit_code == exit_code
-
-
-def test_check_warns_when_a_program_takes_the_place_of_the_file(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    assert "using 'sh' as the name of the config" in CliRunner().invoke(app, ["mcp", "check", "--", "sh", "-x"]).output
 
 
 def test_help_shows_the_main_use():

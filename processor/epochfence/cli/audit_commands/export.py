@@ -72,11 +72,6 @@ def export(
         printer.print_text(f"nothing was decided in this range{format_range_suffix(time_window)}")
     printer.print_lines(_format_summary(directory, manifest))
     printer.flush()
-    if directory.suffix.lower() in (".json", ".jsonl", ".csv", ".html", ".txt", ".zip", ".gz"):
-        notify(
-            f"{directory} is a directory of Avro files, not a {directory.suffix} file. For JSON, use "
-            "`epochfence decisions --json`. For a web page, use `epochfence audit report --html FILE`"
-        )
     for warning in iter_import_warnings(directory, manifest, unknown_schemas):
         notify(warning)
     warn_of_stray_records(log)

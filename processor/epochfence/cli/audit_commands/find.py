@@ -5,7 +5,6 @@ Both print one summary per call on standard output, and totals and warnings on s
 
 import re
 from collections import Counter
-from contextlib import suppress
 from typing import Annotated
 
 import typer
@@ -18,12 +17,10 @@ from epochfence.audit.successors import read_successors
 from epochfence.audit.summaries import read_conversation
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.cli import _log_options
-from epochfence.cli._file_arguments import explain_file
 from epochfence.cli._log_options import FromDir, Since, Until, format_current_options, parse_time_range
 from epochfence.cli._options import BootstrapServers, OutcomeOption, Prefix, TenantOption, ToolOption
 from epochfence.cli._print_summaries import print_summaries
 from epochfence.cli._streams import notify
-from epochfence.cli._unknown_call import explain_partial_uuid
 from epochfence.cli.audit_commands.rejected import warn_of_rejected_successes
 from epochfence.errors import EpochfenceError, UsageError, tag_not_found
 from epochfence.stories.sentences import format_state_counts
@@ -109,9 +106,6 @@ def find(
     hint = ". Try fewer filters" if has_filter else ". Try a shorter text, or replace it with --since 1h"
     if cause is not None:
         hint = ". --cause takes a key such as no-undo. In its place, --outcome needs-a-person prints each call's cause"
-    if text and "*" in text:
-        hint = ". TEXT is matched literally: leave out wildcards"
-    hint = explain_partial_uuid(text or "") + _explain_misplaced(text or "") + hint
     _report_totals(log, time_window, result.summaries, if_empty, hint)
 
 
@@ -136,19 +130,7 @@ def conversation(
     log_options = format_current_options(bootstrap_servers, prefix)
     print_summaries(summaries, log_options, as_json=as_json, show_conversation=False)
     warn_of_rejected_successes(log, log_options, {summary.call_id for summary in summaries})
-    hint = f". {usage}" if (usage := explain_file(name)) else _FIND_HINT
-    _report_totals(log, time_window, summaries, f"there is no call of the conversation {name!r:.300}", hint)
-
-
-def _explain_misplaced(text: str) -> str:
-    """Return a sentence to append if the search text seems meant for an option."""
-    with suppress(UsageError):
-        return f". To filter by outcome, use --outcome {parse_state(text).replace(' ', '-')}"
-    if not text.endswith(".py") and (usage := explain_file(text)):
-        return f". TEXT is what to search for, not a file to read. {usage}"
-    if re.match(r"\w+ ?[=:](?!//)", text):
-        return ". TEXT has no query syntax: give only the value, or filter with --tool or --outcome"
-    return ""
+    _report_totals(log, time_window, summaries, f"there is no call of the conversation {name!r:.300}", _FIND_HINT)
 
 
 def _report_totals(

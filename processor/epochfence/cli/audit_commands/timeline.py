@@ -16,9 +16,9 @@ from epochfence.cli._log_options import FromDir, Since, Until, format_current_op
 from epochfence.cli._options import BootstrapServers, NoBodies, Prefix
 from epochfence.cli._print_timeline import render_timeline
 from epochfence.cli._streams import notify, print_json
-from epochfence.cli._unknown_call import suggest_search
 from epochfence.cli.audit_commands.rejected import warn_of_rejected_successes
 from epochfence.errors import EpochfenceError, UsageError, tag_not_found
+from epochfence.stories.commands import suggest_search
 from epochfence.wire.routing import key_of
 
 
