@@ -28,7 +28,7 @@ from epochfence.simulation.seal_model import (
     ModelProcessor,
     RefusedError,
     SealRules,
-    WrongError,
+    ViolationError,
 )
 from epochfence.simulation.seal_scenarios import (
     FaultSchedule,
@@ -114,15 +114,15 @@ def test_a_slot_that_stood_still_decides_nothing_of_what_it_has_lost() -> None:
 @pytest.mark.parametrize(
     ("left_out", "found"),
     [
-        ("seal", "a look-up finds a decision that does not count"),
+        ("seal", "a lookup by seq finds a decision that is not sealed"),
         ("void", "an input is decided twice or never"),
-        ("reinit_after_abort", "a slot goes on from something else than the sealed log"),
-        ("restore_after_abort", "a slot goes on from something else than the sealed log"),
+        ("reinit_after_abort", "a processor's state differs from a replay of the sealed log"),
+        ("restore_after_abort", "a processor's state differs from a replay of the sealed log"),
         ("offsets_carry_seq", "decisions were lost"),
-        ("tombstone_checkpoint", "a slot goes on from something else than the sealed log"),
-        ("compare_checkpoint", "a slot goes on from something else than the sealed log"),
-        ("position_at_checkpoint", "a reader that goes on from its position misses or repeats something"),
-        ("lookup_reads_to_checkpoint", "a look-up finds a decision that does not count"),
+        ("tombstone_checkpoint", "a processor's state differs from a replay of the sealed log"),
+        ("compare_checkpoint", "a processor's state differs from a replay of the sealed log"),
+        ("position_at_checkpoint", "a reader that resumes from its saved position misses or repeats a decision"),
+        ("lookup_reads_to_checkpoint", "a lookup by seq finds a decision that is not sealed"),
     ],
 )
 def test_without_a_rule_some_order_goes_wrong(left_out: str, found: str) -> None:
@@ -188,7 +188,7 @@ def test_a_start_refuses_where_decisions_are_lost() -> None:
             continue
         slot = ModelProcessor(cluster, rules)
         cluster.marker_count += 1
-        with pytest.raises(WrongError, match="counts no more"):
+        with pytest.raises(ViolationError, match="withdrawn or replaced"):
             readers.check_processor_state(slot)
 
 

@@ -7,8 +7,7 @@ Only those that a checkpoint confirms are *sealed* and may be delivered. After e
 - a reader that resumes from a saved position delivers the same decisions;
 - a lookup by `seq` finds the sealed copy.
 
-A violation raises `WrongError`. `explore --seal` prints its message, where "counts" means is sealed, and a "slot" is a
-processor. `SealRules` has a flag for each safeguard of the protocol; tests turn one off to see these checks fail.
+`SealRules` has a flag for each safeguard of the protocol. Tests turn one off to see these checks fail.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from epochfence.simulation.seal_model import (
     ModelDecision,
     ModelProcessor,
     SealRules,
-    WrongError,
+    ViolationError,
     apply_decision,
     filter_sealed,
 )
@@ -36,6 +35,7 @@ class ReaderChecks:
         """(records read, decisions delivered) at each point where a reader could have stopped."""
 
     def poll(self) -> None:
+        """Check what the transactions that have ended since the last poll show. Raises ViolationError."""
         if self.seen_marker_count == self.cluster.marker_count:
             return
         self.seen_marker_count = self.cluster.marker_count
@@ -43,10 +43,10 @@ class ReaderChecks:
             log = self.cluster.read_committed("decisions" + partition_id)
             sealed_log = filter_sealed(self.rules, log, INITIAL_CHECKPOINT)
             self.delivered[partition_id] = sealed_log
-            if sealed_log[: len(previous)] != previous:  # a delivered decision was withdrawn or replaced
-                raise WrongError("a decision that was acted on counts no more")
+            if sealed_log[: len(previous)] != previous:
+                raise ViolationError("a delivered decision was withdrawn or replaced")
             if [decision.input for decision in sealed_log] != list(range(1, len(sealed_log) + 1)):
-                raise WrongError("an input is decided twice or never")
+                raise ViolationError("an input is decided twice or never")
             self._check_resume(log, sealed_log, self.resume_positions[partition_id])
             self._check_lookups(log, sealed_log)
 
@@ -56,7 +56,7 @@ class ReaderChecks:
         """Check resuming from each position saved so far, then add those that this log offers."""
         for read_count, delivered_count in positions:
             if filter_sealed(self.rules, log[read_count:]) != sealed_log[delivered_count:]:
-                raise WrongError("a reader that goes on from its position misses or repeats something")
+                raise ViolationError("a reader that resumes from its saved position misses or repeats a decision")
         reader = self.rules.reader_factory(INITIAL_CHECKPOINT)
         delivered_count = 0
         for read_count, decision in enumerate(log, 1):
@@ -70,7 +70,7 @@ class ReaderChecks:
         for start, candidate in enumerate(log):
             expected = sealed_log[candidate.seq - 1] if candidate.seq <= len(sealed_log) else None
             if self._find_decision(log[start:], candidate.seq) != expected:
-                raise WrongError("a look-up finds a decision that does not count")
+                raise ViolationError("a lookup by seq finds a decision that is not sealed")
 
     def _find_decision(self, log: list[ModelDecision], seq: int) -> ModelDecision | None:
         newest = log[0]
@@ -95,4 +95,4 @@ class ReaderChecks:
             last_checkpoint = sealed_log[-1].checkpoint if sealed_log else INITIAL_CHECKPOINT
             state = processor.states[partition_id]
             if state.checkpoint != last_checkpoint or state.hash_by_call != hash_by_call:
-                raise WrongError("a slot goes on from something else than the sealed log")
+                raise ViolationError("a processor's state differs from a replay of the sealed log")
