@@ -65,14 +65,14 @@ def test_a_property_that_librdkafka_rejects_is_named_without_its_value(name):
 @pytest.mark.parametrize(
     ("reference", "fix"),
     [
-        ("auth.py:token", "Write auth:token"),
-        ("shlex:qoute", "Did you mean 'quote'"),
-        ("absent.auth:token", "even if it is the working directory"),
-        ("broken_auth:token", "install what it needs"),
+        ("auth.py:token", "No module named 'auth'"),
+        ("shlex:qoute", "no attribute 'qoute'"),
+        ("absent.auth:token", "PYTHONPATH"),
+        ("broken_auth:token", "No module named 'absent'"),
         ("os:sep", "def fetch_token"),
     ],
 )
-def test_advice_on_a_token_provider_fits_the_cause(reference, fix, tmp_path, monkeypatch):
+def test_a_token_provider_that_cannot_be_imported_shows_the_cause(reference, fix, tmp_path, monkeypatch):
     Path("broken_auth.py").write_text("import absent")
     monkeypatch.setattr(sys, "path", [str(tmp_path), *sys.path])
     with pytest.raises(UsageError, match=fix):

@@ -38,9 +38,9 @@ from epochfence.log.kafka.reader import FetchedBatch, to_committed_record
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.kafka.topic_metadata import connect_and_fetch_metadata
 from epochfence.log.sealed_records import SealFilter
-from epochfence.log.topics import DECISIONS, OUTCOMES, topic_name
+from epochfence.log.topics import DECISIONS, topic_name
 from epochfence.protocol.admission import Parameters, find_fault
-from epochfence.protocol.decisions import Decision, Dispatch
+from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event
 from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.protocol.vocabulary import Reason
@@ -126,7 +126,7 @@ class EventSerializer(Serializer):
         event = self._from_fields(obj, topic) if isinstance(obj, Mapping) else obj
         event_type = type(event)
         if event_type not in TOPIC_BY_EVENT_CLASS:
-            raise SerializationError(f"expected an event or a dict, not {event_type.__name__}. {_suggest_event(event)}")
+            raise SerializationError(f"expected an event or a dict, not {event_type.__name__}")
         expected_topic = TOPIC_BY_EVENT_CLASS[event_type]
         if topic not in (None, expected_topic):
             raise SerializationError(f"a {event_type.__name__} belongs in {expected_topic}, not in {topic}")
@@ -159,39 +159,7 @@ class EventSerializer(Serializer):
         try:
             return parse_event_line(json.dumps(fields).encode(), line_index=0, now_ms=wall_clock_ms()).event
         except (LineError, TypeError, ValueError) as error:
-            raise SerializationError(
-                f"{error}{_suggest_missing_field(str(error)) or _suggest_conversion(fields)}"
-            ) from None
-
-
-def _suggest_event(value: object) -> str:
-    if isinstance(value, Dispatch | Decision | CommittedDecision):
-        return "Answer a dispatch with a new dict of the event's fields, with dispatch.epoch and dispatch.incarnation"
-    if isinstance(value, list | tuple):
-        return "Call produce() once for each event"
-    return (
-        "Use EventSerializer only for the value, and pass the dict itself, without json.dumps. "
-        "With a SerializingProducer, write produce(topic, key=call_id, value=event)"
-    )
-
-
-def _suggest_missing_field(problem: str) -> str:
-    if problem in ("epoch is missing", "incarnation is missing"):
-        return ". Copy epoch and incarnation into the dict from the decision.dispatch that this event answers"
-    return ". Add it to the event's dict" if problem.endswith(" is missing") else ""
-
-
-def _suggest_conversion(fields: Mapping[str, Any]) -> str:
-    """Name the first field that has no JSON form."""
-    for name, value in fields.items():
-        try:
-            json.dumps(value)
-        except (TypeError, ValueError):
-            if name in ("epoch", "incarnation"):
-                return f". In {name}, pass an int: decision.dispatch.{name}"
-            expected = "an int of milliseconds" if str(name).endswith("_ms") else "a str or another JSON value"
-            return f". In {name}, convert it to {expected}"
-    return ""
+            raise SerializationError(str(error)) from None
 
 
 def _get_base_topic(ctx: SerializationContext, valid_names: Collection[str] = INPUT_TOPICS) -> str:
@@ -201,10 +169,7 @@ def _get_base_topic(ctx: SerializationContext, valid_names: Collection[str] = IN
     for name in valid_names:
         if topic.endswith(name):
             return name
-    problem = f"{topic} is not an event topic: the name must end with one of {', '.join(valid_names)}"
-    if topic.endswith(OUTCOMES):
-        problem += ". To read outcomes that are published as JSON, use json.loads(message.value())"
-    raise SerializationError(problem)
+    raise SerializationError(f"{topic} is not an event topic: the name must end with one of {', '.join(valid_names)}")
 
 
 class _LazySchemaLookup:

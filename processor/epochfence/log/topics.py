@@ -115,11 +115,5 @@ def publisher_id(prefix: str, name: str) -> str:
     return f"{prefix}publisher.{name}"
 
 
-def suggest_prefix_dot(topic: str) -> str:
-    """Return the start of the advice if a missing topic's prefix has no trailing separator, and otherwise ""."""
-    match = re.fullmatch(f"(.*[A-Za-z0-9])({'|'.join(CALL_TOPICS)})", topic)
-    return f"The prefix has no trailing dot: did you mean '{match[1]}.'? If not, " if match else ""
-
-
 def _format_config_value(value: str | int | float | bool) -> str:
     return str(value).lower() if isinstance(value, bool) else str(value)

@@ -94,9 +94,6 @@ class MemoryFence(Fence):
         """
         if "connection" in options:
             raise UsageError("a MemoryFence has its own log in memory: leave out connection=")
-        for name in options:  # Fence.open would suggest one of its own timeouts
-            if (meant := name.partition("_")[0]) in ("timeout", "settle"):
-                raise TypeError(f"MemoryFence: unexpected keyword argument {name!r}. Write {meant}=SECONDS")
         tools = list_tools(tools)
         cluster = MemoryCluster()
         injector = _FaultInjector()

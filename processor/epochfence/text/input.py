@@ -15,7 +15,6 @@ import webencodings
 
 from epochfence.errors import UsageError
 
-PACKED_SUFFIXES = (".tar", ".gz", ".tgz", ".zip", ".bz2", ".xz", ".zst")
 CONFIG_VARIABLE = "EPOCHFENCE_CONFIG"
 """The environment variable with the path of the settings file (default: ./epochfence.toml)."""
 LINE_MAX_BYTES = 16 << 20

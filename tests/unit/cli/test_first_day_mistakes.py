@@ -7,7 +7,6 @@ from typer.testing import CliRunner
 
 from epochfence.cli.main import app
 from epochfence.errors import UsageError
-from epochfence.log import topics
 from epochfence.mcp_proxy.config import parse_config
 from epochfence.settings import load_settings
 
@@ -46,12 +45,6 @@ def test_syntax_error_names_the_key_but_no_value(text, key, tmp_path, monkeypatc
 def test_setting_in_an_mcp_config():
     with pytest.raises(UsageError, match="settings file"):
         parse_config(f'{SERVER}log = "file:a"', Path("kv.toml"))
-
-
-def test_prefix_without_its_dot():
-    for name in topics.CALL_TOPICS:
-        assert "'shop.'" in topics.suggest_prefix_dot(f"shop{name}")
-        assert not any(topics.suggest_prefix_dot(prefix + name) for prefix in ("", "shop.", "shop-"))
 
 
 @pytest.mark.parametrize(("line", "fix"), [("archive old --older-than 2026-12-01", "90d or 12w")])

@@ -19,25 +19,15 @@ def test_read_is_a_generator_function():
     assert inspect.isgeneratorfunction(blocking.Decisions.read)
 
 
-@pytest.mark.parametrize(
-    ("value", "fix"),
-    [
-        ({"epoch": DISPATCH}, r"dispatch\.epoch"),
-        ({"incarnation": DISPATCH}, r"dispatch\.incarnation"),
-        (DISPATCH, r"dispatch\.epoch"),
-        ("7", "key=call_id, value=event"),
-        ([{}], "once for each event"),
-    ],
-)
-def test_the_serializer_fits_its_advice_to_the_value(value, fix):
-    with pytest.raises(SerializationError, match=fix):
+@pytest.mark.parametrize("value", [{"epoch": DISPATCH}, DISPATCH, "7", [{}]])
+def test_the_serializer_refuses_what_is_no_event(value):
+    with pytest.raises(SerializationError):
         confluent.EventSerializer()(value, SerializationContext("results", "value"))
 
 
-@pytest.mark.parametrize(("topic", "fix"), [("shop.outcomes", r"json\.loads"), ("orders", "decisions")])
-def test_the_deserializer_explains_another_topic(topic, fix):
-    with pytest.raises(SerializationError, match=fix):
-        confluent.RecordDeserializer()(b"{}", SerializationContext(topic, "value"))
+def test_the_deserializer_explains_another_topic():
+    with pytest.raises(SerializationError, match="decisions"):
+        confluent.RecordDeserializer()(b"{}", SerializationContext("orders", "value"))
 
 
 def test_a_partitioner_is_no_property():

@@ -100,9 +100,8 @@ class FileJournal:
                 self._connection.ensure_intact()
                 self._connection.journals.add(self)
         except (sqlite3.Error, OSError) as error:
-            raise UsageError(
-                f"the journal {self._path} cannot be opened: {error}{_suggest_path_fix(str(path))}"
-            ) from None
+            advice = "Pass the plain path of a file, in a directory that exists and is writable"
+            raise UsageError(f"the journal {self._path} cannot be opened: {error}. {advice}") from None
 
     def __enter__(self) -> "FileJournal":
         return self
@@ -414,20 +413,6 @@ _connections = _ConnectionRegistry()
 def require_local_journal(path: str | os.PathLike[str]) -> None:
     if is_url(path):
         raise UsageError(f"a journal file {explain_url(path)}. For PostgreSQL, use SqlJournal(create_engine(url))")
-
-
-def _suggest_path_fix(path: str) -> str:
-    if path.startswith(("file:", "~")):
-        return ". Pass a plain file path, without a scheme or `~`. For PostgreSQL, use SqlJournal(create_engine(url))"
-    with suppress(OSError):
-        directory = Path(path).absolute().parent
-        if Path(path).is_dir():
-            return ". It is a directory: pass the path of a file in it"
-        if not directory.is_dir():
-            return f". The directory {directory} does not exist: create it first"
-        if not os.access(directory, os.W_OK):
-            return f". The directory {directory} is not writable: change its permissions, or choose another"
-    return ""
 
 
 def _resolve_path(path: str) -> str:

@@ -22,7 +22,7 @@ from epochfence.log.kafka.reconnect import close_admin
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.sealed_records import SealFilter
 from epochfence.log.time_merge import TimeMerge
-from epochfence.log.topics import DECISIONS, suggest_prefix_dot, topic_name
+from epochfence.log.topics import DECISIONS, topic_name
 from epochfence.settings import Settings
 from epochfence.text.formatting import pluralize
 from epochfence.wire.codec import OutputDecoder
@@ -74,7 +74,7 @@ class CommittedLog:
         (future,) = self.admin.describe_topics(TopicCollection([topic]), request_timeout=RESPONSE_TIMEOUT_S).values()
         if failed_with(future, KafkaError.UNKNOWN_TOPIC_OR_PART):
             advice = "`epochfence topics apply` creates it. If the log exists, check --prefix"
-            raise tag_not_found("topic", UsageError(f"there is no topic {topic}. {suggest_prefix_dot(topic)}{advice}"))
+            raise tag_not_found("topic", UsageError(f"there is no topic {topic}. {advice}"))
         description: TopicDescription = wait_for_response(f"describe {topic}", future, f"READ on the topic {topic}")
         return description
 

@@ -5,7 +5,6 @@ All Kafka clients in a process share one token, so an outage of the token servic
 
 import os
 import re
-import sys
 import threading
 import time
 from collections.abc import Callable
@@ -18,7 +17,6 @@ import confluent_kafka
 
 from epochfence.errors import AccessError, ClusterError, UsageError
 from epochfence.logger import Logger
-from epochfence.system.usage_hints import suggest_name
 
 log = Logger()
 
@@ -42,7 +40,7 @@ class TokenProvider:
             self._function: Callable[[], Any] = resolve_name(name)
         except Exception as error:  # noqa: BLE001 - the user's module may raise anything
             cause = f"{type(error).__name__}: {error}"
-            advice = _explain_import_error(name, error)
+            advice = "Python must find its module: install it, or add its directory to PYTHONPATH"
             raise UsageError(f"token_provider: {name} cannot be imported ({cause}). {advice}") from None
         if not callable(self._function):
             raise UsageError(f"token_provider: {name} is not a function. {_USAGE}")
@@ -69,17 +67,6 @@ class TokenProvider:
             f"token_provider: {self._name} must return a token and its expiry time, which must be in the future, in "
             f"seconds or ms since 1970. {_USAGE}"
         )
-
-
-def _explain_import_error(reference: str, error: Exception) -> str:
-    module, _, function = reference.partition(":")
-    if module in sys.modules:
-        return suggest_name(function, [name for name, value in vars(sys.modules[module]).items() if callable(value)])
-    if module.endswith(".py"):
-        return f"Write {module.removesuffix('.py')}:{function}, without .py, and add the file's directory to PYTHONPATH"
-    if isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}."):
-        return "Install its module, or add the module's directory to PYTHONPATH, even if it is the working directory"
-    return f"Fix the module or install what it needs: `python -c 'import {module}'` shows the traceback"
 
 
 class TokenCache:

@@ -28,7 +28,7 @@ from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.partition_count import PartitionCountResolver
 from epochfence.log.kafka.reader import Stopped
 from epochfence.log.kafka.reconnect import close_admin
-from epochfence.log.topics import CALL_TOPICS, DECISIONS, suggest_prefix_dot, topic_name
+from epochfence.log.topics import CALL_TOPICS, DECISIONS, topic_name
 from epochfence.settings import Settings
 
 NO_TOPIC_ID = "AAAAAAAAAAAAAAAAAAAAAA"
@@ -58,7 +58,7 @@ def describe_topics(
             return futures
         if time.monotonic() > deadline:
             message = (
-                f"topics are missing: {', '.join(missing)}. {suggest_prefix_dot(missing[0])}"
+                f"topics are missing: {', '.join(missing)}. "
                 "`epochfence topics apply` creates them. If the log exists, check the setting topic_prefix (--prefix)"
             )
             raise tag_not_found("topic", UsageError(message))
