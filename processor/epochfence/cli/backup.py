@@ -17,7 +17,8 @@ from epochfence.log.topics import DECISIONS
 from epochfence.logger import configure_logs
 from epochfence.operations.backing_up.live_logs import open_live_log
 from epochfence.operations.backing_up.run import BackupResult, back_up
-from epochfence.operations.backing_up.service import DEFAULT_ADDRESS, BackupStatus, back_up_continuously, serve_status
+from epochfence.operations.backing_up.service import DEFAULT_ADDRESS, BackupStatus, back_up_continuously
+from epochfence.operations.status_endpoint import serve_statuses
 from epochfence.settings import load_settings
 from epochfence.text.formatting import pluralize
 from epochfence.text.printable import printable
@@ -77,7 +78,7 @@ def backup(
     # A configured address belongs to the processor, which may share this config file and host.
     address = None if metrics_address is None and settings.metrics_address else settings.metrics_address
     status, should_stop = BackupStatus(interval_ms / 1000), StopFlag()
-    with serve_status(status, address):
+    with serve_statuses([status], address, DEFAULT_ADDRESS):
         back_up_continuously(open_log, store, status, should_stop, prune=prune)
 
 

@@ -183,7 +183,7 @@ def test_both_topics_have_metrics_until_an_error_ends_the_server_and_its_threads
 
 
 def test_an_empty_address_serves_nothing(status, monkeypatch):
-    monkeypatch.setattr(module, "StatusServer", lambda *_: pytest.fail("it binds a port"))
+    monkeypatch.setattr("epochfence.operations.status_endpoint.StatusServer", lambda *_: pytest.fail("it binds a port"))
     with module.serve_status([status], load_settings(), BOOTSTRAP, ""):
         pass
 

@@ -5,23 +5,19 @@ next run tries again: the age of the recovery point then grows until it raises t
 """
 
 import time
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Callable, Iterable
+from contextlib import closing, suppress
 
-from prometheus_client import CollectorRegistry, ProcessCollector
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
-from prometheus_client.exposition import choose_encoder
-from prometheus_client.registry import Collector
 
 from epochfence.audit.backups.stores import Store
-from epochfence.engine.process.health import HealthStatus, LoopHeartbeat
-from epochfence.engine.process.status_server import StatusServer, parse_worker_address
-from epochfence.errors import EpochfenceError, UsageError
+from epochfence.errors import EpochfenceError
 from epochfence.log.kafka.reader import Stopped
 from epochfence.logger import Logger
 from epochfence.operations.backing_up.damage import read_newest_point
 from epochfence.operations.backing_up.live_logs import LiveLog
 from epochfence.operations.backing_up.run import BackupResult, OvertakenError, back_up
+from epochfence.operations.status_endpoint import LoopStatus
 from epochfence.system.clock import wall_clock_ms
 
 log = Logger()
@@ -32,18 +28,13 @@ _LATE_AFTER_S = 60.0  # beyond two intervals
 _STOP_POLL_S = 0.1
 
 
-class BackupStatus(LoopHeartbeat, Collector):
-    """Written by the loop, and read by the server's threads."""
-
+class BackupStatus(LoopStatus):
     def __init__(self, interval_s: float) -> None:
-        super().__init__()
+        super().__init__(_STUCK_AFTER_S)
         self.interval_s = interval_s
         self.current_at_ms = wall_clock_ms()  # in a location without a point, the age counts from the start
         self.failure: str | None = "its first run has not ended yet"
         self.failure_count = 0
-        self._registry = CollectorRegistry()
-        self._registry.register(self)
-        ProcessCollector(registry=self._registry)
 
     @property
     def age_s(self) -> float:
@@ -54,50 +45,17 @@ class BackupStatus(LoopHeartbeat, Collector):
         self.failure = reason
         self.failure_count += 1
 
-    def live(self) -> HealthStatus:
-        """An outage of the cluster or the store passes, since a restart would not help."""
-        if self.heartbeat_age_s > _STUCK_AFTER_S:
-            return HealthStatus(False, {"live": False, "why": f"its loop has stopped for {_STUCK_AFTER_S:.0f} s"})
-        return HealthStatus(True, {"live": True})
-
-    def ready(self) -> HealthStatus:
+    def list_problems(self) -> list[str]:
         reasons = [self.failure] if self.failure else []
         if self.age_s > 2 * self.interval_s + _LATE_AFTER_S:
             reasons.append(f"no run has succeeded for {self.age_s:.0f} s")
-        return HealthStatus(False, {"ready": False, "why": reasons}) if reasons else HealthStatus(True, {"ready": True})
+        return reasons
 
     def collect(self) -> Iterable[Metric]:
         help_text = "Time since the newest recovery point last had the whole log: what losing the log now would cost."
         yield GaugeMetricFamily("epochfence_backup_age_seconds", help_text, self.age_s)
         yield GaugeMetricFamily("epochfence_backup_interval_seconds", "The value of --every.", self.interval_s)
         yield CounterMetricFamily("epochfence_backup_failures", "Runs that failed or found damage.", self.failure_count)
-
-    def render_metrics(self, accept: str) -> tuple[bytes, str]:
-        encode, content_type = choose_encoder(accept)
-        return encode(self._registry), content_type
-
-
-@contextmanager
-def serve_status(status: BackupStatus, address: str | None) -> Iterator[None]:
-    """None selects the default address, and "" no server. Raises UsageError if a given address cannot be bound."""
-    server = None
-    if address != "":
-        host, port = parse_worker_address(address or DEFAULT_ADDRESS, index=0)
-        try:
-            server = StatusServer(host, port, status, status.render_metrics)
-        except OSError as error:
-            reason = f"{host}:{port} cannot be bound ({error.strerror or error}): choose another --metrics-address"
-            if address:
-                raise UsageError(reason) from None
-            log.warning("no metrics", why=reason)
-        else:
-            server.start()
-            log.info("serving", host=host, port=server.port)
-    try:
-        yield
-    finally:
-        if server is not None:
-            server.close()
 
 
 def back_up_continuously(

@@ -10,25 +10,20 @@ from contextlib import contextmanager, suppress
 from time import monotonic as now_s
 
 from confluent_kafka import KafkaException
-from prometheus_client import CollectorRegistry, ProcessCollector
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
-from prometheus_client.exposition import choose_encoder
-from prometheus_client.registry import Collector
 
-from epochfence.engine.process.health import HealthStatus, LoopHeartbeat
 from epochfence.engine.process.metrics import STABLE_OFFSET_TTL_S
 from epochfence.engine.process.status_server import (
     OFFSET_POLL_INTERVAL_S,
-    StatusServer,
     fetch_stable_offsets,
-    parse_worker_address,
 )
-from epochfence.errors import EpochfenceError, UsageError
+from epochfence.errors import EpochfenceError
 from epochfence.log.gap_watch import lost_decisions_error
 from epochfence.log.kafka.options import admin_config
 from epochfence.log.kafka.reconnect import close_admin, create_reconnecting_admin
 from epochfence.log.topics import OUTCOMES
 from epochfence.logger import Logger
+from epochfence.operations.status_endpoint import LoopStatus, serve_statuses
 from epochfence.settings import Settings
 
 log = Logger()
@@ -37,11 +32,11 @@ DEFAULT_ADDRESS = "127.0.0.1:9463"  # just below the processor's port, because i
 _STUCK_AFTER_S = 300.0
 
 
-class PublisherStatus(LoopHeartbeat, Collector):
+class PublisherStatus(LoopStatus):
     """The progress of one published topic, readable from any thread. All offsets refer to `decisions`."""
 
     def __init__(self, topic: str = OUTCOMES, metric_prefix: str = "epochfence_publisher") -> None:
-        super().__init__()
+        super().__init__(_STUCK_AFTER_S)
         self.topic = topic
         self._metric_prefix = metric_prefix
         self.written = 0
@@ -104,21 +99,13 @@ class PublisherStatus(LoopHeartbeat, Collector):
     def _is_cluster_unresponsive(self) -> bool:
         return now_s() - self._polled_at_s > STABLE_OFFSET_TTL_S
 
-    def live(self) -> HealthStatus:
-        """Report whether the loop is running. A cluster outage passes, since a restart would not help."""
-        if self.heartbeat_age_s > _STUCK_AFTER_S:
-            return HealthStatus(False, {"live": False, "why": f"its loop has stopped for {_STUCK_AFTER_S:.0f} s"})
-        return HealthStatus(True, {"live": True})
-
-    def ready(self) -> HealthStatus:
-        """Report whether the cluster responds and the publisher has caught up since startup or its last error."""
-        reasons = [reason for reason in (self._not_ready_reason, self.live().body.get("why")) if reason]
+    def list_problems(self) -> list[str]:
+        """The cluster must respond, and the publisher must have caught up since startup or its last error."""
+        reasons = [str(reason) for reason in (self._not_ready_reason, self.live().body.get("why")) if reason]
         reasons += self._gaps.values()
         if self._is_cluster_unresponsive():
             reasons.append(f"the cluster has not answered for {STABLE_OFFSET_TTL_S:.0f} s")
-        if reasons:
-            return HealthStatus(False, {"ready": False, "why": reasons})
-        return HealthStatus(True, {"ready": True})
+        return reasons
 
     def collect(self) -> Iterable[Metric]:
         prefix = self._metric_prefix
@@ -139,64 +126,21 @@ class PublisherStatus(LoopHeartbeat, Collector):
         yield lag
 
 
-class _ProcessStatus:
-    """Combines the statuses of all published topics. A probe fails if it fails for any topic."""
-
-    def __init__(self, statuses: Sequence[PublisherStatus]) -> None:
-        self._statuses = statuses
-        self._registry = CollectorRegistry()
-        for status in statuses:
-            self._registry.register(status)
-        ProcessCollector(registry=self._registry)
-
-    def live(self) -> HealthStatus:
-        return min((status.live() for status in self._statuses), key=lambda health: health.ok)
-
-    def ready(self) -> HealthStatus:
-        return min((status.ready() for status in self._statuses), key=lambda health: health.ok)
-
-    def exposition(self, accept: str) -> tuple[bytes, str]:
-        """Return (metrics, content type) in the format that the Accept header requests."""
-        encode, content_type = choose_encoder(accept)
-        return encode(self._registry), content_type
-
-
 @contextmanager
 def serve_status(
     statuses: Sequence[PublisherStatus], settings: Settings, bootstrap: str, metrics_address: str | None
 ) -> Iterator[None]:
-    """Serve metrics and probes over HTTP. None selects the default address, and "" disables the server.
-
-    Failing to bind raises UsageError for an explicit address, but only logs a warning for the default.
-    """
-    server = _bind(_ProcessStatus(statuses), metrics_address)
-    if server is None:
-        yield
-        return
-    log.info("serving", host=server.server_address[0], port=server.port)
+    """Like `serve_statuses`, and poll the end offsets for as long as they are served."""
     stopped = threading.Event()
-    server.start()
-    for status in statuses:
-        threading.Thread(target=_poll_end_offsets, args=(status, settings, bootstrap, stopped), daemon=True).start()
-    try:
-        yield
-    finally:
-        stopped.set()
-        server.close()
-
-
-def _bind(status: _ProcessStatus, metrics_address: str | None) -> StatusServer | None:
-    if metrics_address == "":
-        return None
-    host, port = parse_worker_address(metrics_address or DEFAULT_ADDRESS, index=0)
-    try:
-        return StatusServer(host, port, status, status.exposition)
-    except OSError as error:
-        reason = f"{host}:{port} cannot be bound ({error.strerror or error}): choose another --metrics-address"
-        if metrics_address:
-            raise UsageError(reason) from None
-        log.warning("no metrics", why=reason)
-        return None
+    with serve_statuses(statuses, metrics_address, DEFAULT_ADDRESS) as is_served:
+        if is_served:
+            for status in statuses:
+                arguments = status, settings, bootstrap, stopped
+                threading.Thread(target=_poll_end_offsets, args=arguments, daemon=True).start()
+        try:
+            yield
+        finally:
+            stopped.set()
 
 
 def _poll_end_offsets(status: PublisherStatus, settings: Settings, bootstrap: str, stopped: threading.Event) -> None:
