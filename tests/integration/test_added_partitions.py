@@ -8,7 +8,7 @@ from collections import Counter
 from epochfence.audit import open_cluster, prove
 from epochfence.clients import Committed, Planner, connect
 from epochfence.clients.confluent import Partitioner
-from epochfence.log.kafka.topic_setup import check_topics
+from epochfence.log.kafka.topic_setup import compare_topics
 from epochfence.log.topics import CALL_TOPICS, load_topic_specs
 from epochfence.settings import load_settings
 from tests.releases.earlier_version import EarlierProcessor, unpack_commit
@@ -37,7 +37,7 @@ def test_a_log_without_decisions_keeps_the_count_that_it_was_created_with(cluste
     for name in (*CALL_TOPICS, "schemas"):
         sandbox.add_partitions(name, 2)
     assert Partitioner(load_settings(bootstrap_servers=sandbox.bootstrap, topic_prefix=prefix)).partition_count == 1
-    assert check_topics(sandbox.admin, sandbox.reader_config, prefix) == []
+    assert compare_topics(sandbox.admin, sandbox.reader_config, prefix).differences == []
 
 
 def test_an_old_log_grows_unevenly_and_then_moves_to_more_partitions(cluster, prefix, tmp_path):

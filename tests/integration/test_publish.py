@@ -15,7 +15,7 @@ from sqlalchemy import create_engine, text
 from epochfence.errors import ClusterError
 from epochfence.operations.publishing import published_topic
 from epochfence.operations.publishing.gapless_writer import GaplessWriter
-from epochfence.operations.publishing.publisher import PublisherOptions, publish
+from epochfence.operations.publishing.publisher import PublisherOptions, publish_topics
 from epochfence.protocol.vocabulary import Orphans, Outcome
 from epochfence.settings import load_settings
 from epochfence.system.clock import wall_clock_ms
@@ -239,7 +239,7 @@ def test_both_topics_are_filled_under_a_small_limit_that_is_hidden(sandbox, monk
     sandbox.send_all(builders.timeout(1, call_id=os.urandom(100).hex()) for _ in range(60))
     sandbox.wait_decided(60)
     options = PublisherOptions(state_directory=sandbox.directory, follow=False, decisions=True)
-    publish(load_settings(topic_prefix=sandbox.prefix), sandbox.bootstrap, options, lambda: False)
+    publish_topics(load_settings(topic_prefix=sandbox.prefix), sandbox.bootstrap, options, lambda: False)
     assert len(records(sandbox)) == sum(map(len, sandbox.read("published-decisions"))) == 60
 
 

@@ -52,7 +52,7 @@ from epochfence.log.kafka.open_transactions import TransactionInspector
 from epochfence.log.kafka.options import sender_config
 from epochfence.log.topics import PUBLISHED_TOPICS, Role
 from epochfence.operations.archiving.cluster import ClusterArchiver
-from epochfence.operations.publishing.publisher import PublisherOptions, publish
+from epochfence.operations.publishing.publisher import PublisherOptions, publish_topics
 from epochfence.protocol.events import Compensation, Result
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.settings import Settings
@@ -388,7 +388,7 @@ async def open_a_fence(connection: Any) -> None:
 def begin_to_publish(settings: Settings, *, decisions: bool = True) -> None:
     with TemporaryDirectory() as folder:
         options = PublisherOptions(state_directory=Path(folder), follow=False, decisions=decisions)
-        publish(settings, find_cluster(settings), options, lambda: False)
+        publish_topics(settings, find_cluster(settings), options, lambda: False)
 
 
 def begin_to_decide(settings: Settings) -> None:

@@ -17,7 +17,7 @@ from epochfence.log.kafka.admin_requests import list_offsets
 from epochfence.log.kafka.options import admin_config, reader_config, sender_config
 from epochfence.log.kafka.schema_writing import get_bundled_schemas
 from epochfence.log.kafka.schemas import read_schemas
-from epochfence.log.kafka.topic_setup import TopicDifference, apply_topics, check_topics
+from epochfence.log.kafka.topic_setup import TopicDifference, apply_topics, compare_topics
 from epochfence.log.topics import CALL_TOPICS, SCHEMAS, load_topic_specs
 from epochfence.settings import Settings, load_settings
 from epochfence.wire.data_files import read_schema_text
@@ -42,7 +42,7 @@ class Topics:
         return apply_topics(self.admin, self.sender, self.prefix, reader_config=self.reader, **options)
 
     def check(self, **options: object) -> list[TopicDifference]:
-        return check_topics(self.admin, self.reader, self.prefix, **options)
+        return compare_topics(self.admin, self.reader, self.prefix, **options).differences
 
     def make(self, name: str, partitions: int = 4, **config: str) -> None:
         create_topic(self.admin, self.prefix + name, partitions, config)

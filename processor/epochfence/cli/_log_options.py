@@ -35,6 +35,7 @@ from epochfence.text.formatting import pluralize
 from epochfence.text.input import CONFIG_VARIABLE, expand_home
 from epochfence.text.local_paths import disambiguate
 from epochfence.text.printable import shell_quote
+from epochfence.text.setting_sources import get_settings_path
 
 _LOG_LOCATION_VARIABLES = ("EPOCHFENCE_LOG", "EPOCHFENCE_BOOTSTRAP_SERVERS", "EPOCHFENCE_TOPIC_PREFIX")
 
@@ -85,7 +86,7 @@ def format_source_options(bootstrap_servers: str | None, prefix: str | None, fro
 def format_portable_options(bootstrap_servers: str | None, prefix: str | None) -> str:
     """Return options that select this log from any shell and directory, such as for a command in an alert."""
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
-    config_path = expand_home(Path(os.environ.get(CONFIG_VARIABLE) or "epochfence.toml"))
+    config_path = get_settings_path()
     address = find_log(settings)
     location_options = format_log_options(settings, address)
     if not config_path.is_file():

@@ -20,7 +20,7 @@ from epochfence.audit.escalated_calls import EscalatedCalls
 from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS, read_summaries
 from epochfence.audit.time_ranges import TimeRange
 from epochfence.errors import UsageError
-from epochfence.log.interface import Bounds, LiveHistory
+from epochfence.log.interface import Bounds, LiveHistory, iter_search_starts
 from epochfence.operations.call_names import CallNameMatcher
 from epochfence.protocol.conventions.tenants import parse_tenant
 from epochfence.protocol.records import CallRecord
@@ -29,7 +29,6 @@ from epochfence.stories.story import CallSummary
 from epochfence.wire.routing import key_of, partition_for_key
 
 _TOKEN_PATTERN = re.compile(r"([0-9]{1,12})-([0-9a-f]{1,16}(?:\.[0-9a-f]{1,16})*)-[0-9a-f]{6}")
-_FIRST_LOOKBACK = 64
 
 
 class CallFilter(NamedTuple):
@@ -80,15 +79,10 @@ def _fetch_newest_seq(log: LogSource, partition: int) -> int:
     earliest, end = history.bounds(topic)
     if isinstance(history, LiveHistory):
         end = history.fetch_stable_offset(topic)
-    lookback = _FIRST_LOOKBACK
-    while True:
-        start = max(earliest, end - lookback)
-        seq = max(
-            (decided.decision.seq for decided in read_decisions_in(log, partition, Bounds(start, end))), default=0
-        )
-        if seq or start == earliest:
-            return seq
-        lookback *= 8
+    for start in iter_search_starts(Bounds(earliest, end)):
+        if seqs := [decided.decision.seq for decided in read_decisions_in(log, partition, Bounds(start, end))]:
+            return max(seqs)
+    return 0
 
 
 def select_calls(

@@ -9,7 +9,6 @@ result. OK is the result of a successful undo, and is *final* if the tool promis
 """
 
 from collections.abc import Collection, Mapping, Sequence
-from html import escape
 
 from epochfence.protocol.conventions.relations import TRANSACTION
 from epochfence.protocol.conventions.resolutions import Closer, parse_resolution, prepares_manual_resolution
@@ -24,10 +23,6 @@ from epochfence.text.printable import printable
 
 def truncate(text: str, max_chars: int) -> str:
     return ellipsize(printable(text), max_chars, count_ellipsis=True)
-
-
-def escape_html(text: str) -> str:
-    return escape(printable(text), quote=True)
 
 
 def escape_mermaid(text: str) -> str:

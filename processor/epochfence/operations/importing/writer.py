@@ -24,11 +24,17 @@ from itertools import chain, pairwise
 from typing import NamedTuple
 
 from confluent_kafka import IsolationLevel, KafkaError, Message, Producer, TopicPartition
-from confluent_kafka.admin import AdminClient, OffsetSpec
+from confluent_kafka.admin import AdminClient
 
 from epochfence.errors import ClusterError, UsageError
 from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES, RECORD_OVERHEAD_BYTES, LogRecord
-from epochfence.log.kafka.admin_requests import call_kafka, list_offsets, no_response_error, translate_kafka_error
+from epochfence.log.kafka.admin_requests import (
+    LATEST,
+    call_kafka,
+    list_offsets,
+    no_response_error,
+    translate_kafka_error,
+)
 from epochfence.log.kafka.options import MEBIBYTE, import_config, import_gap_config, open_client
 from epochfence.log.kafka.propagation import set_topic_config
 from epochfence.log.kafka.topic_metadata import fetch_message_limits
@@ -41,7 +47,6 @@ _MARKER_POLL_S = 0.002
 _FILLER_TIMESTAMP_MS = 1
 """So old that the first real record starts a new segment, and the broker can free the filler's. 0 would mean now."""
 _FILLER_BATCH_RECORDS = 50_000  # within the producer's queue
-_LATEST: OffsetSpec = OffsetSpec.latest()  # type: ignore[no-untyped-call]
 
 
 class WriteMode(Enum):
@@ -204,7 +209,7 @@ class ImportWriter:
 
     def _wait_for_markers(self, topic: str, steps: Mapping[int, WriteStep]) -> None:
         """Wait for the transaction markers. They are written asynchronously, so the next record could overtake them."""
-        specs = {TopicPartition(topic, partition): _LATEST for partition in steps}
+        specs = {TopicPartition(topic, partition): LATEST for partition in steps}
         deadline_s = time.monotonic() + _TIMEOUT_S
         while time.monotonic() < deadline_s:
             ends = list_offsets(f"ask for the offsets of {topic}", self._admin, specs, IsolationLevel.READ_UNCOMMITTED)
