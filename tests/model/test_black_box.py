@@ -128,7 +128,7 @@ def test_reused_ids_merge_no_requests(seed):
     ("rule", "answer", "kind", "first_seed"),
     [
         ("keys.used_keys.try_record_start", True, "dropped untold", 0),
-        ("opening_event._choose_idempotency_key", "", "undo of another call's effect", 228),
+        ("lifecycle._choose_idempotency_key", "", "undo of another call's effect", 228),
         ("lifecycle.find_conflict", None, "dropped untold", 5),
     ],
 )

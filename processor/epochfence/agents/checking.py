@@ -20,9 +20,9 @@ from epochfence.agents.values.arguments import CallArguments
 from epochfence.agents.values.stored_arguments import StoredArguments
 from epochfence.agents.values.undo_arguments import ArgumentMismatch, MismatchConsequence, recover_arguments
 from epochfence.audit import LogSource, TimeRange, open_cluster, read_decisions
+from epochfence.calls.call_log import parse_json_object
 from epochfence.calls.tenancy.declaration import FormerTenant
 from epochfence.calls.tools import PersonNeeded
-from epochfence.calls.typed_ledger import parse_json_object
 from epochfence.clients.call_ids import for_business_key
 from epochfence.clients.ledgers import to_stored_name
 from epochfence.errors import UsageError

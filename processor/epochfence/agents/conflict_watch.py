@@ -12,10 +12,9 @@ from epochfence.agents.tool_invocation import ToolInvocation
 from epochfence.agents.tool_options import FencedTool
 from epochfence.agents.values.answers import NOT_STORED, extract_result_json
 from epochfence.calls import older_records
-from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_log import CallLog, parse_json_object
 from epochfence.calls.run_state import ExecutionContext
 from epochfence.calls.tools import Effect
-from epochfence.calls.typed_ledger import parse_json_object
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.tool_errors.conflicts import is_conflict_error, is_conflict_result
 from epochfence.clients.tool_errors.error_texts import reports_conflict

@@ -34,8 +34,8 @@ from epochfence.agents.values.answers import (
 )
 from epochfence.agents.values.lazy_values import match_iterator_annotation
 from epochfence.agents.values.serialization import ValueChangedError
+from epochfence.calls.call_log import parse_json_object
 from epochfence.calls.request import CallResult
-from epochfence.calls.typed_ledger import parse_json_object
 from epochfence.clients.outcomes import Committed, Failed
 
 

@@ -43,6 +43,11 @@ def is_settled(state: CallState | None) -> bool:
     return state is None or isinstance(state, Cancelled | Kept)
 
 
+def is_settled_or_escalated(state: CallState | None) -> bool:
+    """Whether neither the tool nor its undo has work left, or an operator has to decide."""
+    return is_settled(state) or isinstance(state, Escalated)
+
+
 def has_no_effect(state: CallState | None) -> bool:
     """Return whether the log proves that the call left no effect. False for a missing call (None)."""
     return isinstance(state, Cancelled | Failed | Compensated) and is_settled(state)

@@ -13,7 +13,7 @@ from typing import Annotated, NamedTuple
 import typer
 from rich.text import Text
 
-from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_log import CallLog, parse_json_object
 from epochfence.calls.rollback.operator_rollback import (
     CANNOT_UNDO,
     ESCALATED,
@@ -26,7 +26,6 @@ from epochfence.calls.rollback.operator_rollback import (
 )
 from epochfence.calls.rollback.reports import NotUndoneReason, format_complete_since
 from epochfence.calls.rollback.rollbacks import UnknownConversationError
-from epochfence.calls.typed_ledger import parse_json_object
 from epochfence.cli._line_printer import Cell, LinePrinter
 from epochfence.cli._log_options import format_current_options
 from epochfence.cli._options import BootstrapServers, Prefix, TenantOption

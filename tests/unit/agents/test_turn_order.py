@@ -2,8 +2,8 @@
 
 from itertools import permutations
 
+from epochfence.calls.call_log import LedgerRecord
 from epochfence.calls.conversation.turn_order import TurnOrder
-from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.protocol.conventions.ledgers import CallRequested, TurnMark
 
 AFTER = {"a": None, "b": "a", "c": "b"}

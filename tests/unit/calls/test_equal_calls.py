@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
+from epochfence.calls.call_log import LedgerRecord
 from epochfence.calls.finishing.duplicate_calls import DuplicateDetector, target_digest
 from epochfence.calls.finishing.duplicate_index import DuplicateIndex
-from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.function_runner import NoEffect
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRequested, InterimReported, OutcomeReported

@@ -7,10 +7,10 @@ from types import SimpleNamespace
 import pytest
 
 from epochfence.calls import UnknownConversationError
+from epochfence.calls.call_log import LedgerRecord
 from epochfence.calls.rollback.ranges import RollbackRange, find_first_requests, load_scope, to_listed_call
 from epochfence.calls.rollback.reused_ids import find_original_request
 from epochfence.calls.rollback.rollbacks import select_after_call
-from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import (
     CallRequested,

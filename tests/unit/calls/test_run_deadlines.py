@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from epochfence.calls import OuterCallEndedError, Tool
+from epochfence.calls.keys.identity import build_run_id
 from epochfence.calls.nested_calls import is_caused_by
-from epochfence.calls.reruns.run_numbers import build_run_id
 from epochfence.calls.run_state import ExecutionEvent, ExecutionPhase, ToolExecution
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import Cancelled, Committed

@@ -7,10 +7,10 @@ import pytest
 from epochfence.calls import Key, undo_refusals
 from epochfence.calls.call_states import to_call_ref
 from epochfence.calls.keys import used_keys
+from epochfence.calls.keys.identity import advance_newest_run, build_run_id
 from epochfence.calls.keys.key_conflicts import KeyConflict, KeyConflictError, describe_conflict, find_differing_keys
 from epochfence.calls.labels import belongs_to_agent
 from epochfence.calls.recovery.open_calls import compute_target
-from epochfence.calls.reruns.run_numbers import advance_newest_run, build_run_id
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import (
     Committed,

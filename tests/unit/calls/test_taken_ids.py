@@ -6,8 +6,8 @@ from dataclasses import replace
 import pytest
 
 from epochfence.calls import Identity, Key
+from epochfence.calls.keys.identity import advance_newest_run
 from epochfence.calls.keys.key_conflicts import KeyConflictError
-from epochfence.calls.reruns.run_numbers import advance_newest_run
 from epochfence.calls.rollback import TakenBackInPartError
 from epochfence.clients.outcomes import (
     Committed,

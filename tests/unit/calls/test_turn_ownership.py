@@ -5,9 +5,9 @@ from dataclasses import replace
 
 import pytest
 
+from epochfence.calls.call_log import LedgerRecord
 from epochfence.calls.conversation.exclusive_runs import ExclusiveRun, SupersededError, read_unsuperseded_records
 from epochfence.calls.conversation.turn_order import TurnOrder, validate_turn_id
-from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRequested, CallRolledBack, RollbackStarted, TurnMark

@@ -12,10 +12,10 @@ import pytest
 
 from epochfence.agents import KeyConflictError
 from epochfence.calls import Key
+from epochfence.calls.call_log import parse_json_object
 from epochfence.calls.monitoring.monitor import Monitor
 from epochfence.calls.recovery.open_calls import compute_target
 from epochfence.calls.recovery.skipped_calls import SkippedCalls
-from epochfence.calls.typed_ledger import parse_json_object
 from epochfence.clients.outcomes import Committed, Compensated
 from epochfence.errors import ClusterError, LogError
 from tests.support.logs.scripted_calls import (

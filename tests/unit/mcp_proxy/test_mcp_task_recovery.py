@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from epochfence.calls.typed_ledger import TypedLedger
+from epochfence.calls.call_log import TypedLedger
 from epochfence.errors import ClusterError
 from epochfence.mcp_proxy.transport.account import Account
 from epochfence.protocol.admission import Parameters

@@ -23,9 +23,9 @@ from epochfence.agents.scope.call_numbering import short_hash
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls import TAKEN_BACK as ROLLED_BACK_REASON
 from epochfence.calls.advice.texts import describe_rollback
+from epochfence.calls.call_log import parse_json_object
 from epochfence.calls.call_states import has_no_effect
 from epochfence.calls.conversation.logged_calls import LoggedCall
-from epochfence.calls.typed_ledger import parse_json_object
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated
 from epochfence.text.formatting import ellipsize
 

@@ -12,9 +12,8 @@ from typing import Any
 from epochfence.agents.history.call_descriptions import to_missed_call
 from epochfence.agents.history.missed_calls import MissedCall
 from epochfence.agents.history.missed_reader import MissedCallsReader
-from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_log import CallLog, LedgerRecord
 from epochfence.calls.conversation.listing import attach_parent_undo, fetch_calls
-from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Committed
 from epochfence.protocol.conventions import ledgers

@@ -15,8 +15,8 @@ from typing import Any, NamedTuple
 
 from epochfence.agents.history.matching import Wording, shared_fields_match
 from epochfence.agents.history.model_messages import NO_EFFECT, is_abort_message
+from epochfence.calls.call_log import parse_json_object
 from epochfence.calls.call_states import CallState, has_no_effect
-from epochfence.calls.typed_ledger import parse_json_object
 from epochfence.clients.outcomes import Committed
 
 Arguments = Mapping[str, Any] | None

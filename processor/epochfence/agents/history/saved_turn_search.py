@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator
 from contextlib import aclosing
 from typing import Any, cast
 
-from epochfence.calls.typed_ledger import LedgerRecord
+from epochfence.calls.call_log import LedgerRecord
 from epochfence.logger import Logger
 from epochfence.protocol.conventions.ledgers import CallRolledBack, ConversationEntry, TurnMark
 

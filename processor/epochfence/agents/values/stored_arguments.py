@@ -24,7 +24,7 @@ from typing import Any
 
 from epochfence.agents.values.codec import StoredValue
 from epochfence.agents.values.shapes import Shape
-from epochfence.calls.typed_ledger import parse_json_object
+from epochfence.calls.call_log import parse_json_object
 from epochfence.protocol.conventions.requests import NO_REQUEST, REQUEST_KEY, StoredRequest
 
 CURRENT_FORMAT = 4

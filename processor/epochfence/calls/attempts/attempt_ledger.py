@@ -9,9 +9,8 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from epochfence.calls.attempts import attempt_state
-from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_log import CallLog, TypedLedger
 from epochfence.calls.start_limit import MAX_START_DELAY_MS, max_lost_ms
-from epochfence.calls.typed_ledger import TypedLedger
 from epochfence.protocol.conventions.attempts import (
     IMPLICIT_FIRST_LEASE,
     LEGACY_UNDO_BARRIER,

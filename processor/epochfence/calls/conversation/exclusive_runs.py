@@ -16,8 +16,7 @@ from contextlib import aclosing
 from dataclasses import replace
 from typing import Any, Final
 
-from epochfence.calls.call_log import CallLog
-from epochfence.calls.typed_ledger import LedgerRecord, TypedLedger
+from epochfence.calls.call_log import CallLog, LedgerRecord, TypedLedger
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.round_trip import new_id
 from epochfence.errors import EpochfenceError

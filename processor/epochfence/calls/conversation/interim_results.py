@@ -13,13 +13,13 @@ and the only progress that it reports is an escalation, once.
 import math
 from collections.abc import Callable
 
+from epochfence.calls.call_log import LedgerRecord
 from epochfence.calls.call_states import CallState, get_failure_kind, has_no_effect
 from epochfence.calls.conversation.listing import load_call
 from epochfence.calls.conversation.logged_calls import LoggedCall
 from epochfence.calls.conversation.scan import ConversationRecord, ConversationScan, IsMissing, RequestRecord
 from epochfence.calls.reruns.repetition_rules import is_final
 from epochfence.calls.rollback.holding import record_reuse
-from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.outcomes import Cancelled, Committed, Escalated, Permit
 from epochfence.protocol.conventions.json_mapping import Fields
 from epochfence.protocol.conventions.ledgers import ConversationEntry, InterimReported, OutcomeReported, fit_into_label

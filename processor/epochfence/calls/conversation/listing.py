@@ -12,13 +12,12 @@ entry 2, `fetch_call_ids_before` returns the first two.
 
 from collections.abc import Callable, Container
 
-from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_log import CallLog, LedgerRecord
 from epochfence.calls.call_states import CallState, OpenedState, is_settled
 from epochfence.calls.conversation.bookmarks import Bookmark
 from epochfence.calls.conversation.logged_calls import LoggedCall
 from epochfence.calls.rollback import to_listed_call
 from epochfence.calls.rollback.reused_ids import read_original_requests
-from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Cancelled, Committed, Kept, Permit
 from epochfence.protocol.conventions import ledgers

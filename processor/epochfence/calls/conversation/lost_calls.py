@@ -18,11 +18,11 @@ from contextlib import aclosing
 from typing import NamedTuple
 
 from epochfence.calls.attempts.attempt_ledger import read_attempt_outcome
+from epochfence.calls.call_log import LedgerRecord
 from epochfence.calls.call_states import CallState, OpenedState, has_no_effect, to_call_ref
 from epochfence.calls.conversation.exclusive_runs import CALL_OPEN_TIMEOUT_S, ExclusiveRun
 from epochfence.calls.conversation.listing import find_unfinished_ancestor, load_call, wait_while_running
 from epochfence.calls.conversation.scan import ConversationScan, RequestRecord
-from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.outcomes import (
     Compensated,
     Compensating,

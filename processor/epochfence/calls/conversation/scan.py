@@ -10,10 +10,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_log import CallLog, LedgerRecord
 from epochfence.calls.conversation.bookmarks import Bookmark
 from epochfence.calls.conversation.logged_calls import ConversationUpdates
-from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry
 

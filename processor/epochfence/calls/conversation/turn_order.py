@@ -15,7 +15,7 @@ from hashlib import sha256
 from typing import NamedTuple, TypeAlias
 from uuid import UUID
 
-from epochfence.calls.typed_ledger import LedgerRecord
+from epochfence.calls.call_log import LedgerRecord
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions.ledgers import CallRequested, CallRolledBack, ConversationEntry, TurnMark
 

@@ -15,7 +15,7 @@ import asyncio
 from collections.abc import Container
 from typing import NamedTuple
 
-from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_log import CallLog, LedgerRecord
 from epochfence.calls.call_states import is_settled, parse_call_kind
 from epochfence.calls.conversation.bookmarks import Bookmark
 from epochfence.calls.conversation.exclusive_runs import ExclusiveRun, read_unsuperseded_records
@@ -29,7 +29,6 @@ from epochfence.calls.conversation.lost_calls import LostCallCollector, LostCall
 from epochfence.calls.conversation.scan import ConversationRecord, ConversationScan, IsMissing, RequestRecord
 from epochfence.calls.keys.repeats import find_lost_repeat
 from epochfence.calls.rollback import find_first_requests
-from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Committed
 from epochfence.protocol.conventions import ledgers

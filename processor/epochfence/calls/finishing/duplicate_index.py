@@ -17,9 +17,9 @@ from hashlib import sha256
 from itertools import groupby, takewhile
 from operator import attrgetter
 
+from epochfence.calls.call_log import LedgerRecord
 from epochfence.calls.finishing.resend_offers import ResendOffers
 from epochfence.calls.keys.equality import ComparableRequest
-from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry, InterimReported, OutcomeReported
 from epochfence.protocol.conventions.requests import needs_key
 

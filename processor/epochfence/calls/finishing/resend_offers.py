@@ -10,7 +10,7 @@ conversation's ledger. That rules out replays, the other calls of reply 2, and a
 
 from dataclasses import dataclass, field
 
-from epochfence.calls.typed_ledger import LedgerRecord
+from epochfence.calls.call_log import LedgerRecord
 from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry, InterimReported
 
 

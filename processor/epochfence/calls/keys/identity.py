@@ -4,20 +4,25 @@ An agent calls `book(seat=12)`, crashes, restarts and calls it again. The log ad
 is booked once if both requests arrive at the same id. The caller either supplies that id (`Identity`), or derives it
 from a deduplication key, such as an order number (`Key`).
 
-A call that left no effect may run again. `first_id` is the call_id of run 0, from which those of later runs derive.
+A call that left no effect may *run* again, under a call_id that derives from `first_id`, that of run 0. For example,
+the booking "order-42" times out and is undone. The next request for "order-42" opens run 1.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, nullcontext
+from functools import partial
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.call_states import CallState
-from epochfence.calls.reruns.run_numbers import build_run_id, has_run_with_effect
+from epochfence.calls.call_states import CallState, has_no_effect
 from epochfence.clients import call_ids
 from epochfence.clients.outcomes import Cancelled
 from epochfence.clients.round_trip import CallConflictError
+from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.ledgers import NewestRun
 from epochfence.protocol.events import ToolCall
+
+KEY_RETENTION_MS = 400 * 24 * 3600 * 1000
 
 IsSame = Callable[[ToolCall], bool]
 """Return whether a stored ToolCall is this call, even though its bytes differ."""
@@ -189,3 +194,43 @@ async def find_ambiguity_error(
         if error is not None and await has_run_with_effect(calls, call.call_id):
             return error
     return None
+
+
+def build_run_id(first_id: str, number: int) -> str:
+    return call_ids.for_business_key("again", first_id, str(number)) if number else first_id
+
+
+async def find_run_with_effect(call_log: CallLog, run_id: Callable[[int], str], number: int = 0) -> CallState | None:
+    """Return the state of the first run, from `number` on, that may have had an effect, or None."""
+    while has_no_effect(state := await call_log.fetch_state(run_id(number))):
+        number += 1
+    return state
+
+
+async def has_run_with_effect(call_log: CallLog, first_id: str) -> bool:
+    return await find_run_with_effect(call_log, partial(build_run_id, first_id)) is not None
+
+
+async def fetch_newest_run(call_log: CallLog, first_id: str) -> int:
+    """Return a key's newest run number. No earlier run has an effect."""
+    newest = await call_log.ledger(ledgers.key_runs(first_id)).fetch_newest_entry()
+    return 0 if newest is None else newest.number
+
+
+async def advance_newest_run(call_log: CallLog, first_id: str, number: int) -> int:
+    """Raise a key's stored run number to at least `number`, and return the resulting value.
+
+    Calls expire from the log. Once an undone run 0 has expired, its id looks unused, so a request would overlook run 1
+    and send run 0's idempotency key to the backend again. The number is therefore kept in a ledger, an append-only list
+    in the log with its own retention.
+    """
+    ledger = call_log.ledger(ledgers.key_runs(first_id))
+    while True:
+        head = await ledger.fetch_head(keep_ms=KEY_RETENTION_MS)
+        newest = await ledger.read_newest_record(head)
+        if newest is not None and newest.entry.number >= number:
+            return newest.entry.number
+        response = await ledger.append(NewestRun(number), expect=head.count, keep_ms=KEY_RETENTION_MS)
+        # The append is a compare-and-set. If another writer was first, read its number.
+        if response.accepted:
+            return number

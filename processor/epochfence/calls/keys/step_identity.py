@@ -21,8 +21,14 @@ from functools import partial
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState
-from epochfence.calls.keys.identity import AmbiguityCheck, Identity, IsSame, find_ambiguity_error
-from epochfence.calls.reruns.run_numbers import build_run_id, find_run_with_effect
+from epochfence.calls.keys.identity import (
+    AmbiguityCheck,
+    Identity,
+    IsSame,
+    build_run_id,
+    find_ambiguity_error,
+    find_run_with_effect,
+)
 from epochfence.clients.outcomes import Cancelled, Compensating
 from epochfence.protocol.conventions.finishing import uses_forward_recovery
 from epochfence.protocol.conventions.relations import CONVERSATION_LABEL

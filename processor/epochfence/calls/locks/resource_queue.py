@@ -13,8 +13,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-from epochfence.calls.call_log import CallLog
-from epochfence.calls.typed_ledger import parse_json_object
+from epochfence.calls.call_log import CallLog, parse_json_object
 from epochfence.clients.connections.interface import Watch
 from epochfence.clients.ledgers import LedgerHead, to_stored_name
 from epochfence.clients.planner_call import wait_for_decision

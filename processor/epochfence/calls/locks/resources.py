@@ -28,13 +28,12 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from epochfence.calls import undo_refusals
-from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_log import CallLog, TypedLedger
 from epochfence.calls.call_states import CallState, has_no_effect, is_settled
 from epochfence.calls.locks.resource_queue import Ticket, is_foreign_ticket, watch_queue
 from epochfence.calls.recovery import undos_in_flight
 from epochfence.calls.run_state import ToolExecution
 from epochfence.calls.start_limit import max_lost_ms
-from epochfence.calls.typed_ledger import TypedLedger
 from epochfence.clients.connections.interface import Watch
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Committed, Compensated, Escalated

@@ -14,8 +14,7 @@ from collections.abc import Collection
 from functools import partial
 from typing import NamedTuple
 
-from epochfence.calls.call_log import CallLog
-from epochfence.calls.typed_ledger import parse_json_object
+from epochfence.calls.call_log import CallLog, parse_json_object
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.outcomes import Committed
 from epochfence.protocol.conventions import ledgers

@@ -25,6 +25,7 @@ Requests with the same key share one success, so each acquires a *hold* on it, w
 from dataclasses import replace
 
 from epochfence.calls import undo_refusals
+from epochfence.calls.admission import CancellableWait
 from epochfence.calls.attempts.attempt_ledger import read_attempt_outcome
 from epochfence.calls.call_states import CallState, to_call_ref
 from epochfence.calls.finishing.opened_call import to_recovery_options
@@ -35,7 +36,6 @@ from epochfence.calls.reruns.repetition_rules import EarlierRun, RunAction, RunO
 from epochfence.calls.reruns.run_sequence import RunSequence
 from epochfence.calls.reruns.step_progress import has_later_effect
 from epochfence.calls.rollback import TakenBackInPartError
-from epochfence.calls.run_opener import CancellableWait
 from epochfence.calls.run_state import ExecutionPhase
 from epochfence.clients.outcomes import Cancelled, Committed, Compensated, Escalated, Failed, Permit
 from epochfence.protocol.conventions.relations import to_undo_id

@@ -11,10 +11,9 @@ a reused call_id sends the tool's backend the same *idempotency key* as the expi
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState, has_no_effect, parse_call_kind, to_call_ref
 from epochfence.calls.keys import used_keys
-from epochfence.calls.keys.identity import Identity
+from epochfence.calls.keys.identity import Identity, advance_newest_run, fetch_newest_run
 from epochfence.calls.keys.key_conflicts import report_expired_key
 from epochfence.calls.reruns.repetition_rules import EarlierRun, RunAction, RunOutcome
-from epochfence.calls.reruns.run_numbers import advance_newest_run, fetch_newest_run
 from epochfence.calls.run_state import Lineage, ToolExecution
 from epochfence.clients.outcomes import Cancelled, Failed
 from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason

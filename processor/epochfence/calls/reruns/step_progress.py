@@ -4,10 +4,9 @@ If booking hotel A failed and the step booked hotel B instead, a replay of the s
 the calls comes from the conversation's ledger, an append-only list of its requests in the log.
 """
 
-from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_log import CallLog, TypedLedger
 from epochfence.calls.call_states import OpenedState
 from epochfence.calls.keys.identity import Identity
-from epochfence.calls.typed_ledger import TypedLedger
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Cancelled
 from epochfence.protocol.conventions import ledgers

@@ -7,7 +7,7 @@ resumes in the same way. Each run of a call with a deduplication key has the fir
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import get_failure_kind
-from epochfence.calls.reruns.run_numbers import build_run_id
+from epochfence.calls.keys.identity import build_run_id
 from epochfence.calls.rollback.call_reader import CallReader
 from epochfence.calls.rollback.plan_types import LoadedCall, RollbackCandidate, SkipReason
 from epochfence.clients.outcomes import Failed

@@ -8,9 +8,8 @@ call must belong to the expired one. A rollback reports the expired call and ord
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_log import CallLog, LedgerRecord
 from epochfence.calls.rollback.batches import run_in_batches
-from epochfence.calls.typed_ledger import LedgerRecord
 from epochfence.clients.outcomes import Cancelled
 from epochfence.errors import LogError
 from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry, RollbackStarted

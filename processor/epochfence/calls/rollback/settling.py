@@ -11,10 +11,9 @@ from collections.abc import Coroutine, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, Final, Literal
 
-from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_log import CallLog, parse_json_object
 from epochfence.calls.rollback.plan_types import LoadedCall
 from epochfence.calls.rollback.reports import Blocker
-from epochfence.calls.typed_ledger import parse_json_object
 from epochfence.clients.ledgers import to_stored_name
 from epochfence.clients.outcomes import Committed
 from epochfence.clients.round_trip import cancel_and_wait

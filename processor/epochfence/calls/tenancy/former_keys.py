@@ -15,9 +15,8 @@ from enum import Enum, auto
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState
 from epochfence.calls.keys import used_keys
-from epochfence.calls.keys.identity import Key
+from epochfence.calls.keys.identity import Key, build_run_id, fetch_newest_run
 from epochfence.calls.keys.key_conflicts import KeyTakenError
-from epochfence.calls.reruns.run_numbers import build_run_id, fetch_newest_run
 from epochfence.calls.tenancy.owners import NAME_FORMER_TENANT
 from epochfence.logger import Logger
 

@@ -10,8 +10,7 @@ from contextlib import aclosing
 from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
-from epochfence.calls.call_log import CallLog
-from epochfence.calls.typed_ledger import LedgerRecord
+from epochfence.calls.call_log import CallLog, LedgerRecord
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.errors import OtherTenantError
 from epochfence.protocol.conventions import ledgers

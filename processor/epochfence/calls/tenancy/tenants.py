@@ -36,7 +36,8 @@ class Tenants:
         self.are_declared = bool(are_declared)
         self._former = former
         self._tenancy = Tenancy(may_have_former_calls=False)
-        self._is_checked = are_declared is None
+        self.is_checked = are_declared is None
+        """Whether the log is known to agree. Then a request without a tenant needs no `admit`."""
         self._check_lock = asyncio.Lock()
 
     async def open(self, call_log: CallLog, agent: str) -> None:
@@ -46,17 +47,17 @@ class Tenants:
         self._owners = ConversationOwners(call_log, agent, self._find_former_owner)
         if self.are_declared:
             self._tenancy = await declare_tenants(call_log, agent, self._former)
-            self._is_checked = True
-        elif not self._is_checked:
+            self.is_checked = True
+        elif not self.is_checked:
             with suppress(ClusterError, TimeoutError):
                 async with timeout(_OPEN_TIMEOUT_S):
                     await self._check_log()
 
     async def _check_log(self) -> None:
         async with self._check_lock:  # parallel calls keep their order
-            if not self._is_checked:
+            if not self.is_checked:
                 await require_no_tenants(self._call_log, self._agent)
-                self._is_checked = True
+                self.is_checked = True
 
     def get_namespace(self, tenant: str | None) -> str:
         """Return what the ids and locks of a tenant's own data have of it."""
@@ -72,7 +73,7 @@ class Tenants:
 
     async def admit(self, tenant: str | None, conversation: str | None, identity: Identity | None = None) -> None:
         """Raise UsageError if the conversation is not the tenant's, and KeyTakenError if the key may not be."""
-        if not self._is_checked:
+        if not self.is_checked:
             await self._check_log()
         if tenant is None:
             return

@@ -13,8 +13,7 @@ from enum import Enum, auto
 from functools import partial
 from typing import Any, NamedTuple
 
-from epochfence.calls.call_log import CallLog
-from epochfence.calls.typed_ledger import LedgerRecord
+from epochfence.calls.call_log import CallLog, LedgerRecord
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.errors import LogError

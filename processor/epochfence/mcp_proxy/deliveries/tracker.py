@@ -18,9 +18,8 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
-from epochfence.calls.call_log import CallLog
+from epochfence.calls.call_log import CallLog, TypedLedger
 from epochfence.calls.finishing.duplicate_rules import EffectStatus
-from epochfence.calls.typed_ledger import TypedLedger
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.mcp_proxy.deliveries.ledger import DeliveryEvent, DeliveryLedger, PeerEntry

@@ -16,11 +16,11 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from weakref import WeakValueDictionary
 
+from epochfence.calls.call_log import parse_json_object
 from epochfence.calls.call_states import CallState
 from epochfence.calls.keys.key_conflicts import KeyConflictError
 from epochfence.calls.request import CallResult
 from epochfence.calls.runtime import CallRuntime
-from epochfence.calls.typed_ledger import parse_json_object
 from epochfence.clients import Committed
 from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.fence.account_keys import AccountKey, PerhapsRepeatedError, fetch_body

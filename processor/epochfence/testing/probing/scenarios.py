@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
 from epochfence.agents.identity.call_identity import NoKeyError
-from epochfence.calls.typed_ledger import parse_json_object
+from epochfence.calls.call_log import parse_json_object
 from epochfence.clients.tool_errors.error_results import is_error_result
 from epochfence.clients.tool_errors.returned_errors import ToolReportedError
 from epochfence.stories.probe_report import ProbeCheck
