@@ -290,6 +290,21 @@ async def test_a_server_that_ends_leaves_a_call_to_a_person(world):
 
 
 @scene
+async def test_a_client_that_reconnects_after_its_server_has_ended_is_refused_its_retry_once(world):
+    async with world.held() as fence:
+        client = world.client(fence)
+        number = await client.begin("add", **SLOW)
+        await asyncio.sleep(1)
+        world.server.end()
+        await client.texts(number)
+        await asyncio.sleep(2)
+        client = world.client(fence)
+        assert "was not run again" in (await client.read("add", **SLOW))[0]
+        await asyncio.sleep(2)
+        assert "was not run again" not in (await client.read("add", **SLOW))[0]
+
+
+@scene
 async def test_after_max_timeout_the_model_reads_that_the_call_is_under_way_and_later_its_end(world):
     async with world.held('[tools.add]\nin_doubt = "finish"\nmax_timeout_s = 40\n') as fence:
         client = world.client(fence)

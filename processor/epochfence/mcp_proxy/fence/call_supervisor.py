@@ -140,6 +140,10 @@ class CallSupervisor:
         if outcome.status is EffectStatus.UNKNOWN and _has_ambiguous_error(call):
             self._deliveries.mark_undelivered(outcome)
             call.send_reply(_encode_ambiguous_error(call))
+        elif outcome.status is EffectStatus.UNKNOWN and call.response is None and not call.can_be_undone:
+            # The session ends with its server, and a client that reconnects may retry without asking its model.
+            self._deliveries.mark_undelivered(outcome)
+            call.send_reply(reply)
         elif outcome.status is EffectStatus.FAILED:
             call.send_reply(reply)  # not tracked: if this reply is lost, a retry can safely run
         else:
