@@ -21,7 +21,7 @@ from epochfence.audit.archive import LogSource
 from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS, read_summaries
 from epochfence.audit.time_ranges import TimeRange, fetch_offset_bounds
 from epochfence.errors import AccessError
-from epochfence.log.interface import LiveHistory, SearchableHistory
+from epochfence.log.interface import SearchableHistory, fetch_readable_bounds
 from epochfence.protocol.conventions.relations import KEY_LABEL, get_conversation, is_undo, to_undo_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import ToolCall
@@ -109,9 +109,7 @@ class SuccessorIndex:
         history = self._log.partition(partition)
         topic = self._log.facts.input_topics[0]  # tool-calls
         decode = build_event_decoders(self._log.lookup)[0]
-        earliest, end = history.bounds(topic)
-        if isinstance(history, LiveHistory):
-            end = history.fetch_stable_offset(topic)
+        earliest, end = fetch_readable_bounds(history, topic)
         start = max(earliest, self._positions.get(partition, end))
         if since_ms is not None:
             start = min(start, fetch_offset_bounds(history, topic, TimeRange(since_ms)).earliest)

@@ -20,7 +20,7 @@ from epochfence.audit.escalated_calls import EscalatedCalls
 from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS, read_summaries
 from epochfence.audit.time_ranges import TimeRange
 from epochfence.errors import UsageError
-from epochfence.log.interface import Bounds, LiveHistory, iter_search_starts
+from epochfence.log.interface import Bounds, fetch_readable_bounds, iter_search_starts
 from epochfence.operations.call_names import CallNameMatcher
 from epochfence.protocol.conventions.tenants import parse_tenant
 from epochfence.protocol.records import CallRecord
@@ -76,9 +76,7 @@ def fetch_newest_seqs(log: LogSource) -> list[int]:
 
 def _fetch_newest_seq(log: LogSource, partition: int) -> int:
     history, topic = log.partition(partition), log.facts.decisions_topic
-    earliest, end = history.bounds(topic)
-    if isinstance(history, LiveHistory):
-        end = history.fetch_stable_offset(topic)
+    earliest, end = fetch_readable_bounds(history, topic)
     for start in iter_search_starts(Bounds(earliest, end)):
         if seqs := [decided.decision.seq for decided in read_decisions_in(log, partition, Bounds(start, end))]:
             return max(seqs)
