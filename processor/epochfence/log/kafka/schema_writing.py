@@ -8,11 +8,11 @@ The value is the whole schema as JSON, because the canonical form has no default
 from collections.abc import Mapping
 from typing import Any
 
-from confluent_kafka import KafkaError, Message, Producer
+from confluent_kafka import Producer
 from confluent_kafka.admin import AdminClient
 
 from epochfence.log.kafka.acls_by_role import is_authorized
-from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, no_response_error, translate_kafka_error
+from epochfence.log.kafka.delivery import produce_and_wait
 from epochfence.log.kafka.options import open_client
 from epochfence.log.kafka.partition_count import PartitionCountResolver, build_pin_record
 from epochfence.log.kafka.schemas import read_schemas
@@ -66,17 +66,5 @@ def pin_partition_count(
 
 def _produce_records(producer_config: Mapping[str, Any], topic: str, records: Mapping[str, str]) -> None:
     producer = open_client(Producer, dict(producer_config))
-    errors: list[KafkaError] = []
-
-    def on_delivery(error: KafkaError | None, message: Message) -> None:
-        if error is not None:
-            errors.append(error)
-
-    for key, text in records.items():
-        # Readers use only partition 0, even if the topic has more.
-        producer.produce(topic, key=key, value=text, partition=0, on_delivery=on_delivery)
-    unacknowledged = producer.flush(RESPONSE_TIMEOUT_S)
-    if errors:
-        raise translate_kafka_error(f"write the schemas to {topic}", errors[0], f"WRITE on the topic {topic}")
-    if unacknowledged:
-        raise no_response_error(f"write the schemas to {topic}", f"{unacknowledged} of {len(records)} not acknowledged")
+    # Readers use only partition 0, even if the topic has more.
+    produce_and_wait(producer, [(topic, 0, key.encode(), text.encode()) for key, text in records.items()])

@@ -25,7 +25,7 @@ from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 
-from confluent_kafka import KafkaError, Message, Producer
+from confluent_kafka import Message, Producer
 
 from epochfence.audit.archive import Extent
 from epochfence.audit.export_source import ExportSource
@@ -34,13 +34,10 @@ from epochfence.errors import LogError
 from epochfence.log.archive_marks import build_noop_timeout
 from epochfence.log.kafka.acls_by_role import TOPIC, find_missing_acls, raise_for_missing_acls
 from epochfence.log.kafka.admin_requests import (
-    RESPONSE_TIMEOUT_S,
-    call_kafka,
     delete_records,
-    no_response_error,
-    translate_kafka_error,
 )
 from epochfence.log.kafka.archive_location import archive_location_key, fetch_archive_directory
+from epochfence.log.kafka.delivery import produce_and_wait
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import open_client, reader_config, sender_config
 from epochfence.log.kafka.schemas import read_schemas
@@ -63,7 +60,6 @@ from epochfence.operations.consumer_group_lag import has_members
 from epochfence.protocol import ledgers
 from epochfence.protocol.events import Event
 from epochfence.settings import Settings
-from epochfence.text.formatting import pluralize
 from epochfence.wire.codec import OutputDecoder, encode_event
 from epochfence.wire.routing import partition_for_key
 from epochfence.wire.schemas import TOPIC_BY_EVENT_CLASS
@@ -202,19 +198,11 @@ class ClusterArchiver:
 
     def _send(self, records: Iterable[tuple[str, bytes, bytes | None]]) -> list[Message]:
         """Produce (unprefixed topic, key, value) records and return their delivery reports."""
-        reports: list[tuple[KafkaError | None, Message]] = []
+        routed = []
         for topic, key, value in records:
             partition = 0 if topic == SCHEMAS else partition_for_key(key, self._topic_layout.partition_count)
-            produce = partial(self._producer.produce, self._log.prefix + topic, value, key, partition)
-            call_kafka(f"write to {topic}", partial(produce, on_delivery=lambda *report: reports.append(report)))
-            self._producer.poll(0)
-        if unacknowledged := call_kafka("write to the log", lambda: self._producer.flush(RESPONSE_TIMEOUT_S)):
-            raise no_response_error("write to the log", f"{pluralize(unacknowledged, 'record')} not acknowledged")
-        for error, message in reports:
-            if error is not None:
-                name = message.topic()
-                raise translate_kafka_error(f"write to {name}", error, f"WRITE on the topic {name}")
-        return [message for _, message in reports]
+            routed.append((self._log.prefix + topic, partition, key, value))
+        return produce_and_wait(self._producer, routed)
 
     def _read_log_extents(self) -> Mapping[int, Extent]:
         """Return, for each partition, the checkpoint after which the live log starts: the last archived one."""
