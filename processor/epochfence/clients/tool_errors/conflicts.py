@@ -3,14 +3,14 @@
 Only words are read, so a match never proves anything. It only keeps an undo from deleting an older record.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from subprocess import CalledProcessError
 from typing import Any
 
 from epochfence.clients.tool_errors.error_results import read_error_or_detail
 from epochfence.clients.tool_errors.error_texts import iter_texts, reports_conflict
-from epochfence.clients.tool_errors.messages import safe_str
+from epochfence.clients.tool_errors.messages import iter_linked_errors, safe_str
 from epochfence.clients.tool_errors.responses import extract_http_response
 from epochfence.clients.tool_errors.returned_errors import ToolReportedError, parse_arguments
 
@@ -21,7 +21,7 @@ def is_conflict_error(error: BaseException, arguments: bytes | None, ignored: Se
     The chain ends at an `ignored` error.
     """
     echoed = parse_arguments(arguments)
-    texts = (text for linked in _walk_links(error, ignored) for text in _list_texts(linked))
+    texts = (text for linked in iter_linked_errors(error, ignored) for text in _list_texts(linked))
     return any(reports_conflict(text, echoed) for text in texts)
 
 
@@ -29,19 +29,6 @@ def is_conflict_result(result: Any, arguments: bytes | None) -> bool:
     """Judge a value that counts as a success, because no `failed` covers it."""
     error = read_error_or_detail(result)
     return error is not None and reports_conflict(error.reason or "", parse_arguments(arguments))
-
-
-def _walk_links(error: BaseException, ignored: Sequence[BaseException]) -> Iterator[BaseException]:
-    seen = set(map(id, ignored))
-    pending: list[BaseException | None] = [error]
-    while pending:
-        current = pending.pop()
-        if current is None or id(current) in seen:
-            continue
-        seen.add(id(current))
-        yield current
-        members = current.exceptions if isinstance(current, BaseExceptionGroup) else ()
-        pending += [current.__cause__, current.__context__, *members]
 
 
 def _list_texts(error: BaseException) -> list[str]:

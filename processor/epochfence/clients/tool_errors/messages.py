@@ -6,6 +6,7 @@ wrapped, so the caller still gets the original object.
 """
 
 import traceback
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from types import FrameType
@@ -44,17 +45,21 @@ def may_leak_unlogged_value(error: BaseException) -> bool:
 
 
 def _has_mark(error: BaseException, mark: str) -> bool:
-    seen = set[int]()
-    pending = [error]
+    return any(mark in vars(linked) for linked in iter_linked_errors(error))
+
+
+def iter_linked_errors(error: BaseException, ignored: Sequence[BaseException] = ()) -> Iterator[BaseException]:
+    """Yield the error and, recursively, its cause, its context and its members, except through those `ignored`."""
+    seen = set(map(id, ignored))
+    pending: list[BaseException | None] = [error]
     while pending:
         current = pending.pop()
-        if mark in vars(current):
-            return True
+        if current is None or id(current) in seen:
+            continue
         seen.add(id(current))
+        yield current
         members = current.exceptions if isinstance(current, BaseExceptionGroup) else ()
-        linked = (current.__cause__, current.__context__, *members)
-        pending += [other for other in linked if other is not None and id(other) not in seen]
-    return False
+        pending += [current.__cause__, current.__context__, *members]
 
 
 def add_advice(error: BaseException, advice: str) -> None:
