@@ -33,9 +33,7 @@ from epochfence.audit.live_sources import ClusterSource
 from epochfence.errors import LogError
 from epochfence.log.archive_marks import build_noop_timeout
 from epochfence.log.kafka.acls_by_role import TOPIC, find_missing_acls, raise_for_missing_acls
-from epochfence.log.kafka.admin_requests import (
-    delete_records,
-)
+from epochfence.log.kafka.admin_requests import delete_records
 from epochfence.log.kafka.archive_location import archive_location_key, fetch_archive_directory
 from epochfence.log.kafka.delivery import produce_and_wait
 from epochfence.log.kafka.first_connection import open_admin
