@@ -58,7 +58,7 @@ class AttemptLease:
 
     def __init__(self, call_log: CallLog, ledger: AttemptLedger, execution: ToolExecution) -> None:
         self._call_log = call_log
-        self._ledger = ledger
+        self.ledger = ledger
         self._execution = execution
         self._max_timeout_s = execution.tool.longest_ms / 1000
         self._duration_ms = lease_duration_ms(
@@ -84,7 +84,7 @@ class AttemptLease:
         self._execution.deadline.restart(max_timeout_s=self._max_timeout_s)
         started = attempt_state.start_attempt(snapshot.attempts, lease.expires_ms, self._execution.tool.settle_ms)
         updated = self._with_effect_deadline(started, self._duration_ms)
-        if not await self._ledger.compare_and_set(snapshot, updated):
+        if not await self.ledger.compare_and_set(snapshot, updated):
             return None
         if not await self._confirm_start(lease, updated.started_count):
             return None
@@ -120,7 +120,7 @@ class AttemptLease:
         return not has_expired and waited_ms < max(self._duration_ms, self._execution.tool.timeout_ms)
 
     async def __aenter__(self) -> None:
-        if self._ledger.uses_forward_recovery:
+        if self.ledger.uses_forward_recovery:
             due_s = self._execution.deadline_s
         else:
             due_s = asyncio.get_running_loop().time() + self._duration_ms / 1000 / 2
@@ -153,13 +153,13 @@ class AttemptLease:
 
     async def _renew(self, duration_ms: int) -> Attempts:
         expires_ms = self._call_log.latest_now_ms() + duration_ms
-        return await self._ledger.update(
+        return await self.ledger.update(
             lambda attempts: self._with_effect_deadline(attempt_state.renew_lease(attempts, expires_ms), duration_ms)
         )
 
     def _with_effect_deadline(self, attempts: Attempts, duration_ms: int) -> Attempts:
         """Store the latest time at which the request can take effect: the tool's deadline plus the backend's delay."""
-        if self._ledger.uses_forward_recovery:
+        if self.ledger.uses_forward_recovery:
             return attempts  # this lease spans the whole timeout, so readers add the delay to its expiry
         # The tool's heartbeats can postpone its deadline, so assume that they do for as long as this lease lasts.
         latest_deadline_s = self._execution.deadline.latest_s(duration_ms / 1000)

@@ -5,9 +5,8 @@ charge is undone. This package completes it instead: it waits for a late result,
 `lookup` function, or retries with the same idempotency key.
 
 - `rules`: the decision logic, as pure functions.
-- `retry_loop`: runs lookups and retries for a `waiting_caller`, based on what the `call_observer` has read.
-- `attempt_launcher`, `attempt_report`: start one attempt, and record how it ended.
-- `retry_schedule`, `lookup_runner`: the backoff after an error, and between lookups.
+- `retry_loop`: makes lookups and attempts for a `waiting_caller`, based on what the `call_observer` has read.
+- `opened_call`: reports the outcome.
 - `reconciler`: takes over once the call is aborted. It keeps a late result or lets the undo start.
 - `duplicate_calls`: gives a model that repeats a call the result of the original, using `duplicate_index`.
 - `resend_offers`: lets it send an escalated call again, with `allow_resend`.

@@ -7,21 +7,20 @@ decides what is due. Raising `PersonNeeded` escalates the call to an operator.
 
 import math
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 
 from epochfence.calls import older_records
+from epochfence.calls.attempts.lookup import Absent, Found, LookupFailed, Refused, compute_backoff_ms, look_up
 from epochfence.calls.keys import used_keys
 from epochfence.calls.tools import CannotUndoNow, Effect, PersonNeeded, Tool
 from epochfence.calls.undoing import rules
-from epochfence.calls.undoing.effect_lookup import EffectLookup
 from epochfence.calls.undoing.guard import UndoGuard
 from epochfence.calls.undoing.rules import UndoAction, UndoStage
 from epochfence.calls.undoing.stage_coordinator import AsyncCallback, StageCoordinator
 from epochfence.calls.undoing.tool_progress import ToolProgress
 from epochfence.calls.undoing.undo_target import UndoTarget
 from epochfence.clients import tracing
-from epochfence.clients.function_runner import NoEffect
 from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.conventions.relations import KEY_LABEL
 
@@ -38,13 +37,19 @@ class StageRunner:
     progress: ToolProgress  # knows until when the request can take effect
     holds_up_rollback: bool  # whether a rollback must wait for the last undo of a success, whatever its tool's options
 
-    def __post_init__(self) -> None:
-        self._lookup = EffectLookup(self.guard.call_log, self.tool)
+    _poll_count: int = field(default=0, init=False)
+    _next_poll_ms: int | None = field(default=0, init=False)  # None: no further lookup between the stages can help
+    _is_effect_found: bool = field(default=False, init=False)
 
     async def run(self) -> None:
         completed_stage: UndoStage | None = None
         while True:
-            inputs = self.progress.build_undo_inputs(self._lookup, completed_stage)
+            inputs = replace(
+                self.progress.build_undo_inputs(),
+                completed_stage=completed_stage or 0,
+                is_effect_found=self._is_effect_found,
+                next_lookup_ms=self._next_poll_ms,
+            )
             step = rules.next_step(inputs)
             if step.action is UndoAction.DONE:
                 return
@@ -54,9 +59,21 @@ class StageRunner:
             if step.action is UndoAction.WAIT:
                 await self.guard.wait_for_change(step.until_ms, earliest_finish_ms=step.final_stage_ms)
             elif step.action is UndoAction.LOOKUP:
-                await self._lookup.poll(self.effect)  # a find leads to INTERMEDIATE or ESCALATE on the next pass
+                await self._poll_lookup()  # a find leads to INTERMEDIATE or ESCALATE on the next pass
             elif await self._try_stage(step.stage, inputs):  # UndoAction.RUN
                 completed_stage = step.stage
+
+    async def _poll_lookup(self) -> None:
+        """Check whether the effect has appeared. Errors are ignored, because the final undo looks again."""
+        effect = replace(self.effect, is_last=False)
+        outcome = await look_up(self.tool, effect, timeout_ms=self.tool.timeout_ms, warns=False)
+        if isinstance(outcome, Found | Absent):
+            self._is_effect_found = isinstance(outcome, Found)
+        self._poll_count += 1
+        self._next_poll_ms = None if isinstance(outcome, Refused) else self._after_backoff_ms(self._poll_count)
+
+    def _after_backoff_ms(self, poll_count: int) -> int:
+        return self.guard.call_log.now_ms() + compute_backoff_ms(self.tool, poll_count)
 
     def _is_settling(self, stage: UndoStage, inputs: rules.UndoInputs) -> bool:
         """Whether a further stage follows only because the result may have preceded its effect."""
@@ -110,10 +127,17 @@ class StageRunner:
         tool = self.tool
         effect = replace(self.effect, is_last=is_final_stage)
         with tracing.span("undo", tool.name, call_labels=self.target.labels, call_id=effect.call_id):
-            try:
-                effect = await self._lookup.fill_in_result(effect, self.progress.attempts)
-            except NoEffect:  # the lookup proved that the call failed
-                return
+            if effect.answer is None and tool.lookup is not None:
+                match await look_up(tool, effect, warns=False):
+                    case Found(result):
+                        effect = replace(effect, answer=result)
+                        self._next_poll_ms = None
+                    case Absent():
+                        self._next_poll_ms = self._after_backoff_ms(0)
+                    case Refused() if not self.progress.has_several_attempts:
+                        return  # the call has failed. A refused retry would say nothing about the first attempt
+                    case LookupFailed(error) if tool.undo is None:  # an undo could run without the result
+                        raise error
             if tool.undo is None:
                 # The stage ran only for its lookup. If that found nothing, there is nothing to remove.
                 if effect.answer is not None:

@@ -18,9 +18,8 @@ from epochfence.calls.recovery.unfinished_call import UnfinishedCall
 from epochfence.calls.run_state import ExecutionPhase
 from epochfence.calls.start_limit import MAX_START_DELAY_MS, max_lost_ms
 from epochfence.calls.tools import Tool
-from epochfence.calls.undoing.effect_lookup import EffectLookup
 from epochfence.calls.undoing.guard import UndoGuard
-from epochfence.calls.undoing.rules import UndoInputs, UndoStage
+from epochfence.calls.undoing.rules import UndoInputs
 from epochfence.calls.undoing.undo_target import UndoTarget
 from epochfence.clients.compensator import OWNER_HEAD_START_MS
 from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
@@ -41,19 +40,22 @@ class ToolProgress:
         self._open_calls = guard.open_calls
         self._tool = tool
         self._target = target
-        self.attempts = attempts
+        self._attempts = attempts
         self.deadline_extension_ms = 0
         """How long the tool waited for undos of its nested calls. The caller sets it before `build_undo_inputs`."""
+
+    @property
+    def has_several_attempts(self) -> bool:
+        return self._attempts is not None and self._attempts.started_count > 1
 
     @property
     def local_phase(self) -> ExecutionPhase | None:
         """The tool's phase if this process ran its only attempt, otherwise None."""
         execution = self._open_calls.executions.get(self._guard.dispatch.call_id)
-        has_several_attempts = self.attempts is not None and self.attempts.started_count > 1
-        return None if execution is None or has_several_attempts else execution.phase
+        return None if execution is None or self.has_several_attempts else execution.phase
 
-    def build_undo_inputs(self, lookup: EffectLookup, completed_stage: UndoStage | None) -> UndoInputs:
-        """`lookup` searches the backend for the effect. `completed_stage` is the latest undo that has run, if any."""
+    def build_undo_inputs(self) -> UndoInputs:
+        """The caller adds what its own stages and lookups have achieved."""
         call = self._guard.get_call_or_raise_if_obsolete()
         tool = self._tool
         aborted_ms = call.aborted_at_ms or 0
@@ -70,14 +72,11 @@ class ToolProgress:
             settles_after_result=tool.settles_after_answer,
             # The tool raised NoEffect after the abort. Its own process knows that before the log does.
             had_no_effect=call.had_no_effect or self.local_phase is ExecutionPhase.NO_EFFECT,
-            is_effect_found=lookup.is_effect_found,
-            next_lookup_ms=lookup.next_poll_ms,
-            completed_stage=completed_stage or 0,
             head_start_ms=self._get_head_start_ms(call),
         )
         if (accepted_at_ms := self._target.accepted_at_ms) is not None:  # `call` is only the placeholder
             inputs = replace(inputs, deadline_ms=accepted_at_ms, tool_ended_ms=accepted_at_ms)
-        return inputs if self.attempts is None else self._adjust_for_attempts(inputs, self.attempts)
+        return inputs if self._attempts is None else self._adjust_for_attempts(inputs, self._attempts)
 
     def _get_deadline_ms(self, call: UnfinishedCall) -> int:
         """Count from the tool's start. Only its own process knows that, and the others assume the latest one."""
