@@ -21,7 +21,7 @@ from epochfence.clients.token import FenceToken
 from epochfence.errors import LogError
 from epochfence.protocol.conventions.finishing import uses_forward_recovery
 from epochfence.protocol.conventions.ledgers import CallRef
-from epochfence.protocol.conventions.relations import LOCK_COUNT_LABEL
+from epochfence.protocol.conventions.relations import LOCK_COUNT_LABEL, RESUMED_FROM_LABEL
 from epochfence.protocol.conventions.start_election import MAX_START_WINDOW_MS
 
 
@@ -48,6 +48,11 @@ class UndoTarget:
     def uses_forward_recovery(self) -> bool:
         """Whether a timeout leads to retries first, and to an undo only if they fail."""
         return uses_forward_recovery(self.labels)
+
+    @property
+    def nested_list_id(self) -> str:
+        """A tool that pauses for user input is *resumed* as a new call, which inherits its list of nested calls."""
+        return self.labels.get(RESUMED_FROM_LABEL, str(self.ref))
 
     def estimate_opened_ms(self, aborted_call: UnfinishedCall) -> int:
         """Return when the log opened the target. `aborted_call` is the call that the dispatch names.
