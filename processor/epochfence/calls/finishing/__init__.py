@@ -10,5 +10,6 @@ charge is undone. This package completes it instead: it waits for a late result,
 - `reconciler`: takes over once the call is aborted. It keeps a late result or lets the undo start.
 - `duplicate_calls`: gives a model that repeats a call the result of the original, using `duplicate_index`.
 - `resend_offers`: lets it send an escalated call again, with `allow_resend`.
-- `duplicate_rules`, `remote_attempt`: the same for the MCP proxy.
+- `duplicate_rules`: the table for such a repeat, which the MCP proxy uses too.
+- `remote_attempt`: reports the outcome of a tool that runs in an MCP server.
 """

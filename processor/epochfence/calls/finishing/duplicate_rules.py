@@ -1,15 +1,16 @@
-"""Decides how the MCP proxy handles a client that sends a duplicate of a call whose outcome it never received.
+"""The table for a duplicate of a call whose outcome its caller never received. The library and the proxy both use it.
 
-1. The duplicate counts as a retry only if it is certainly from the same account, the client made no other write in
-   between, and the two calls may not belong to one reply of the model. A retry gets the original call's result, and the
-   tool does not run.
-2. If the original had no effect, the duplicate runs.
-3. Otherwise the duplicate is rejected once, and runs if the client sends it again. If the tool is idempotent and the
-   original's outcome is unknown, the duplicate runs immediately.
+    original    certainly a retry    possibly deliberate
+    RUNNING     WAIT for its result  REJECT
+    SUCCEEDED   REPLAY its result    REJECT
+    FAILED      RUN                  RUN
+    UNKNOWN     both: RUN if a repeat is safe, otherwise REJECT
+
+Each finds the original in a ledger of its own. `duplicate_calls.py` searches a conversation, which records what the
+model was told, so its duplicate is always a retry. The MCP proxy knows only the client's account, and cannot be sure.
 """
 
 from enum import Enum, auto
-from typing import NamedTuple
 
 
 class EffectStatus(Enum):
@@ -17,36 +18,22 @@ class EffectStatus(Enum):
 
     RUNNING = auto()
     SUCCEEDED = auto()
-    FAILED = auto()
+    FAILED = auto()  # it had no effect, or was rolled back
     UNKNOWN = auto()
 
 
 class DuplicateAction(Enum):
-    RUN = auto()
+    RUN = auto()  # the only action that starts the tool as a new call
     REPLAY = auto()
     WAIT = auto()
-    REJECT = auto()
+    REJECT = auto()  # the caller is told about the original instead
 
 
-class DuplicateComparison(NamedTuple):
-    """How a duplicate call relates to the original."""
-
-    original_status: EffectStatus
-    is_same_account: bool
-    has_write_between: bool
-    is_idempotent: bool
-    is_parallel: bool = False  # it came within a moment, while the client still seemed to wait for the original
-
-    @property
-    def is_retry(self) -> bool:
-        return self.is_same_account and not self.has_write_between and not self.is_parallel
-
-    @property
-    def action(self) -> DuplicateAction:
-        if self.original_status is EffectStatus.FAILED:
-            return DuplicateAction.RUN
-        if self.original_status is EffectStatus.UNKNOWN:
-            return DuplicateAction.RUN if self.is_idempotent else DuplicateAction.REJECT
-        if not self.is_retry:
-            return DuplicateAction.REJECT
-        return DuplicateAction.REPLAY if self.original_status is EffectStatus.SUCCEEDED else DuplicateAction.WAIT
+def choose_duplicate_action(original: EffectStatus, *, is_retry: bool, is_repeat_safe: bool) -> DuplicateAction:
+    if original is EffectStatus.FAILED:
+        return DuplicateAction.RUN
+    if original is EffectStatus.UNKNOWN:
+        return DuplicateAction.RUN if is_repeat_safe else DuplicateAction.REJECT
+    if not is_retry:
+        return DuplicateAction.REJECT
+    return DuplicateAction.REPLAY if original is EffectStatus.SUCCEEDED else DuplicateAction.WAIT

@@ -2,13 +2,8 @@
 
 A client times out on `send_email` and sends the same request again. Only one email must go out. But a duplicate could
 also be a deliberate second email. So it counts as a retry only if it comes from the same account, with no other write
-in between, and not in the same second. The action depends on that, and on the status of the original call:
-
-    original   retry              possibly deliberate
-    running    WAIT               REJECT once
-    succeeded  REPLAY its result  REJECT once
-    failed     RUN                RUN
-    unknown    both: RUN if the tool is idempotent, otherwise REJECT once
+in between, and not in the same second. `calls/finishing/duplicate_rules.py` then has the action. A duplicate is
+rejected only once, and runs if the client sends it again.
 
 To let a duplicate run, this module leaves it without a reply. The original may have gone through another proxy daemon,
 so often only its `TrackedOutcome` is at hand, and not the call object.
@@ -18,8 +13,9 @@ client may give up without a sign, or just as the answer is sent. So its duplica
 """
 
 from collections.abc import Iterable, Mapping
+from typing import NamedTuple
 
-from epochfence.calls.finishing.duplicate_rules import DuplicateAction, DuplicateComparison, EffectStatus
+from epochfence.calls.finishing.duplicate_rules import DuplicateAction, EffectStatus, choose_duplicate_action
 from epochfence.calls.keys.equality import DigestKeyMissingError
 from epochfence.mcp_proxy.deliveries.outcome_watcher import TrackedOutcome
 from epochfence.mcp_proxy.deliveries.tracker import DeliveryTracker
@@ -31,6 +27,24 @@ from epochfence.mcp_proxy.fence.runtime_mapping import hash_call
 from epochfence.mcp_proxy.transport.client_presence import TURN_WINDOW_S
 from epochfence.mcp_proxy.transport.messages import ServerResponse
 from epochfence.system.tasks import wait_for_first
+
+
+class DuplicateComparison(NamedTuple):
+    """How a duplicate call relates to the original."""
+
+    original_status: EffectStatus
+    is_same_account: bool
+    has_write_between: bool
+    is_idempotent: bool
+    is_parallel: bool  # it came within a moment, while the client still seemed to wait for the original
+
+    @property
+    def is_retry(self) -> bool:
+        return self.is_same_account and not self.has_write_between and not self.is_parallel
+
+    @property
+    def action(self) -> DuplicateAction:
+        return choose_duplicate_action(self.original_status, is_retry=self.is_retry, is_repeat_safe=self.is_idempotent)
 
 
 def _may_be_abandoned(call: ProxiedCall, later_call: ProxiedCall) -> bool:
@@ -140,7 +154,7 @@ class DuplicateHandler:
                 call.send_reply(f"{call.name} was not started: {DigestKeyMissingError(original.call_id)}")
 
     async def _handle_duplicate(self, duplicate: RunToCompletionCall, original: TrackedOutcome) -> None:
-        """Bring the original's status up to date, then act as the table at the top says."""
+        """Bring the original's status up to date, then act as the table says."""
         original_call = self._running.get(original)
         # Compare before waiting: a write made during the wait does not come between the two calls.
         comparison = self._compare_with_original(duplicate, original)
