@@ -6,7 +6,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from epochfence.calls.finishing.duplicate_rules import EffectStatus
-from epochfence.mcp_proxy.deliveries.outcome_watcher import TrackedOutcome
+from epochfence.mcp_proxy.deliveries.tracked_outcome import TrackedOutcome
 from epochfence.mcp_proxy.deliveries.tracker import DeliveryTracker
 from epochfence.protocol.events import Timeout
 from tests.support.logs.scripted_calls import (
@@ -77,7 +77,7 @@ async def test_an_outcome_is_owed_for_a_day(fleet, seconds, pending):
 async def test_the_newest_250_outcomes_are_owed(fleet):
     async with connected(await fleet.replica()) as deliveries:
         for number in range(251):
-            deliveries.mark_undelivered(delivery_of(str(number), arguments=b""))
+            deliveries.mark_undelivered(delivery_of(str(number), is_loaded=True))
         await deliveries.refresh()
     assert list(deliveries.undelivered) == [str(number) for number in range(1, 251)]
 

@@ -88,7 +88,7 @@ async def test_a_note_is_read_after_an_idle_second(proxy, idle_s, runs):
 @with_proxy
 async def test_an_unread_answer_is_replayed_for_a_day(proxy, age_s, runs):
     client = await miss_an_answer(proxy)
-    proxy.patch("epochfence.mcp_proxy.deliveries.outcome_watcher.TrackedOutcome.age_s", age_s)
+    proxy.patch("epochfence.mcp_proxy.deliveries.tracked_outcome.TrackedOutcome.age_s", age_s)
     assert (await client.call("put", **SLOW), proxy.requests.count("put")) == ("done", runs)
 
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from epochfence.calls.finishing.duplicate_rules import EffectStatus
-from epochfence.mcp_proxy.deliveries.outcome_watcher import TrackedOutcome
+from epochfence.mcp_proxy.deliveries.tracked_outcome import TrackedOutcome
 from epochfence.mcp_proxy.deliveries.tracker import DeliveryTracker
 from tests.support.logs.scripted_calls import FAILS, HANGS, REFUSES, Reply, about, now, scenario
 

@@ -17,7 +17,7 @@ from epochfence.calls.call_log import CallLog, LedgerRecord
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.errors import LogError
-from epochfence.mcp_proxy.deliveries.outcome_watcher import DELIVERY_RETENTION_S, TrackedOutcome
+from epochfence.mcp_proxy.deliveries.tracked_outcome import DELIVERY_RETENTION_S, TrackedOutcome
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry, InterimReported, OutcomeReported
 from epochfence.protocol.conventions.proxy_entries import DeliveryView, build_delivery_metadata, build_received_metadata

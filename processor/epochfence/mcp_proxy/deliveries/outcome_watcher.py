@@ -7,9 +7,7 @@ client has its outcome. Meanwhile `OutcomeWatcher` keeps its `TrackedOutcome` cu
 import asyncio
 from collections.abc import Callable, Container
 from contextlib import aclosing
-from dataclasses import dataclass, field
 from functools import partial
-from typing import Protocol
 
 from epochfence.calls.attempts.attempt_ledger import AttemptLedger, initial_attempts
 from epochfence.calls.attempts.attempt_state import LEASE_MARGIN_MS, has_ended_without_result, lease_end_ms
@@ -18,65 +16,7 @@ from epochfence.calls.call_states import CallState, OpenedState, has_no_effect, 
 from epochfence.calls.finishing.duplicate_rules import EffectStatus
 from epochfence.clients.cluster_retries import retry
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Failed, Permit
-
-DELIVERY_RETENTION_S = 24 * 3600
-
-
-class _RemoteClient(Protocol):
-    """A client's connection to this replica."""
-
-    @property
-    def is_disconnected(self) -> bool:
-        """Whether the client has disconnected, or appears to have."""
-
-
-@dataclass(eq=False)
-class TrackedOutcome:
-    call_id: str
-    tool: str
-    requested_at_s: float
-    """On the event loop's clock."""
-    digest: str
-    """A hash of the request, equal for identical calls."""
-    account_digest: str
-    """A hash of the client's credentials and settings. If equal, it is certainly the same account."""
-    identity_digest: str | None
-    """A hash of only non-secret identifiers, which survive a token's renewal. If equal, it may be the same account."""
-    timeout_ms: int = 0
-    has_write_after: bool = False  # the account has made a different call since, so a repeat is no retry
-    rejected_accounts: list[str] = field(default_factory=list)
-    """Account digests. A repeat that may or may not be a retry is rejected once per account, and runs the next time."""
-    status: EffectStatus = EffectStatus.RUNNING
-    arguments: bytes | None = None  # None until the call has been read from the log
-    payload: bytes | None = None
-    client: Callable[[], _RemoteClient | None] = lambda: None  # a weak reference
-    was_reported_here: bool = False
-    """This replica reported the call to a client, so it must also deliver any correction."""
-    entry_number: int = 0
-    """The position of its latest entry in the replicas' shared list, or a lower bound after a background write."""
-    ended_at_s: float | None = None  # when this replica first had an outcome for it
-    outcome_ready: "asyncio.Future[None]" = field(default_factory=lambda: asyncio.get_running_loop().create_future())
-
-    @property
-    def is_loaded(self) -> bool:
-        return self.arguments is not None
-
-    @property
-    def age_s(self) -> float:
-        return asyncio.get_running_loop().time() - self.requested_at_s
-
-    @property
-    def has_client(self) -> bool:
-        """Whether its client is still connected to this replica."""
-        client = self.client()
-        return client is not None and not client.is_disconnected
-
-    def set_outcome(self, status: EffectStatus, payload: bytes | None = None) -> None:
-        self.status = status
-        self.payload = payload
-        if not self.outcome_ready.done():
-            self.ended_at_s = self.outcome_ready.get_loop().time()
-            self.outcome_ready.set_result(None)
+from epochfence.mcp_proxy.deliveries.tracked_outcome import DELIVERY_RETENTION_S, TrackedOutcome
 
 
 class OutcomeWatcher:
@@ -90,17 +30,19 @@ class OutcomeWatcher:
     If a client was told UNKNOWN and the call then succeeds, it is undelivered again until the client is corrected.
     """
 
-    call_log: CallLog  # set by the owner each time it connects
-
     def __init__(
-        self, undelivered_call_ids: Container[str], mark_undelivered: Callable[[TrackedOutcome], object]
+        self,
+        get_call_log: Callable[[], CallLog],
+        undelivered_call_ids: Container[str],
+        mark_undelivered: Callable[[TrackedOutcome], object],
     ) -> None:
+        self._get_call_log = get_call_log  # the log changes with each reconnection
         self._undelivered_call_ids = undelivered_call_ids
         self._mark_undelivered = mark_undelivered
         self.tasks: dict[TrackedOutcome, asyncio.Task[None]] = {}
 
     async def read_outcome(self, call: TrackedOutcome) -> None:
-        await self._update_status(call, await self.call_log.fetch_state(call.call_id))
+        await self._update_status(call, await self._get_call_log().fetch_state(call.call_id))
 
     def watch(self, call: TrackedOutcome) -> None:
         """Watch the call in the background until its outcome is known."""
@@ -110,10 +52,10 @@ class OutcomeWatcher:
 
     async def _watch(self, call: TrackedOutcome) -> None:
         while call.age_s < DELIVERY_RETENTION_S - 1:
-            overdue_in_s = await self._update_status(call, await self.call_log.fetch_state(call.call_id))
+            overdue_in_s = await self._update_status(call, await self._get_call_log().fetch_state(call.call_id))
             expires_s = call.requested_at_s + DELIVERY_RETENTION_S
             until_s = expires_s if overdue_in_s is None else asyncio.get_running_loop().time() + overdue_in_s
-            async with aclosing(self.call_log.watch_states(call.call_id, until_s)) as states:
+            async with aclosing(self._get_call_log().watch_states(call.call_id, until_s)) as states:
                 async for state in states:
                     await self._update_status(call, state)
                     if is_settled(state):  # neither the tool nor an undo has work left
@@ -122,15 +64,12 @@ class OutcomeWatcher:
     async def _update_status(self, call: TrackedOutcome, state: CallState | None) -> float | None:
         """Derive the status from the call's state. If it stays RUNNING, return the seconds until it is overdue."""
         if state is None or isinstance(state, Cancelled):  # no record, or cancelled before it opened
-            # An undelivered call was in the log once, so it has expired. Any other counts as never started.
-            call.arguments = call.arguments or b""  # counts as loaded, so that it is not read again
-            if call.status is EffectStatus.RUNNING:
-                has_expired = call.call_id in self._undelivered_call_ids
-                call.set_outcome(EffectStatus.UNKNOWN if has_expired else EffectStatus.FAILED)
+            self._resolve_unopened(call)
             return None
-        tool_call = await self.call_log.fetch_tool_call(state.call_id, state.incarnation)
-        call.arguments = tool_call.arguments
-        _, undo = await self.call_log.fetch_with_undo(state)
+        call_log = self._get_call_log()
+        tool_call = await call_log.fetch_tool_call(state.call_id, state.incarnation)
+        call.mark_logged(call.call_id, tool_call.arguments)
+        _, undo = await call_log.fetch_with_undo(state)
         if undo is not None:  # the call succeeded, and its rollback was requested later
             is_undone = has_no_effect(undo)  # an undo's state describes the original call's effect
             status = EffectStatus.FAILED if is_undone else EffectStatus.UNKNOWN
@@ -143,6 +82,13 @@ class OutcomeWatcher:
             return await self._time_out_if_overdue(call, state, tool_call.occurred_at_ms)
         return None
 
+    def _resolve_unopened(self, call: TrackedOutcome) -> None:
+        """An undelivered call was in the log once, so it has expired. Any other counts as never started."""
+        call.mark_logged(call.call_id, call.arguments)  # there is nothing more to read
+        if call.status is EffectStatus.RUNNING:
+            has_expired = call.call_id in self._undelivered_call_ids
+            call.set_outcome(EffectStatus.UNKNOWN if has_expired else EffectStatus.FAILED)
+
     async def _time_out_if_overdue(self, call: TrackedOutcome, state: OpenedState, opened_at_ms: int) -> float | None:
         """Return the seconds that the call has left. If it has none, set UNKNOWN.
 
@@ -150,9 +96,9 @@ class OutcomeWatcher:
         lease has ended, and no request can take effect any more.
         """
         initial = initial_attempts(opened_at_ms, call.timeout_ms)
-        attempts, _ = await AttemptLedger(self.call_log, to_call_ref(state), initial).read()
+        attempts, _ = await AttemptLedger(self._get_call_log(), to_call_ref(state), initial).read()
         result_due_ms = max(lease_end_ms(attempts), attempts.lands_until_ms + LEASE_MARGIN_MS)
-        remaining_ms = result_due_ms - self.call_log.now_ms()
+        remaining_ms = result_due_ms - self._get_call_log().now_ms()
         may_succeed = isinstance(state, Permit | Compensating) and not has_ended_without_result(attempts)
         if may_succeed and remaining_ms > 0:
             return remaining_ms / 1000

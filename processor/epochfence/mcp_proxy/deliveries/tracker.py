@@ -1,4 +1,4 @@
-"""Tracks which call outcomes have reached the MCP proxy's clients, so that a client's retry can be recognized.
+"""Keeps the calls whose outcome no client has received, in step with the other replicas of the MCP proxy.
 
 A client disconnects from replica A during `charge_card`, and repeats the call on replica B. It should get the first
 result, not a second charge. But had that result been delivered, the repeat would be a new purchase. To tell the two
@@ -23,7 +23,8 @@ from epochfence.calls.finishing.duplicate_rules import EffectStatus
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.mcp_proxy.deliveries.ledger import DeliveryEvent, DeliveryLedger, PeerEntry
-from epochfence.mcp_proxy.deliveries.outcome_watcher import DELIVERY_RETENTION_S, OutcomeWatcher, TrackedOutcome
+from epochfence.mcp_proxy.deliveries.outcome_watcher import OutcomeWatcher
+from epochfence.mcp_proxy.deliveries.tracked_outcome import DELIVERY_RETENTION_S, TrackedOutcome
 from epochfence.protocol.conventions.proxy_entries import DeliveryView, ForgottenEntry, forgotten_ledger
 
 _READ_WINDOW = 1_000
@@ -46,7 +47,9 @@ def _parse_call(call_id: str, tool: str, requested_at_s: float, stored: Delivery
 
 
 class DeliveryTracker:
-    """One replica's view of an agent's deliveries."""
+    """One replica's view of an agent's deliveries. `watcher` keeps each call's `status` current."""
+
+    _call_log: CallLog  # replaced on each connection
 
     def __init__(self) -> None:
         self.undelivered: dict[str, TrackedOutcome] = {}
@@ -56,12 +59,12 @@ class DeliveryTracker:
         self._ledger = DeliveryLedger()
         self._has_forgotten = False
         self._read_lock = asyncio.Lock()
-        self.watcher = OutcomeWatcher(self.undelivered, self.mark_undelivered)  # keeps each call's `status` current
+        self.watcher = OutcomeWatcher(lambda: self._call_log, self.undelivered, self.mark_undelivered)
 
     @asynccontextmanager
     async def connected(self, call_log: CallLog, agent: str) -> AsyncIterator[None]:
         """Attach to the log. All other methods require this, and the async ones can raise ClusterError."""
-        self._call_log = self.watcher.call_log = call_log
+        self._call_log = call_log
         self._ledger.attach(call_log, agent)
         for call in self.undelivered.values():
             self.watcher.watch(call)

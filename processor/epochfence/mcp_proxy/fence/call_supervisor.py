@@ -22,7 +22,7 @@ from epochfence.calls.finishing.duplicate_rules import EffectStatus
 from epochfence.calls.request import CallResult
 from epochfence.clients.outcomes import Committed, UnderWay
 from epochfence.logger import Logger
-from epochfence.mcp_proxy.deliveries.outcome_watcher import TrackedOutcome
+from epochfence.mcp_proxy.deliveries.tracked_outcome import TrackedOutcome
 from epochfence.mcp_proxy.deliveries.tracker import DeliveryTracker
 from epochfence.mcp_proxy.fence import model_messages, result_notices
 from epochfence.mcp_proxy.fence.call_replies import build_reply, list_missing_declarations

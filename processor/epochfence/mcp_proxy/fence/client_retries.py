@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from epochfence.calls.finishing.duplicate_rules import DuplicateAction, EffectStatus, choose_duplicate_action
 from epochfence.calls.keys.equality import DigestKeyMissingError
-from epochfence.mcp_proxy.deliveries.outcome_watcher import TrackedOutcome
+from epochfence.mcp_proxy.deliveries.tracked_outcome import TrackedOutcome
 from epochfence.mcp_proxy.deliveries.tracker import DeliveryTracker
 from epochfence.mcp_proxy.fence import model_messages, result_notices
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall, ReadBody
@@ -234,7 +234,8 @@ class DuplicateHandler:
 
     def _reject_retry_in_doubt(self, retry: RunToCompletionCall, original: TrackedOutcome) -> None:
         has_key = retry.tool_config.key is not None
-        elapsed_s = 0 if original.ended_at_s is None else max(retry.received_at_s - original.ended_at_s, 0)
+        ended_at_s = original.outcome_ready.result() if original.outcome_ready.done() else retry.received_at_s
+        elapsed_s = max(retry.received_at_s - ended_at_s, 0)
         left_s = retry.tool_config.timeout_s + retry.max_effect_delay_s - elapsed_s
         message = model_messages.format_duplicate_in_doubt(retry.name, has_key=has_key, lands_within_s=left_s)
         self._reply_with_outcome(retry, original, message)

@@ -18,7 +18,7 @@ from epochfence.calls.keys.equality import DigestKey
 from epochfence.calls.run_state import ExecutionContext, ToolExecution
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
-from epochfence.mcp_proxy.deliveries.outcome_watcher import TrackedOutcome
+from epochfence.mcp_proxy.deliveries.tracked_outcome import TrackedOutcome
 from epochfence.mcp_proxy.fence import server_errors
 from epochfence.mcp_proxy.fence.bodies import BodyStore
 from epochfence.mcp_proxy.fence.call_order import SendTicket
@@ -97,8 +97,7 @@ class RunToCompletionCall(ProxiedCall):
         assert self.runtime_call is not None
         # "finish" mode keeps a late result, as wanted, but also retries. Stop that: only the model may resend.
         self.runtime_call.detach_forward_recovery()
-        self.outcome.call_id = execution.call_id
-        self.outcome.arguments = self.logged_arguments
+        self.outcome.mark_logged(execution.call_id, self.logged_arguments)
         self.sending_started.set_result(None)
         progress_token = self.meta.get("progressToken")
         if is_valid_id(progress_token):

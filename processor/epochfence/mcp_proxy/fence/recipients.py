@@ -22,7 +22,7 @@ from weakref import WeakKeyDictionary, WeakSet, ref
 
 from epochfence.calls.finishing.duplicate_rules import EffectStatus
 from epochfence.mcp_proxy.config import Config, ToolConfig
-from epochfence.mcp_proxy.deliveries.outcome_watcher import DELIVERY_RETENTION_S, TrackedOutcome
+from epochfence.mcp_proxy.deliveries.tracked_outcome import DELIVERY_RETENTION_S, TrackedOutcome
 from epochfence.mcp_proxy.deliveries.tracker import DeliveryTracker
 from epochfence.mcp_proxy.fence import model_messages, result_notices
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall, ReadBody

@@ -6,7 +6,7 @@ import json
 from epochfence.calls.finishing.duplicate_rules import EffectStatus
 from epochfence.calls.runtime import CallRuntime
 from epochfence.clients.outcomes import Permit
-from epochfence.mcp_proxy.deliveries.outcome_watcher import TrackedOutcome
+from epochfence.mcp_proxy.deliveries.tracked_outcome import TrackedOutcome
 from epochfence.mcp_proxy.deliveries.tracker import DeliveryTracker
 from epochfence.mcp_proxy.fence.fenced_call import ReadBody
 from epochfence.mcp_proxy.fence.runtime_mapping import hash_call
