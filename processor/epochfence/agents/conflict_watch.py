@@ -8,7 +8,6 @@ from collections.abc import Awaitable, Callable
 from dataclasses import fields
 from typing import Any
 
-from epochfence.agents.tool_invocation import ToolInvocation
 from epochfence.agents.tool_options import FencedTool
 from epochfence.agents.values.answers import NOT_STORED, extract_result_json
 from epochfence.calls import older_records
@@ -42,7 +41,7 @@ def may_undo_by_name(tool: FencedTool) -> bool:
 
 
 async def run_and_watch(
-    call_log: CallLog, invocation: ToolInvocation, attempt: _Attempt, call: ExecutionContext
+    call_log: CallLog, attempt: _Attempt, call: ExecutionContext, get_return_value: Callable[[], object]
 ) -> bytes:
     """Run one attempt. If it ends with "already exists" and may have had an effect, store that with the call."""
     try:
@@ -53,7 +52,7 @@ async def run_and_watch(
         if not call.run.has_read_key and is_conflict_error(error, call.arguments, ignored=call.run.nested_errors):
             await older_records.record_conflict(call_log, call.run)
         raise
-    if not call.run.has_read_key and is_conflict_result(invocation.return_value, call.arguments):
+    if not call.run.has_read_key and is_conflict_result(get_return_value(), call.arguments):
         await older_records.record_conflict(call_log, call.run)
     return payload
 

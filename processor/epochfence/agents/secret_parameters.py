@@ -56,11 +56,8 @@ def reject_secrets_in_schema(tool: FencedTool, schema: Mapping[str, Any]) -> Non
     _reject(tool, list(_search_schema(schema, (), schema, frozenset())), can_annotate=False)
 
 
-def reject_secrets_in_kwargs(tool: FencedTool, arguments: Mapping[str, Any]) -> None:
+def reject_secrets_in_kwargs(tool: FencedTool, kwargs_name: str, arguments: Mapping[str, Any]) -> None:
     """Check the arguments that no parameter names."""
-    kwargs_name = tool.parameters.kwargs_name
-    if kwargs_name is None:
-        return
     kwargs = arguments.get(kwargs_name, {})
     exclusions = find_exclusions(kwargs, tool.parameters.get_annotation(kwargs_name))
     paths = _search_value(kwargs, (), exclusions)

@@ -39,12 +39,12 @@ def call_wrapper(
     wait(futures, return_when=FIRST_COMPLETED)
     if coroutine_returned.done():
         return _await_result(call, call_future)
-    return call.result_converter.get_sync_result(call_future.result())
+    return call.converter.get_sync_result(call_future.result())
 
 
 async def _await_result(call: FencedCall, call_future: "Future[CallResult]") -> Any:
     try:
-        return call.result_converter.get_result(await asyncio.wrap_future(call_future))
+        return call.converter.get_result(await asyncio.wrap_future(call_future))
     except NotDone as error:
         not_done = error
-    raise call.error_builder.to_caller_error(not_done)
+    raise call.converter.to_caller_error(not_done)

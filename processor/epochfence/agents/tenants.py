@@ -65,10 +65,8 @@ def require_valid_tenant(option: str, tenant: object) -> None:
         raise UsageError(f"{option} must be {_VALID_NAME}, or None")
 
 
-def find_current_tenant(function: TenantFunction | None) -> str | None:
-    """Call it in the caller's context. Return None if the fence has no tenants. Raises UsageError."""
-    if function is None:
-        return None
+def find_current_tenant(function: TenantFunction) -> str:
+    """Call it in the caller's context. Raises UsageError."""
     if (undo_tenant := UNDO_TENANT.get()) is not None:
         return undo_tenant
     scope = get_current_scope()

@@ -6,7 +6,7 @@ those before its start, and the receiver deduplicates. The compensator, which co
 `AlertNotifier`:
 
 1. `resume_from` at startup, and `limit_skip` when it jumps over finished calls.
-2. `apply` for each decision. One that escalates a call stays queued until the callback has returned.
+2. `apply` for each eventful decision. One that escalates a call stays queued until the callback has returned.
 3. `start_delivery` whenever it has caught up. Until then, an unread decision may have closed the call.
 4. `hold_back_positions` before it saves its offsets.
 

@@ -26,11 +26,12 @@ async def retry(action: Callable[[], Awaitable[Result]]) -> Result:
 
     Use this for events that must not be lost as long as the process is alive.
     """
-    delays_s = retry_delays_s()
+    delays_s = None
     while True:
         try:
             return await action()
         except (ClusterError, AccessError) as error:
             if isinstance(error, AccessError) and _permission_warning_throttle.allow():
                 log.warning("waiting for a right", why=str(error))
+            delays_s = delays_s or retry_delays_s()
             await asyncio.sleep(next(delays_s))

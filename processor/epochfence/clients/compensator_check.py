@@ -20,16 +20,15 @@ os.register_at_fork(after_in_child=running_compensators.clear)
 class MissingCompensatorCheck:
     """Warns once per tool that runs without a compensator, since any call may be aborted and need an undo.
 
-    Only compensators in this process are visible. `compensated_elsewhere` disables the check.
+    Only compensators in this process are visible.
     """
 
-    def __init__(self, connection: Connection, compensated_elsewhere: bool) -> None:
+    def __init__(self, connection: Connection) -> None:
         self._decisions_topic_id = connection.decisions_topic_id
-        self._compensated_elsewhere = compensated_elsewhere
         self._checked_tools: set[str] = set()
 
     def warn_if_missing(self, tool: str) -> None:
-        if self._compensated_elsewhere or tool in self._checked_tools:
+        if tool in self._checked_tools:
             return
         self._checked_tools.add(tool)
         if not any(compensator.undoes(self._decisions_topic_id, tool) for compensator in running_compensators):

@@ -140,7 +140,7 @@ class ToolGateway(DispatchLoop):
         self._idempotent = frozenset(idempotent)
         self._unknown_tools = unknown_tools
         self._warned_tools: set[str] = set()
-        self._compensator_check = MissingCompensatorCheck(connection, compensated_elsewhere)
+        self._compensator_check = None if compensated_elsewhere else MissingCompensatorCheck(connection)
         self._interrupted: dict[tuple[str, FenceToken], Start] = {}  # may have run before a crash or journal failover
         self._pending_reruns: dict[tuple[str, FenceToken], Start] = {}  # those from a crash whose tools are idempotent
         self._undecided_results: dict[str, tuple[Start, RecordedAnswer]] = {}  # by event_id
@@ -232,7 +232,7 @@ class ToolGateway(DispatchLoop):
             deadline_s=self._deadline_s(open_dispatch),
             attempt=open_dispatch.attempt,
         )
-        if function is not None:
+        if self._compensator_check is not None and function is not None:
             self._compensator_check.warn_if_missing(open_dispatch.tool)
         include_messages = should_record_messages(self._connection)
         no_effect = self._no_effect.get(open_dispatch.tool)

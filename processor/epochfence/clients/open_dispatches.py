@@ -68,8 +68,8 @@ class OpenDispatches:
         open_dispatch = self._by_call_id.get(decision.call_id)
         if open_dispatch is not None and ends_dispatch(decision, open_dispatch.action, open_dispatch.token):
             self._drop(open_dispatch)
-        dispatch = get_runnable_dispatch(decision)
-        if dispatch is not None and self._filter(dispatch):
+        dispatch = decision.dispatch
+        if dispatch is not None and self._filter(dispatch) and get_runnable_dispatch(decision) is not None:
             self._add(committed, dispatch)
 
     def advance(self, next_offsets: Mapping[int, int]) -> None:

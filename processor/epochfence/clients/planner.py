@@ -39,10 +39,10 @@ from epochfence.clients.planner_call import (
     RunningTools,
     build_result_event,
     build_timeout_event,
+    new_opening_id,
     wait_for_decision,
 )
 from epochfence.clients.round_trip import build_state_query, new_id
-from epochfence.clients.start_rights import new_opening_id
 from epochfence.clients.tool_errors.error_results import is_doubtful_result
 from epochfence.clients.tool_errors.returned_errors import ResultDeclaration, ResultPredicate, require_predicate
 from epochfence.errors import ClusterError, UsageError, require_callable, require_text, require_type

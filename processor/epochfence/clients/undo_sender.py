@@ -14,7 +14,7 @@ from epochfence.log.interface import TooLargeError
 from epochfence.logger import Logger
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Compensation
-from epochfence.protocol.vocabulary import EventType, Reason
+from epochfence.protocol.vocabulary import Reason
 
 log = Logger()
 
@@ -42,8 +42,9 @@ class UndoSender:
         await self.send(replace(event, event_id=new_id(), payload=None))
 
     def resend_if_oversized(self, decision: Decision) -> None:
+        """Pass each decision on a `Compensation`."""
         event = self._undecided_events.get(decision.input.event_id)
-        if event is None or decision.call_id != event.call_id or decision.event is not EventType.COMPENSATION:
+        if event is None or decision.call_id != event.call_id:
             return
         del self._undecided_events[event.event_id]
         if decision.reason is Reason.OVERSIZED:

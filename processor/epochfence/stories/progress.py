@@ -108,6 +108,17 @@ def is_transient_undo_failure(decision: Decision) -> bool:
     return classify_undo_failure(parse_event_reason(decision.input.event_id)) is UndoFailure.PASSING
 
 
+def is_uneventful(decision: Decision) -> bool:
+    """Whether the decision is about no call or an open one, or accepts a result that directly follows the opening.
+
+    Nearly all decisions are. None of them starts or ends an undo, a recovery or an escalation.
+    """
+    if decision.status is None or decision.status is Status.INFLIGHT:
+        return True
+    is_first_result = decision.call_seq == 2 and decision.event is EventType.RESULT
+    return is_first_result and decision.verdict is Verdict.COMMIT and parse_result_source(decision) is None
+
+
 def ends_call(decision: Decision) -> bool:
     """Whether the call now has its outcome, and nothing is left to undo."""
     return decision.verdict in (Verdict.COMMIT, Verdict.SETTLE) and not decision.unsettled

@@ -2,8 +2,8 @@
 
 from dataclasses import replace
 
+from epochfence.clients.planner_call import new_opening_id
 from epochfence.clients.round_trip import new_id
-from epochfence.clients.start_rights import new_opening_id
 from epochfence.protocol.conventions.finishing import ResultSource, format_kept_reason, format_recovered_reason
 from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.conventions.relations import FORWARD_RECOVERY_LABEL, to_undo_id

@@ -27,7 +27,7 @@ from typing import Any
 
 import structlog
 
-from epochfence.clients import compensator, dispatch_loop, gateway, sent_events, undo_sender
+from epochfence.clients import compensator, dispatch_loop, gateway, undo_sender
 from epochfence.clients.compensator import CompensationRun, Compensator
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.connections.opening import connect
@@ -42,7 +42,7 @@ from tests.support.logs.kept_cluster import KeptCluster
 from tests.support.programs.fork_loop import fork_lives, names_by_path
 
 MODULES = names_by_path(
-    dispatch_loop, compensator, gateway, file, batch_writer, statements, completed_undos, sent_events, undo_sender
+    dispatch_loop, compensator, gateway, file, batch_writer, statements, completed_undos, undo_sender
 )
 FUNCTIONS = ("_claim_start", "_report_outcome", "_compensate", "_save")
 """What a kill may come after."""

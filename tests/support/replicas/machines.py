@@ -5,7 +5,7 @@ import contextvars
 from collections import defaultdict
 from contextlib import asynccontextmanager
 
-from epochfence.clients.start_rights import AbandonedStartRights
+from epochfence.clients.planner_call import AbandonedStartRights
 from epochfence.protocol.ledgers import HEAD, is_ledger_request
 from epochfence.system.contexts import keep_in_empty_context
 from epochfence.testing import VirtualTimeLoop

@@ -5,7 +5,7 @@ from collections import defaultdict
 from contextlib import contextmanager, nullcontext
 from unittest import mock
 
-from epochfence.agents import attempt_runner, fenced_call, runtime_tools, tool_invocation
+from epochfence.agents import fenced_call, runtime_tools, tool_invocation
 from epochfence.calls.request import Services
 from epochfence.calls.undoing import compensation
 from epochfence.clients.undo_slots import UndoSlots
@@ -22,7 +22,7 @@ def small_pools(size):
         mock.patch.object(bulkhead, "MAX_THREADS_PER_TOOL", size),
         mock.patch.object(compensation, "_MAX_CONCURRENT_UNDOS_PER_TOOL", size),
         mock.patch.object(fenced_call, "needs_thread", return_value=True),
-        mock.patch.object(attempt_runner, "needs_thread", return_value=True),
+        mock.patch.object(tool_invocation, "needs_thread", return_value=True),
     ):
         yield
 
@@ -49,10 +49,10 @@ def _undo_waits_last():
 
 @contextmanager
 def _tool_waits_last():
-    queued = _queued(attempt_runner.AttemptRunner.run_attempt, lambda runner, *_: id(runner.tool))
+    queued = _queued(tool_invocation.ToolInvocation.run_attempt, lambda invocation, *_: id(invocation.tool))
     with (
         mock.patch.object(Services, "request_slot", return_value=None),
-        mock.patch.object(attempt_runner.AttemptRunner, "run_attempt", queued),
+        mock.patch.object(tool_invocation.ToolInvocation, "run_attempt", queued),
         mock.patch.object(tool_invocation, "_require_not_aborted"),
     ):
         yield

@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any
 
-from epochfence.clients.start_rights import AbandonedStartRights
+from epochfence.clients.planner_call import AbandonedStartRights
 from epochfence.system.contexts import keep_in_empty_context
 from epochfence.testing import VirtualTimeLoop
 from epochfence.testing.virtual_time import NothingWillComeError

@@ -76,7 +76,7 @@ def test_a_late_effect_reads_right_on_a_connection_whose_search(search, way, mon
             await planner.complete(permit, b"charged")
             [_ async for _ in getattr(Operator(connection, "ada"), way)("7")]
             if search == "is missing":
-                monkeypatch.setattr("epochfence.clients.decision_cache.as_log_reader", lambda _: LogReader())
+                monkeypatch.setattr("epochfence.clients.call_state.as_log_reader", lambda _: LogReader())
             else:
                 monkeypatch.setattr(MemoryConnection, "decisions_before", nothing)
             return await Planner(connection).resume("7")

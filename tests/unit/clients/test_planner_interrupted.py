@@ -9,7 +9,7 @@ import pytest
 
 from epochfence.clients import CompensationRun, Compensator, MemoryJournal, Planner, Terms, ToolRun
 from epochfence.clients.outcomes import CallOutcome, Committed, Compensated, Compensating, Failed, Permit, Unknown
-from epochfence.clients.start_rights import ABANDONED_START_RIGHTS
+from epochfence.clients.planner_call import ABANDONED_START_RIGHTS
 from epochfence.protocol.vocabulary import Outcome, Policy
 from epochfence.system import bulkhead
 from epochfence.testing import MemoryCluster, run

@@ -114,9 +114,11 @@ def _is_contextlib(frame: FrameType | None) -> bool:
 def _skip_context_managers(caller: FrameType) -> tuple[FrameType, bool]:
     """Return the frame that uses the block, and whether it does so through a `contextmanager` of the application."""
     is_in_context_manager = False
-    for frame in walk_stack(caller):
+    frame: FrameType | None = caller
+    while frame is not None:
         if _is_generator(frame) and _is_contextlib(frame.f_back):
             is_in_context_manager = True
         elif frame.f_code.co_name not in ("__enter__", "__aenter__") and not _is_contextlib(frame):
             return frame, is_in_context_manager
+        frame = frame.f_back
     return caller, is_in_context_manager

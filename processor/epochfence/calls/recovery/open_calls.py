@@ -228,7 +228,7 @@ def compute_target(tool: Tool, arguments: bytes | None, precomputed: bytes | Non
     if tool.undo is None:
         return None
     value = precomputed or tool.target(arguments or b"")
-    return None if value is None else hash_target(tool, value, tool.target_namespace(arguments))
+    return None if value is None else hash_target(tool, value, get_namespace(tool, arguments))
 
 
 def list_targets(tool: Tool, arguments: bytes | None, precomputed: bytes | None = None) -> list[Target]:
@@ -237,7 +237,11 @@ def list_targets(tool: Tool, arguments: bytes | None, precomputed: bytes | None 
     if target is None:
         return []
     digests = parse_request(arguments).global_digests
-    return [target, *(hash_target(tool, digest.encode(), tool.target_namespace(arguments)) for digest in digests)]
+    return [target, *(hash_target(tool, digest.encode(), get_namespace(tool, arguments)) for digest in digests)]
+
+
+def get_namespace(tool: Tool, arguments: bytes | None) -> str:
+    return "" if tool.target_namespace is None else tool.target_namespace(arguments)
 
 
 def hash_target(tool: Tool, value: bytes, namespace: str = "") -> Target:
@@ -290,7 +294,7 @@ class TargetIndex:
         scheme = parse_request(arguments).scheme
         self._schemes_by_scope.setdefault(tool.target_scope or tool.name, set()).add(scheme)
         if needs_key(scheme):
-            targets.append(hash_target(tool, scheme.encode(), tool.target_namespace(arguments)))
+            targets.append(hash_target(tool, scheme.encode(), get_namespace(tool, arguments)))
         self._targets_by_call_id[call_id] = targets
         for target in targets:
             self._call_ids_by_target.setdefault(target, set()).add(call_id)

@@ -21,8 +21,8 @@ from typing import Any
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.keys import used_keys
 from epochfence.calls.labels import belongs_to_agent
-from epochfence.calls.recovery import restored_calls
 from epochfence.calls.recovery.open_calls import OpenCalls
+from epochfence.calls.recovery.restored_calls import RestoredCalls
 from epochfence.calls.recovery.sweeper import CallSweeper
 from epochfence.calls.recovery.undos_in_flight import RecentUndos
 from epochfence.calls.recovery.unfinished_call import UnfinishedCall
@@ -41,7 +41,7 @@ from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Logger
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import EventType, Verdict
-from epochfence.stories.progress import is_transient_undo_failure
+from epochfence.stories.progress import is_transient_undo_failure, is_uneventful
 from epochfence.system.abandoned_tasks import inherit_abandonment
 from epochfence.system.asyncio_compat import timeout
 
@@ -85,8 +85,9 @@ class CallRecovery(RecoveryPolicy):
         self.recent_undos = RecentUndos(call_log, open_calls, lambda: self.compensator.has_skipped)
         self._agent = agent
         self.observers: list[Callable[[Decision], None]] = []
+        """They get each decision but the uneventful ones."""
         self._sweeper = CallSweeper(call_log, open_calls, self.compensator)
-        self._restored_calls = restored_calls.RestoredCalls(call_log, open_calls, self.spawn)
+        self._restored_calls: RestoredCalls | None = None  # only in a log that was restored from a backup
         self.shutdown = UndoShutdown(call_log, open_calls)
         self.caught_up = asyncio.Event()
 
@@ -101,7 +102,8 @@ class CallRecovery(RecoveryPolicy):
         try:
             async with timeout(self.call_log.answer_timeout_ms / 1000):
                 await retry(self.compensator.until_current)
-                await self._restored_calls.wait_until_loaded()
+                if self._restored_calls is not None:
+                    await self._restored_calls.wait_until_loaded()
         except TimeoutError:
             within = f"within {self.call_log.answer_timeout_ms:,} ms"
             message = f"the log could not be read to its end {within}: it is unavailable, or this replica lags"
@@ -118,31 +120,42 @@ class CallRecovery(RecoveryPolicy):
         return self._agent if all(name.startswith(self._agent) for name in self.open_calls.tools) else ""
 
     def apply(self, committed: CommittedDecision) -> None:
-        for observe in self.observers:
-            observe(committed.decision)
+        decision = committed.decision
+        if not is_uneventful(decision):
+            for observe in self.observers:
+                observe(decision)
         self.later_calls.apply(committed)
         self.recent_undos.apply(committed)
-        repair = early_close.plan_repair(self.call_log, self.open_calls, committed)
-        if repair is not None:
-            self.spawn(repair)
+        is_undo_outcome = decision.event is EventType.COMPENSATION
+        if is_undo_outcome:
+            self._follow_up_undo(committed)  # first, because `open_calls` drops a call that has ended
         call = self.open_calls.apply(committed)
-        decision = committed.decision
-        if decision.tool in self.open_calls.tools and (resolved := used_keys.find_call_resolved_as_undone(decision)):
-            self.spawn(used_keys.record_resolved(self.call_log, resolved))
         if call is not None and decision.is_lost_outcome:
-            call.restore_read_at_ms = self.call_log.now_ms()
-            self._restored_calls.add(call)
+            self._add_restored(call)
         if call is not None and call.is_undo_refused and is_transient_undo_failure(decision):
             call.is_undo_refused = False  # only the latest attempt counts, as it does for whoever waits for this undo
-        is_undo_escalated = decision.verdict is Verdict.ESCALATE and decision.event is EventType.COMPENSATION
-        if call is not None and is_undo_escalated:
+        if call is not None and is_undo_outcome and decision.verdict is Verdict.ESCALATE:
             self._retry_or_drop_escalated(call)
         if self.open_calls.adopted_ids and decision.call_id not in self.open_calls.calls:
             self.open_calls.adopted_ids.discard(decision.call_id)  # adopted in step 2, and now finished
 
+    def _follow_up_undo(self, committed: CommittedDecision) -> None:
+        """Repeat an undo that has closed its call too soon, and free the key of a call that an operator has undone."""
+        decision = committed.decision
+        if (repair := early_close.plan_repair(self.call_log, self.open_calls, committed)) is not None:
+            self.spawn(repair)
+        if decision.tool in self.open_calls.tools and (resolved := used_keys.find_call_resolved_as_undone(decision)):
+            self.spawn(used_keys.record_resolved(self.call_log, resolved))
+
+    def _add_restored(self, call: UnfinishedCall) -> None:
+        call.restore_read_at_ms = self.call_log.now_ms()
+        self._restored_calls = self._restored_calls or RestoredCalls(self.call_log, self.open_calls, self.spawn)
+        self._restored_calls.add(call)
+
     def on_caught_up(self) -> None:
         self.later_calls.first_caught_up_ms = self.later_calls.first_caught_up_ms or self.call_log.now_ms()
-        self._restored_calls.start_loading()
+        if self._restored_calls is not None:
+            self._restored_calls.start_loading()
         self.caught_up.set()
         self._sweeper.ensure_running()
 
