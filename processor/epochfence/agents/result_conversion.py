@@ -54,7 +54,7 @@ from epochfence.calls.advice.rules import AdviceInputs, ErrorSummary
 from epochfence.calls.call_log import parse_json_object
 from epochfence.calls.keys.key_conflicts import KeyConflictError
 from epochfence.calls.request import CallResult
-from epochfence.calls.rollback import TakenBackInPartError
+from epochfence.calls.rollback.holding import TakenBackInPartError
 from epochfence.clients.function_runner import should_record_messages
 from epochfence.clients.lazy_results import match_iterator_annotation
 from epochfence.clients.ledgers import EntryTooLargeError

@@ -14,18 +14,18 @@ import typer
 from rich.text import Text
 
 from epochfence.calls.call_log import CallLog, parse_json_object
-from epochfence.calls.rollback.operator_rollback import (
+from epochfence.calls.rollback.operator_rollback import OperatorRollback
+from epochfence.calls.rollback.reports import NotUndoneReason, format_complete_since
+from epochfence.calls.rollback.rollbacks import UnknownConversationError
+from epochfence.calls.rollback.status_lines import (
     CANNOT_UNDO,
     ESCALATED,
     NO_PROCESS,
     TO_UNDO,
     UNDONE,
     UNFINISHED,
-    OperatorRollback,
     UndoStatusLine,
 )
-from epochfence.calls.rollback.reports import NotUndoneReason, format_complete_since
-from epochfence.calls.rollback.rollbacks import UnknownConversationError
 from epochfence.cli._line_printer import Cell, LinePrinter
 from epochfence.cli._log_options import format_current_options
 from epochfence.cli._options import BootstrapServers, Prefix, TenantOption

@@ -7,7 +7,7 @@ from uuid import uuid4
 import httpx
 
 from epochfence.agents import Fence, NotDone, Undo, fenced, is_error_result, is_refusal, this_call
-from epochfence.calls.rollback import RollbackExecutor
+from epochfence.calls.rollback.execution import RollbackExecutor
 from epochfence.calls.undoing import rules
 from epochfence.calls.undoing.undo_lease import UndoLease
 from tests.chaos.conversations import shop

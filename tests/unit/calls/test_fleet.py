@@ -8,7 +8,8 @@ import pytest
 from epochfence.agents import Fence, FenceAwayError, NotDone, fenced, this_call
 from epochfence.agents.loop import ToolLoop
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.rollback.operator_rollback import CANNOT_UNDO, OperatorRollback
+from epochfence.calls.rollback.operator_rollback import OperatorRollback
+from epochfence.calls.rollback.status_lines import CANNOT_UNDO
 from epochfence.clients.attention import with_all_clear
 from epochfence.clients.ledgers import Ledgers
 from epochfence.protocol.conventions import replica_coordination

@@ -6,9 +6,9 @@ from unittest.mock import AsyncMock
 import pytest
 
 from epochfence.calls import Key
-from epochfence.calls.rollback import NotUndoneReason
 from epochfence.calls.rollback.plan_loader import PlanLoader
 from epochfence.calls.rollback.plan_types import RollbackCandidate, RollbackScope, ScopeKind, SkipReason
+from epochfence.calls.rollback.reports import NotUndoneReason
 from epochfence.errors import LogError
 from epochfence.protocol.conventions.relations import to_undo_id
 from tests.support.logs.raw_ledgers import raw_ledger

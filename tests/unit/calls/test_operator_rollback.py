@@ -6,8 +6,9 @@ import pytest
 
 from epochfence.agents import fenced
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.rollback import NotUndoneReason
-from epochfence.calls.rollback.operator_rollback import NO_TOOL, UNFINISHED, OperatorRollback
+from epochfence.calls.rollback.operator_rollback import OperatorRollback
+from epochfence.calls.rollback.reports import NotUndoneReason
+from epochfence.calls.rollback.status_lines import NO_TOOL, UNFINISHED
 from epochfence.clients.operator import Operator
 from epochfence.protocol.conventions.relations import to_undo_id
 from tests.support.logs.shop import scene

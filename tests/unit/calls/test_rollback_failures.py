@@ -6,7 +6,8 @@ import pytest
 
 from epochfence.calls import Key
 from epochfence.calls.rollback.batches import run_in_batches
-from epochfence.calls.rollback.operator_rollback import NO_PROCESS, OperatorRollback
+from epochfence.calls.rollback.operator_rollback import OperatorRollback
+from epochfence.calls.rollback.status_lines import NO_PROCESS
 from epochfence.errors import ClusterError
 from epochfence.protocol.events import Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause

@@ -8,7 +8,7 @@ import pytest
 from epochfence.calls import Identity, Key
 from epochfence.calls.keys.identity import advance_newest_run
 from epochfence.calls.keys.key_conflicts import KeyConflictError
-from epochfence.calls.rollback import TakenBackInPartError
+from epochfence.calls.rollback.holding import TakenBackInPartError
 from epochfence.clients.outcomes import (
     Committed,
     Failed,

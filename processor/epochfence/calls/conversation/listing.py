@@ -16,7 +16,7 @@ from epochfence.calls.call_log import CallLog, LedgerRecord
 from epochfence.calls.call_states import CallState, OpenedState, is_settled
 from epochfence.calls.conversation.bookmarks import Bookmark
 from epochfence.calls.conversation.logged_calls import LoggedCall
-from epochfence.calls.rollback import to_listed_call
+from epochfence.calls.rollback.ranges import to_listed_call
 from epochfence.calls.rollback.reused_ids import read_original_requests
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Cancelled, Committed, Kept, Permit

@@ -28,7 +28,7 @@ from epochfence.calls.conversation.logged_calls import ConversationUpdates, Logg
 from epochfence.calls.conversation.lost_calls import LostCallCollector, LostCalls
 from epochfence.calls.conversation.scan import ConversationRecord, ConversationScan, IsMissing, RequestRecord
 from epochfence.calls.keys.repeats import find_lost_repeat
-from epochfence.calls.rollback import find_first_requests
+from epochfence.calls.rollback.ranges import find_first_requests
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Committed
 from epochfence.protocol.conventions import ledgers

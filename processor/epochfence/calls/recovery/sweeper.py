@@ -19,18 +19,20 @@ from typing import Any
 
 from epochfence.calls.attempts import attempt_state
 from epochfence.calls.attempts.attempt_ledger import AttemptLedger, initial_attempts
+from epochfence.calls.attempts.attempt_state import deadline_ms, lease_end_ms, settled_at_ms
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import to_call_ref
-from epochfence.calls.recovery.liveness import fetch_alive_until_ms
 from epochfence.calls.recovery.open_calls import OpenCalls
 from epochfence.calls.recovery.unfinished_call import UnfinishedCall
+from epochfence.calls.run_state import HEARTBEAT_INTERVAL_MS
 from epochfence.clients.closing_search import may_be_kept_by_operator
 from epochfence.clients.compensator import Compensator
 from epochfence.clients.outcomes import Permit
 from epochfence.clients.planner_call import claim_unused_start_right, may_have_unused_start_right
 from epochfence.clients.round_trip import cancel_and_wait, new_id, submit_event
 from epochfence.errors import EpochfenceError
-from epochfence.protocol.conventions.attempts import AttemptOutcome
+from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
 from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD
 from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.conventions.relations import NO_RUNNER
@@ -40,6 +42,7 @@ from epochfence.protocol.vocabulary import Cause
 OVERDUE_GRACE_MS = 2_000
 """How long after a deadline the call's own process has to act before other replicas do."""
 _SWEEP_INTERVAL_S = 0.5
+_ALREADY_PASSED_MS = 0
 
 
 class CallSweeper:
@@ -124,7 +127,7 @@ class CallSweeper:
     async def _time_out_unless_alive(self, call: UnfinishedCall) -> None:
         # Fetching also syncs the log's clock, so local clock skew cannot abort another process's call.
         asked_s = asyncio.get_running_loop().time()
-        alive_until_ms = await fetch_alive_until_ms(self._call_log, call)
+        alive_until_ms = await _fetch_alive_until_ms(self._call_log, call)
         if asyncio.get_running_loop().time() - asked_s > _SWEEP_INTERVAL_S and not call.had_grace_for_stall:
             # The call's own process may have waited for the same ledger, so its grace period starts only now.
             call.had_grace_for_stall = True
@@ -205,3 +208,42 @@ async def _block_further_attempts(log: CallLog, call: UnfinishedCall, permit: Pe
     ledger = AttemptLedger(log, to_call_ref(permit), initial_attempts(call.opened_at_ms or 0, call.timeout_ms))
     attempts = await ledger.update(partial(attempt_state.mark_no_effect, attempt_number=1))
     return attempts.started_count == 1 and attempts.outcome is AttemptOutcome.NO_EFFECT
+
+
+async def _fetch_alive_until_ms(call_log: CallLog, call: UnfinishedCall) -> int:
+    """Return the time on the log's clock before which a call that looks overdue must not be aborted.
+
+    Each way to outlast the first timeout is recorded in a ledger. With forward recovery, the caller keeps retrying the
+    call or searching the backend. Any other tool can send heartbeats, or be started again if it is idempotent.
+    """
+    if call.recovers_forward:
+        return await _fetch_forward_recovery_deadline_ms(call_log, call)
+    alive_until_ms = await _fetch_heartbeat_deadline_ms(call_log, call)
+    if call.tool.idempotent:
+        return max(alive_until_ms, await _fetch_retry_deadline_ms(call_log, call))
+    return alive_until_ms
+
+
+async def _fetch_forward_recovery_deadline_ms(call_log: CallLog, call: UnfinishedCall) -> int:
+    """Return until when an attempt is running or its request can still take effect, up to the maximum timeout."""
+    timeout_ms, max_timeout_ms = call.timeout_limits_ms
+    opened_ms = call.opened_at_ms or 0
+    attempts, _ = await AttemptLedger(call_log, call.ref, initial_attempts(opened_ms, timeout_ms)).read()
+    if attempts.outcome is not None:
+        return _ALREADY_PASSED_MS  # forward recovery has ended
+    active_until_ms = max(lease_end_ms(attempts), settled_at_ms(attempts, call.tool.settle_ms))
+    return min(active_until_ms, opened_ms + max_timeout_ms)
+
+
+async def _fetch_heartbeat_deadline_ms(call_log: CallLog, call: UnfinishedCall) -> int:
+    timeout_ms, _ = call.timeout_limits_ms
+    heartbeats = call_log.ledger(ledgers.heartbeats(call.ref))
+    head = await heartbeats.fetch_head()
+    heartbeat = await heartbeats.read_newest_record(head)
+    return _ALREADY_PASSED_MS if heartbeat is None else heartbeat.at_ms + HEARTBEAT_INTERVAL_MS + timeout_ms
+
+
+async def _fetch_retry_deadline_ms(call_log: CallLog, call: UnfinishedCall) -> int:
+    """Return the deadline of an idempotent tool that a repeated request has started again, else a past time."""
+    ledger = AttemptLedger(call_log, call.ref, Attempts(), uses_forward_recovery=False)
+    return deadline_ms((await ledger.read()).attempts, call.tool.settle_ms)

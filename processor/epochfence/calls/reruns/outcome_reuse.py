@@ -27,18 +27,25 @@ from dataclasses import replace
 from epochfence.calls import undo_refusals
 from epochfence.calls.admission import CancellableWait
 from epochfence.calls.attempts.attempt_ledger import read_attempt_outcome
-from epochfence.calls.call_states import CallState, to_call_ref
+from epochfence.calls.call_log import CallLog, TypedLedger
+from epochfence.calls.call_states import CallState, OpenedState, to_call_ref
 from epochfence.calls.finishing.opened_call import to_recovery_options
 from epochfence.calls.finishing.rules import can_rerun
+from epochfence.calls.keys.identity import Identity
 from epochfence.calls.request import CallResult, Request, Services
 from epochfence.calls.reruns import repetition_rules
 from epochfence.calls.reruns.repetition_rules import EarlierRun, RunAction, RunOutcome
 from epochfence.calls.reruns.run_sequence import RunSequence
-from epochfence.calls.reruns.step_progress import has_later_effect
-from epochfence.calls.rollback import TakenBackInPartError
+from epochfence.calls.rollback.holding import TakenBackInPartError
 from epochfence.calls.run_state import ExecutionPhase
+from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Cancelled, Committed, Compensated, Escalated, Failed, Permit
-from epochfence.protocol.conventions.relations import to_undo_id
+from epochfence.protocol.conventions import ledgers
+from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry
+from epochfence.protocol.conventions.relations import CONVERSATION_LABEL, to_undo_id
+from epochfence.protocol.events import ToolCall
+
+_MAX_CLOCK_SKEW_MS = 60_000
 
 
 class OutcomeReuse:
@@ -163,7 +170,9 @@ class OutcomeReuse:
         """Return whether the replayed step went on after this failure, to another call that had an effect."""
         if isinstance(outcome, Cancelled):
             return False
-        if not await has_later_effect(self._call_log, outcome, self._runs.identity, self._request.conversation):
+        if not await _has_later_call_with_effect(
+            self._call_log, outcome, self._runs.identity, self._request.conversation
+        ):
             return False
         # If the call was already made again, this failure is not its last outcome, so the replay must go on.
         next_run_id = self._runs.identity.run_id(self._runs.number + 1)
@@ -190,3 +199,46 @@ class OutcomeReuse:
 
 def _is_opened(state: CallState | None) -> bool:
     return state is not None and not isinstance(state, Cancelled)
+
+
+async def _has_later_call_with_effect(
+    log: CallLog, failed: OpenedState, identity: Identity, conversation: str | None
+) -> bool:
+    """Return whether a call made after `failed` in the same step may have an effect."""
+    if not identity.step or conversation is None:
+        return False
+    failed_call = await log.fetch_tool_call(failed.call_id, failed.incarnation)
+    label = ledgers.fit_into_label(conversation)
+    if failed_call.labels.get(CONVERSATION_LABEL, label) != label:
+        return False  # the step only repeated another conversation's keyed call
+    if CONVERSATION_LABEL not in failed_call.labels:
+        # Release 0.2.0 listed its calls in no ledger, so check whether the step's next call exists.
+        return identity.next_in_step is not None and await log.fetch_state(identity.next_in_step) is not None
+    ledger = log.ledger(ledgers.conversation(conversation))
+    head = await ledger.fetch_head()
+    for call_id in await _read_later_call_ids(ledger, head, failed_call, identity.step):
+        state = await log.fetch_state(call_id)
+        if isinstance(state, Cancelled | None) or not await log.may_have_effect(call_id):
+            continue  # Cancelled means that the call never opened
+        call = await log.fetch_tool_call(call_id, state.incarnation)
+        if call.occurred_at_ms >= failed_call.occurred_at_ms and call.labels.get(CONVERSATION_LABEL) == label:
+            return True
+    return False
+
+
+async def _read_later_call_ids(
+    ledger: TypedLedger[ConversationEntry], head: LedgerHead, failed_call: ToolCall, step: str
+) -> list[str]:
+    """Return the ids of the calls that `step` first requested after `failed_call`."""
+    requests: list[CallRequested] = []
+    async for record in ledger.iter_newest_first(head):
+        if record.at_ms < failed_call.occurred_at_ms - _MAX_CLOCK_SKEW_MS:
+            break
+        if isinstance(record.entry, CallRequested):
+            requests.append(record.entry)
+    requests.reverse()
+    opening_step = next((request.step for request in requests if request.call_id == failed_call.call_id), None)
+    if opening_step != step:  # another step opened the call, and this one only repeated its key
+        return []
+    ordered_ids = list(dict.fromkeys(request.call_id for request in requests if request.step == step))
+    return ordered_ids[ordered_ids.index(failed_call.call_id) + 1 :]

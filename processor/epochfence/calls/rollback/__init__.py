@@ -4,31 +4,9 @@ If a conversation called `book_flight` and then `book_hotel`, its rollback undoe
 request is stored in the log first, so any replica can complete it after a crash.
 
 - Choosing a conversation's calls: `rollbacks`, `ranges`. `rollback_store` stores the request.
-- Planning, without I/O: `plan`, `plan_holds`, `plan_ancestors`. `plan_loader` does their reads and writes.
+- Planning, without I/O: `plan`, `plan_holds`. `plan_loader` does their reads and writes.
 - Undoing: `execution` has the entry points, `step_executor` undoes each call, and `reports` has the result types.
 - Reference counting for calls that are shared through a key: `holding`.
 - Calls that expire during a rollback: `retention`, `pointers`, `undo_markers`, `expiry_reports`.
 - `epochfence undo`: `operator_rollback`, `undo_forecast`, `undo_watcher`, `status_lines`.
 """
-
-from epochfence.calls.rollback.execution import NestedRollbackResult, RollbackExecutor
-from epochfence.calls.rollback.holding import TakenBackInPartError
-from epochfence.calls.rollback.ranges import find_first_requests, to_listed_call
-from epochfence.calls.rollback.reports import NotUndone, NotUndoneReason, TakenBack, Undone
-from epochfence.calls.rollback.rollbacks import Rollbacks, UnknownConversationError
-from epochfence.calls.rollback.undo_targets import SuccessfulCall
-
-__all__ = [
-    "NestedRollbackResult",
-    "NotUndone",
-    "NotUndoneReason",
-    "RollbackExecutor",
-    "Rollbacks",
-    "SuccessfulCall",
-    "TakenBack",
-    "TakenBackInPartError",
-    "Undone",
-    "UnknownConversationError",
-    "find_first_requests",
-    "to_listed_call",
-]

@@ -17,9 +17,9 @@ change, so planning is safe to repeat after a crash or to run in two processes a
 
 from collections import deque
 from collections.abc import Iterator, Sequence
+from enum import Enum, auto
 from typing import NamedTuple
 
-from epochfence.calls.rollback.plan_ancestors import AncestorCheck, check_shareable_ancestor
 from epochfence.calls.rollback.plan_holds import find_hold_blocker, find_permanent_blocker, queue_release
 from epochfence.calls.rollback.plan_types import (
     UNORDERED,
@@ -35,6 +35,7 @@ from epochfence.calls.rollback.plan_types import (
 )
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason
 from epochfence.protocol.conventions.holds import ORIGINAL_CALLER, Holder
+from epochfence.protocol.conventions.relations import PARENT_LABEL
 
 
 def build_plan(scope: RollbackScope, inputs: PlanInputs) -> UndoPlan:
@@ -245,3 +246,48 @@ class _PlanBuilder:
             parent_ledger_id = self._steps[call_id].parent_ledger_id
         self._steps[call_id] = UndoStep(node.candidate, loaded, blocker, parent_ledger_id, node.order_group)
         self._positions[call_id] = node.position
+
+
+class AncestorCheck(Enum):
+    UNBLOCKED = auto()
+    NEEDS_READ = auto()
+
+
+def check_shareable_ancestor(
+    reader: DeferredReader, scope: RollbackScope, loaded: LoadedCall
+) -> Blocker | AncestorCheck:
+    """Return a blocker if the call is nested at any depth in an intact *shareable* call, which is one with a key.
+
+    If only the nested call `pay_fee` were refunded, a later request with the visa's key would get an unpaid visa.
+    """
+    path = [loaded]
+    while (parent_id := _get_next_parent_id(path)) is not None:
+        parent = reader.get_call(RollbackCandidate(parent_id))
+        if parent is None:
+            return AncestorCheck.NEEDS_READ
+        if parent is SkipReason.EXPIRED and scope.kind is ScopeKind.CONVERSATION:  # it may have had a key
+            return _block_if_intact(reader, path, Blocker(NotUndoneReason.EXPIRED))
+        if not isinstance(parent, LoadedCall):
+            break
+        # A tool that was suspended for user input continues as a new call, which inherits its nested calls.
+        parent = reader.inputs.resumed_by.get(parent.nested_ledger_id, parent)
+        if parent.call.call_id in scope.requester_ids:
+            break  # a running tool may undo its own nested calls
+        path.append(parent)
+        if parent.has_deduplication_key and not parent.is_suspended:
+            return _block_if_intact(reader, path, Blocker(NotUndoneReason.PART_OF_KEYED_CALL, parent.call.call_id))
+    return AncestorCheck.UNBLOCKED
+
+
+def _block_if_intact(reader: DeferredReader, path: Sequence[LoadedCall], blocker: Blocker) -> Blocker | AncestorCheck:
+    """Once the undo of any call on the path has started, blocking can no longer keep the ancestor intact."""
+    undos_started = [reader.has_undo_started(link.nested_ledger_id) for link in path]
+    if any(undos_started):
+        return AncestorCheck.UNBLOCKED
+    return AncestorCheck.NEEDS_READ if None in undos_started else blocker
+
+
+def _get_next_parent_id(path: Sequence[LoadedCall]) -> str | None:
+    parent_id = path[-1].call.labels.get(PARENT_LABEL)
+    is_cycle = any(link.call.call_id == parent_id for link in path)
+    return None if is_cycle else parent_id

@@ -116,6 +116,11 @@ class UndoResult(NamedTuple):
     blocker: Blocker | None = None
     is_settling: bool = False
 
+    @property
+    def is_failure(self) -> bool:
+        """Whether the call should have been undone but was not. Still being in use is not a failure."""
+        return self.blocker is not None and self.blocker.reason is not NotUndoneReason.HELD
+
     def to_report_entry(self) -> Undone | NotUndone:
         if self.blocker is None:
             return Undone(self.call_id, self.tool)

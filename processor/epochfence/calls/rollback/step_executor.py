@@ -24,7 +24,6 @@ from epochfence.calls.cancellation import abort_call
 from epochfence.calls.locks.resource_conflicts import ResourceConflicts
 from epochfence.calls.recovery.open_calls import OpenCalls
 from epochfence.calls.rollback.announcements import UndoAnnouncer
-from epochfence.calls.rollback.nested_failures import is_failure
 from epochfence.calls.rollback.plan_loader import PlanLoader
 from epochfence.calls.rollback.plan_types import (
     UNORDERED,
@@ -117,7 +116,7 @@ class StepExecutor:
             if result is None:
                 continue
             step_results.append((step, result))
-            if is_failure(result):
+            if result.is_failure:
                 self._parents_with_blocked_calls.add(step.parent_ledger_id)
         return step_results
 

@@ -26,7 +26,7 @@ from typing import Any
 
 from epochfence.calls.keys.identity import Key
 from epochfence.calls.request import CallResult, Request, Services
-from epochfence.calls.rollback import NotUndone
+from epochfence.calls.rollback.reports import NotUndone
 from epochfence.calls.run_state import ExecutionContext, ToolExecution
 from epochfence.calls.tools import Tool
 from epochfence.calls.transactions.in_flight import BlockCalls, NestedCall

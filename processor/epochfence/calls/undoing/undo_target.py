@@ -13,7 +13,7 @@ from epochfence.calls.call_log import CallLog
 from epochfence.calls.labels import get_user_labels
 from epochfence.calls.recovery.unfinished_call import UnfinishedCall
 from epochfence.calls.request import Services
-from epochfence.calls.rollback import NotUndoneReason
+from epochfence.calls.rollback.reports import NotUndoneReason
 from epochfence.calls.rollback.settling import fetch_result_ms
 from epochfence.calls.tools import Effect, PersonNeeded
 from epochfence.clients.compensator import CompensationRun
