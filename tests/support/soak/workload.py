@@ -65,6 +65,7 @@ class Workload:
     def __init__(self, orders: int) -> None:
         self.effects = bytearray(b"\0") * (orders + _ORDERS_IN_A_CONVERSATION)
         self.told = self.effects.copy()
+        self._was_alerted = self.effects.copy()
         self.counts: Counter[str] = Counter()
         self.started = 0
         """The number of orders whose conversations have begun."""
@@ -155,6 +156,9 @@ class Workload:
             return  # an overloaded machine has delayed an undo, and the agent retries by itself
         order = int(story.call_id.split("/")[2])
         kind = kind_of(order)
+        if kind.startswith("operator") and self._was_alerted[order]:
+            return  # every replica sends the alert
+        self._was_alerted[order] = 1
         if kind == "operator keeps":
             self.told[order] = 1
             decisions = self._operator.keep(story.call_id)

@@ -77,7 +77,8 @@ def test_it_builds_what_fenced_builds_from_the_same_options(kind):
     defaults = {"deferred": False, "failed": is_doubtful_result} | SETS.get(kind, {})
     for changed in [{}, *({name: OTHER_VALUES[name]} for name in inspect.signature(kind).parameters)]:
         options = REQUIRED[kind] | changed | ({"settle": 10} if "lookup" in changed else {})
-        assert list_options(kind(**options)) == list_options(fenced(**defaults | options))
+        private = {"shared": False} if kind is fenced_create and "resource" not in changed else {}
+        assert list_options(kind(**options)) == list_options(fenced(**defaults | private | options))
 
 
 @each_kind
