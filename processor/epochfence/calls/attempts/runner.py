@@ -2,13 +2,13 @@
 
 Why a tool cannot start twice:
 
-1. **Attempt 1** belongs to the request that the log has elected when it opened the call (`lifecycle.py`). Every other
-   request joins that call. A starter that was slow asks the log again: `confirm_first_attempt`.
-2. **A later attempt** is wanted only if it cannot double the effect: the tool is `idempotent`, or its `lookup` has
-   found nothing after every earlier request has settled. Otherwise the call has no second attempt.
-3. It must also win `claim_next_attempt`, a compare-and-set on the call's attempt ledger, so one process gets each
-   number. The winner holds a *lease* there, which it renews to show that it is alive.
-4. **No attempt starts once that ledger has an outcome.** Whoever fails, keeps or undoes the call stores one first.
+1. Attempt 1 belongs to the one request that the log has elected for the call_id (`lifecycle.py`). All others join it.
+2. There is a later attempt only if it cannot double the effect: the tool is `idempotent`, or it has `in_doubt="finish"`
+   and its `lookup` has found nothing after every earlier request has settled.
+3. Such a call has an *attempt ledger* in the log. A later attempt must win `claim_next_attempt`, a compare-and-set on
+   that ledger, so only one process gets each number. It then renews a *lease* there, to show that it is alive. A first
+   attempt that was slow to start checks that nobody has taken over: `confirm_first_attempt`.
+4. No attempt starts once that ledger has an outcome, and whoever fails or undoes the call stores one first.
 
 All attempts of a call share one idempotency key. `run` has the steps of an attempt, and a subclass is the *policy* for
 one that ends in doubt: `UndoPolicy` lets the call be aborted and undone, and `FinishPolicy` keeps it open for a retry.
