@@ -8,8 +8,9 @@ has the Python files too, and Python prefers the machine code.
 The files are compiled as they are. The build only adds the codecs: wire/bundled_codecs.py makes each of them as text
 from a schema and runs it, and here the same text becomes a module.
 
-Two things keep a compiled file fast. Its constants are `Final`, so they need no lookup. A value that is made for each
-record has its constructor written out, as protocol/values.py explains.
+Three things keep a compiled file fast. Its constants are `Final`, so they need no lookup. A value that is made for each
+record has its constructor written out, as protocol/values.py explains. And it avoids what runs in the interpreter even
+then, such as the constructor of a NamedTuple and the `value` of an enum.
 
 With `EPOCHFENCE_COMPILE=0` nothing is compiled. With `1` the build fails if it cannot compile. Without it, it compiles
 if there is a C compiler. An editable install is never compiled.
@@ -35,8 +36,9 @@ HOT = (
     "wire/codec.py",
     "wire/routing.py",
     "wire/written/*.py",
+    "log/doubt_resolutions.py",
+    "log/repeated_undos.py",
     "log/running_hash.py",
-    "engine/fused/*.py",
     "engine/closed_calls_in_memory.py",
     "engine/merge.py",
     "engine/table_catch_up.py",

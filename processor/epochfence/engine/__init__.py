@@ -4,7 +4,6 @@ For example, it dispatches a ToolCall, starts a new epoch when the call's Timeou
 Result. Each partition has one `PartitionTask` (task.py), which is the best place to start reading.
 - The modules here merge, decide, checkpoint and recover one partition. They use no Kafka client, so they also run on a
   file log or in memory.
-- `fused/` is a compiled shortcut for deciding the most common events.
 - `kafka/` fetches records and commits transactions with librdkafka.
 - `process/` is the processor on Kafka: the worker loop, startup checks, metrics and the supervisor.
 - `file/` is the processor for a log in a SQLite file.

@@ -145,7 +145,7 @@ class MemoryCallStore:
     def put(self, record: CallRecord, value: bytes = b"") -> None:
         """Store a closed call, or remove an open one. Pass its `epoch-table` row as `value` to avoid re-encoding."""
         if record.closed_at_ms is not None and value.startswith(self._frame):
-            self.put_closed(record.call_id, value[FRAME_BYTES:], record.closed_at_ms, has_lingering_effect(record))
+            self._put_closed(record.call_id, value[FRAME_BYTES:], record.closed_at_ms, has_lingering_effect(record))
         else:
             self._apply(ChangedCall(record.call_id, record))
 
@@ -154,13 +154,12 @@ class MemoryCallStore:
         if record is None or record.closed_at_ms is None:
             self.remove(change.call_id)
         else:
-            self.put_closed(change.call_id, change.encode_body(), record.closed_at_ms, has_lingering_effect(record))
+            self._put_closed(change.call_id, change.encode_body(), record.closed_at_ms, has_lingering_effect(record))
 
-    def put_closed(self, call_id: str, body: bytes, closed_at_ms: int, is_lingering: bool) -> bytes:
-        """Store a closed call. `body` is its Avro record without the frame header. Return the replaced one, if any."""
+    def _put_closed(self, call_id: str, body: bytes, closed_at_ms: int, is_lingering: bool) -> None:
+        """`body` is the call's Avro record without the frame header."""
         slots = self._slots
         slot = slots.find(call_id)
-        replaced = slots.bodies[slot]
         if slot != _NO_SLOT and slots.closed_at_ms[slot] <= closed_at_ms:
             slots.bodies[slot] = body
             slots.closed_at_ms[slot] = closed_at_ms
@@ -173,7 +172,6 @@ class MemoryCallStore:
             self._lingering_ids.add(call_id)
         elif self._lingering_ids:
             self._lingering_ids.discard(call_id)
-        return replaced
 
     def remove(self, call_id: str) -> None:
         slot = self._slots.find(call_id)

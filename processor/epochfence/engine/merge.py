@@ -18,7 +18,7 @@ from epochfence.wire.schemas import INPUT_TOPICS
 _TIE_ORDER: Final = ("tool-calls", "results", "compensations", "timeouts")
 _RANK: Final = tuple(_TIE_ORDER.index(topic) for topic in INPUT_TOPICS)
 """The order of the inputs for equal timestamps, by their index in INPUT_TOPICS."""
-_INPUT_COUNT: Final = len(INPUT_TOPICS)
+_RANK_BITS: Final = 2
 
 
 @dataclass(slots=True, init=False)
@@ -79,7 +79,7 @@ class Merge:
 
     def offer(self, input_index: int, timestamp_ms: int, offset: int, key: bytes | None, value: bytes | None) -> None:
         """Buffer a fetched record. This clears the input's end mark, as more may follow."""
-        sort_key = timestamp_ms * _INPUT_COUNT + _RANK[input_index]
+        sort_key = (timestamp_ms << _RANK_BITS) + _RANK[input_index]  # mypyc multiplies large numbers slowly
         record = InputRecord(sort_key, timestamp_ms, input_index, offset, key, value)
         queue = self._queues[input_index]
         queue.records.append(record)

@@ -11,9 +11,6 @@ from typing import Final
 
 from epochfence.engine.closed_calls_in_memory import MemoryCallStore
 from epochfence.engine.closed_calls_on_disk import StoredTable, TableStore, TransactionalCallStore
-from epochfence.engine.fused.reading import AvroReader
-from epochfence.engine.fused.rows import peek_closed_at_ms, peek_seq
-from epochfence.engine.hot_path import is_compiled
 from epochfence.engine.table_writing import KeyValueRow
 from epochfence.errors import LogError, TableFaultError
 from epochfence.log.interface import KeyValueBatch, LogRecord, PartitionHistory, TopicLayout, iter_search_starts
@@ -22,7 +19,7 @@ from epochfence.logger import Logger
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.table_checksum import EMPTY_TABLE, TableChecksum
-from epochfence.wire.codec import CHECKPOINT_KEY, FRAME_BYTES, OutputDecoder, read_record_seq
+from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder
 from epochfence.wire.errors import DecodeError
 
 log = Logger()
@@ -71,8 +68,6 @@ class TableLoader:
         assert isinstance(store, (MemoryCallStore, StoredTable))
         self._store: MemoryCallStore | StoredTable = store
         self._decoder = decoder
-        self._reader = AvroReader()
-        self._is_compiled = is_compiled()
 
     @property
     def checksum(self) -> TableChecksum:
@@ -112,13 +107,6 @@ class TableLoader:
         if value is None:
             self._uncount(store.get_seq(call_id))
             store.remove(call_id)
-            return
-        # Fast path: compiled code recognizes closed calls with no lingering side effect, and builds no CallRecord.
-        closed_at_ms = peek_closed_at_ms(self._reader, key, value) if self._is_compiled else None
-        if closed_at_ms is not None and isinstance(store, MemoryCallStore):
-            self._count(peek_seq(self._reader, value))
-            if replaced_body := store.put_closed(call_id, value[FRAME_BYTES:], closed_at_ms, is_lingering=False):
-                self._uncount(read_record_seq(replaced_body, 0))
             return
         record = self._decoder.decode_record(value)
         self._count(record.seq)

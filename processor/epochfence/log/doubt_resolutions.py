@@ -5,17 +5,15 @@ protocol/conventions/finishing.py describes. The processor only counts the marke
 """
 
 from enum import StrEnum
+from typing import Final
 
 from epochfence.protocol.conventions.finishing import parse_result_source
 from epochfence.protocol.conventions.reason_codes import ReasonCode
-from epochfence.protocol.conventions.resolutions import KEPT_EXECUTION_ID, Closer, parse_resolution
+from epochfence.protocol.conventions.resolutions import Closer, keeps_effect, parse_resolution
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Outcome, Verdict
 
-FINISHED_MARKER = f"{ReasonCode.FINISHED}/".encode()
-"""The start of the encoded event_id of a recovered result."""
-KEPT_MARKER = KEPT_EXECUTION_ID.encode()
-"""The encoded execution_id of a Compensation that keeps the effect."""
+_FINISHED_CODE: Final[str] = ReasonCode.FINISHED.value
 
 
 class DoubtResolution(StrEnum):
@@ -32,10 +30,10 @@ def classify_doubt_resolution(decision: Decision) -> DoubtResolution | None:
     if decision.verdict is not Verdict.COMMIT and decision.verdict is not Verdict.SETTLE:
         return None
     if decision.outcome is Outcome.SUCCESS:  # a tool reports SUCCESS, whereas a reply to an undo request says OK
+        if not decision.input.event_id.startswith(_FINISHED_CODE):  # spares most results a call of interpreted code
+            return None
         return None if parse_result_source(decision) is None else DoubtResolution.FINISHED
-    if decision.outcome is not Outcome.OK:
+    if decision.outcome is not Outcome.OK or not keeps_effect(decision):
         return None
-    resolution = parse_resolution(decision)
-    if not resolution.is_effect_kept:
-        return None
-    return DoubtResolution.KEPT_BY_FENCE if resolution.closed_by is Closer.FENCE else DoubtResolution.KEPT_BY_PERSON
+    is_kept_by_fence = parse_resolution(decision).closed_by is Closer.FENCE
+    return DoubtResolution.KEPT_BY_FENCE if is_kept_by_fence else DoubtResolution.KEPT_BY_PERSON

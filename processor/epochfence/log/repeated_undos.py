@@ -8,17 +8,16 @@ For example, an operator closes a call, and then its undo succeeds. That OK is f
 Only an OK from a second undo execution is a repeat.
 """
 
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
-from epochfence.log.doubt_resolutions import KEPT_MARKER
 from epochfence.protocol.conventions.reason_codes import ReasonCode, parse_event_reason
 from epochfence.protocol.conventions.resolutions import KEPT_EXECUTION_ID
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Outcome, Reason, Verdict
 from epochfence.system.bounded_dict import BoundedDict
 
-_MAX_CALLS = 10_000
-_MANUAL_MARKER = ReasonCode.UNDONE_BY_HAND.encode()
+_MAX_CALLS: Final = 10_000
+_MANUAL_CODE: Final[str] = ReasonCode.UNDONE_BY_HAND.value
 
 
 class _ClosedWithoutUndo(NamedTuple):
@@ -32,10 +31,6 @@ class RepeatedUndoDetector:
 
     def __init__(self) -> None:
         self._closed_without_undo: BoundedDict[bytes, _ClosedWithoutUndo] = BoundedDict(_MAX_CALLS)
-
-    def may_be_relevant(self, key: bytes, value: bytes) -> bool:
-        """Check, without decoding it, whether `observe` must see this Compensation even if it is not flagged."""
-        return key in self._closed_without_undo or _MANUAL_MARKER in value or KEPT_MARKER in value
 
     def observe(self, decision: Decision) -> bool:
         """Process the next decision, and return whether it shows a repeated undo."""
@@ -63,4 +58,7 @@ class RepeatedUndoDetector:
 def _is_from_undo(decision: Decision) -> bool:
     if decision.execution_id == KEPT_EXECUTION_ID:
         return False
-    return parse_event_reason(decision.input.event_id).code != ReasonCode.UNDONE_BY_HAND
+    event_id = decision.input.event_id
+    if not event_id.startswith(_MANUAL_CODE):  # spares most OKs the parsing
+        return True
+    return parse_event_reason(event_id).code != _MANUAL_CODE

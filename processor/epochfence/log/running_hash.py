@@ -7,6 +7,8 @@ transaction's checkpoint, so that an audit can detect altered or missing records
 from hashlib import sha256
 from typing import Final
 
+from librt.strings import BytesWriter, write_i64_be
+
 from epochfence.protocol.decisions import Chain
 
 INITIAL_CHAIN: Final = Chain(bytes(32), bytes(32))
@@ -21,23 +23,23 @@ class _BufferedHash:
 
     def __init__(self, seed: bytes) -> None:
         self._hash = sha256(seed)
-        self._parts: list[bytes] = []
-        self._buffered_bytes = 0
+        self._buffer = BytesWriter()
 
     def add(self, part: bytes) -> None:
-        self._parts.append(part)
-        self._buffered_bytes += len(part)
-        if self._buffered_bytes >= _CHUNK_BYTES:
+        self._buffer.write(part)
+        if len(self._buffer) >= _CHUNK_BYTES:
             self._flush()
+
+    def add_offset(self, offset: int) -> None:
+        write_i64_be(self._buffer, offset)
 
     def digest(self) -> bytes:
         self._flush()
         return self._hash.digest()
 
     def _flush(self) -> None:
-        self._hash.update(b"".join(self._parts))
-        self._parts = []
-        self._buffered_bytes = 0
+        self._hash.update(self._buffer.getvalue())
+        self._buffer.truncate(0)
 
 
 class RunningChain:
@@ -54,7 +56,7 @@ class RunningChain:
 
     def add_input(self, topic: bytes, offset: int, key: bytes | None, value: bytes | None) -> None:
         self._inputs.add(topic)
-        self._inputs.add(offset.to_bytes(8, "big"))
+        self._inputs.add_offset(offset)
         self._inputs.add(key or b"")
         self._inputs.add(value or b"")
 

@@ -60,7 +60,7 @@ def _check_tool_call(event: ToolCall, origin: Input, parameters: Parameters) -> 
         and MIN_MAX_EPOCHS <= event.max_epochs <= MAX_MAX_EPOCHS
         and event.tool
         and event.runner
-        and (not event.labels or next(_iter_label_faults(event.labels), None) is None)
+        and _find_label_fault(event.labels) is None
     ):
         return Reason.MALFORMED
     if event.policy is Policy.REPLAY and not event.idempotency_key:
@@ -121,7 +121,8 @@ def _iter_tool_call_faults(event: ToolCall, timestamp_ms: int, parameters: Param
     for name, text in (("tool", event.tool), ("runner", event.runner)):
         if not text:
             yield EventFault(Reason.MALFORMED, f"{name} is empty")
-    yield from _iter_label_faults(event.labels)
+    if label_fault := _find_label_fault(event.labels):
+        yield label_fault
     if event.policy is Policy.REPLAY and not event.idempotency_key:
         message = "idempotency_key is empty: the policy REPLAY needs one, which the tool honours"
         yield EventFault(Reason.MALFORMED, message)
@@ -132,15 +133,17 @@ def _iter_tool_call_faults(event: ToolCall, timestamp_ms: int, parameters: Param
         yield EventFault(Reason.EXPIRED, message)
 
 
-def _iter_label_faults(labels: dict[str, str]) -> Iterator[EventFault]:
+def _find_label_fault(labels: dict[str, str]) -> EventFault | None:
     if len(labels) > MAX_LABELS:
-        yield EventFault(Reason.MALFORMED, f"there are {len(labels)} labels: at most {MAX_LABELS} may be")
+        return EventFault(Reason.MALFORMED, f"there are {len(labels)} labels: at most {MAX_LABELS} may be")
     for name, text in labels.items():
-        for part_name, part, max_bytes in (("name", name, MAX_LABEL_NAME_BYTES), ("value", text, MAX_LABEL_BYTES)):
-            size = len(part.encode())
-            if size > max_bytes:
-                message = f"the {part_name} of a label has {size} bytes: at most {max_bytes} may be"
-                yield EventFault(Reason.MALFORMED, message)
+        if (size := len(name.encode())) > MAX_LABEL_NAME_BYTES:
+            message = f"the name of a label has {size} bytes: at most {MAX_LABEL_NAME_BYTES} may be"
+            return EventFault(Reason.MALFORMED, message)
+        if (size := len(text.encode())) > MAX_LABEL_BYTES:
+            message = f"the value of a label has {size} bytes: at most {MAX_LABEL_BYTES} may be"
+            return EventFault(Reason.MALFORMED, message)
+    return None
 
 
 def _iter_size_faults(name: str, body: bytes | None, parameters: Parameters) -> Iterator[EventFault]:

@@ -1,7 +1,7 @@
 """Runtime assertions on each transition of the call and ledger state machines.
 
 `Partition` runs them after every event. A violation means a bug in the state machine, and stops the partition before
-the decision is written. Each `find_*` function returns a description of the first violated invariant, or None.
+the decision is written. Each `_find_*` function returns a description of the first violated invariant, or None.
 
 Each attempt to run a tool or its undo (compensation) has a number, its *epoch*, and starts with a *dispatch*, the order
 to run it. A timeout *fences* the attempt: it starts the next epoch, so that a late result is rejected. Only the newest
@@ -15,7 +15,6 @@ entries, `commit_seq` is the decision that added the newest, and `settled_epoch`
 """
 
 from epochfence.protocol.decisions import Decision
-from epochfence.protocol.ledgers import LedgerStep
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Action, Kind, Reason, Status, Verdict
 
@@ -28,8 +27,8 @@ def check_step(before: CallRecord | None, after: CallRecord | None, decision: De
     _raise_if_violated(_find_step_violation(before, after, decision), decision)
 
 
-def check_ledger_step(before: CallRecord | None, step: LedgerStep) -> None:
-    _raise_if_violated(_find_ledger_step_violation(before, step), step.decision)
+def check_ledger_step(before: CallRecord | None, after: CallRecord | None, decision: Decision) -> None:
+    _raise_if_violated(_find_ledger_violation(before, after, decision), decision)
 
 
 def _raise_if_violated(violation: str | None, decision: Decision) -> None:
@@ -51,13 +50,13 @@ def _find_step_violation(before: CallRecord | None, after: CallRecord | None, de
         if decision.call_seq != 1 or decision.verdict not in (Verdict.OPEN, Verdict.FENCE):
             return "a record began with neither OPEN nor FENCE"
     elif after is not before:  # the record has changed, which always makes a new object
-        violation = find_transition_violation(before, after, decision.verdict, decision.dispatch is not None)
+        violation = _find_transition_violation(before, after, decision.verdict, decision.dispatch is not None)
         if violation:
             return violation
     return _find_decision_violation(after, decision)
 
 
-def find_transition_violation(
+def _find_transition_violation(
     before: CallRecord, after: CallRecord, verdict: Verdict, has_dispatch: bool
 ) -> str | None:
     if after.live_epoch < before.live_epoch:
@@ -83,12 +82,13 @@ def find_transition_violation(
     return None
 
 
-def find_record_violation(record: CallRecord) -> str | None:
+def _find_record_violation(record: CallRecord) -> str | None:
     if (record.committed_epoch is not None) != (record.status is Status.COMMITTED):
         return "COMMITTED and a committed epoch do not go together"
     if record.status is Status.INFLIGHT and (record.kind is not Kind.CALL or record.live_epoch >= record.max_epochs):
         return "an INFLIGHT call has no epoch left for its compensation"
-    if record.status in (Status.COMPENSATING, Status.ESCALATED) and record.kind is not Kind.COMPENSATION:
+    is_compensating = record.status is Status.COMPENSATING or record.status is Status.ESCALATED
+    if is_compensating and record.kind is not Kind.COMPENSATION:
         return "a call is compensated in a CALL epoch"
     return None
 
@@ -97,7 +97,7 @@ def _find_decision_violation(record: CallRecord, decision: Decision) -> str | No
     dispatch = decision.dispatch
     if decision.live_epoch != record.live_epoch or decision.status is not record.status:
         return "the decision has another state than the record"
-    if violation := find_record_violation(record):
+    if violation := _find_record_violation(record):
         return violation
     if dispatch is None:
         return None
@@ -113,15 +113,11 @@ def _find_decision_violation(record: CallRecord, decision: Decision) -> str | No
     return None
 
 
-def _find_ledger_step_violation(before: CallRecord | None, step: LedgerStep) -> str | None:
-    decision = step.decision
+def _find_ledger_violation(before: CallRecord | None, after: CallRecord | None, decision: Decision) -> str | None:
     if decision.dispatch is not None or decision.status is not None or decision.call_seq:
         return "a ledger decision has call-only fields set"
-    return None if step.record is None else find_ledger_violation(before, step.record, decision.seq)
-
-
-def find_ledger_violation(before: CallRecord | None, after: CallRecord, seq: int) -> str | None:
-    # For speed, this reads the reused fields (see the module docstring) without calling `to_ledger_state`.
+    if after is None:
+        return None
     old_entry_count = 0 if before is None else before.live_epoch
     old_newest_seq = 0 if before is None else before.commit_seq or 0
     was_closed = before is not None and before.settled_epoch is not None
@@ -130,7 +126,7 @@ def find_ledger_violation(before: CallRecord | None, after: CallRecord, seq: int
     if was_closed and (after.live_epoch != old_entry_count or after.settled_epoch is None):
         return "a closed ledger changed"
     has_same_entries = after.live_epoch == old_entry_count and (after.commit_seq or 0) == old_newest_seq
-    has_new_entry = after.live_epoch == old_entry_count + 1 and after.commit_seq == seq
+    has_new_entry = after.live_epoch == old_entry_count + 1 and after.commit_seq == decision.seq
     if not has_same_entries and not has_new_entry:
         return "the entries of a ledger changed, other than by a new entry in this decision"
     return None

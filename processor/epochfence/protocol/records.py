@@ -17,13 +17,15 @@ The state machine (fold.py) modifies a copy of the record, so aborting a transac
 
 from dataclasses import dataclass
 from hashlib import sha256
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from epochfence.protocol.events import Event, Input, ToolCall
 from epochfence.protocol.values import reduce_dataclass
 from epochfence.protocol.vocabulary import CommittedBy, Kind, Orphans, Outcome, Policy, Status
 
 MAX_REMEMBERED_ORPHANS: Final = 32
+_SHA256: Final[Any] = sha256
+"""mypyc looks up an imported name on every call, but not a Final constant."""
 
 
 class RememberedOrphan(NamedTuple):
@@ -256,21 +258,26 @@ def copy_record(record: CallRecord) -> CallRecord:
     )
 
 
+def hash_bytes(data: bytes) -> bytes:
+    result: bytes = _SHA256(data).digest()
+    return result
+
+
 def digest(text: str) -> bytes:
     """Hash an id of arbitrary length, to keep records small."""
-    return sha256(text.encode()).digest()
+    return hash_bytes(text.encode())
 
 
 def body_digest(body: bytes | None) -> bytes:
     """Hash a payload, distinguishing None from empty."""
-    return sha256(b"\0" if body is None else b"\1" + body).digest()
+    return hash_bytes(b"\0" if body is None else b"\1" + body)
 
 
 def call_digest(tool: str, arguments: bytes | None, idempotency_key: str) -> bytes:
     """Hash the fields that make two ToolCalls duplicates. Length prefixes keep the encoding unambiguous."""
     tool_bytes, key_bytes = tool.encode(), idempotency_key.encode()
     lengths = len(tool_bytes).to_bytes(8, "big"), len(key_bytes).to_bytes(8, "big")
-    return sha256(b"".join((lengths[0], tool_bytes, lengths[1], key_bytes, body_digest(arguments)))).digest()
+    return hash_bytes(b"".join((lengths[0], tool_bytes, lengths[1], key_bytes, body_digest(arguments))))
 
 
 def cleanup_covers_latest_effect(record: CallRecord) -> bool:

@@ -30,6 +30,18 @@ def put_int(writer: BytesWriter, value: i64) -> None:
     put_long(writer, value)
 
 
+def put_symbol(writer: BytesWriter, symbols: tuple[object, ...], value: object) -> None:
+    """Append the index of an enum's symbol. Raises KeyError if it has none."""
+    # The usual symbols come first, so comparing their addresses is faster than hashing the value.
+    for index in range(len(symbols)):
+        if symbols[index] is value:
+            put_long(writer, index)
+            return
+    if value not in symbols:
+        raise KeyError(value)
+    put_long(writer, symbols.index(value))  # a plain string
+
+
 def put_bytes(writer: BytesWriter, value: bytes) -> None:
     put_long(writer, len(value))
     writer.write(value)

@@ -27,7 +27,7 @@ from epochfence.wire.bundled_codecs import (
     shapes_by_version,
     versions_by_fingerprint,
 )
-from epochfence.wire.compiler import Encoder
+from epochfence.wire.compiler import Decoder, Encoder
 from epochfence.wire.data_files import read_schema_text, versioned_schema_name
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.fingerprint import fingerprint
@@ -49,7 +49,7 @@ CONFLUENT_MAGIC: Final = b"\0"
 CONFLUENT_FRAME_BYTES: Final = 5
 NO_REGISTRY_ID: Final = -1
 # The caches are bounded so that a producer cannot exhaust memory with schemas.
-_MAX_REGISTRY_IDS: Final = 4_096
+_MAX_FRAMES: Final = 4_096
 _MAX_RESOLVERS: Final = 256
 
 MAX_RECORD_BYTES: Final = 1 << 20
@@ -121,8 +121,8 @@ class ValueDecoder:
         self._current_decoder = get_decoder(schema)
         self._lookup = lookup
         self._resolvers: dict[str, SchemaResolver] = {}
-        self.schema_names_by_id: dict[int, str] = {}
-        """Registry id -> name of the equivalent bundled schema, or "" if there is none. Ids are immutable."""
+        self._bundled_decoders: dict[bytes, Decoder | None] = {}
+        """By frame, whose schema never changes. None if no bundled schema is equivalent to it."""
 
     def decode(self, value: bytes | None) -> Any:
         """Decode a framed value. Raises DecodeError, or ClusterError if the schema source is unavailable."""
@@ -144,27 +144,23 @@ class ValueDecoder:
 
     def _select_decoder(self, value: bytes) -> tuple[Callable[[bytes, int], tuple[Any, int]], int]:
         """Return the decoder for the value's schema, and the length of its frame."""
-        if value[:2] == SINGLE_OBJECT_MAGIC:
-            schema_name = versions_by_fingerprint(self._schema).get(value[2:FRAME_BYTES])
-            if schema_name is not None:
-                return get_decoder(schema_name), FRAME_BYTES
-        schema_id = parse_registry_id(value)
-        if schema_id != NO_REGISTRY_ID:
-            schema_name = self._match_bundled_schema(schema_id)
-            if schema_name:
-                return get_decoder(schema_name), CONFLUENT_FRAME_BYTES
-        return self._select_resolver(value)
+        frame = value[: CONFLUENT_FRAME_BYTES if value.startswith(CONFLUENT_MAGIC) else FRAME_BYTES]
+        decoder = self._bundled_decoders.get(frame)
+        if decoder is None and frame not in self._bundled_decoders:
+            schema_name = self._find_bundled_schema(frame)
+            decoder = None if schema_name is None else get_decoder(schema_name)
+            if len(self._bundled_decoders) >= _MAX_FRAMES:
+                self._bundled_decoders.clear()
+            self._bundled_decoders[frame] = decoder
+        if decoder is None:
+            return self._select_resolver(value)
+        return decoder, len(frame)
 
-    def _match_bundled_schema(self, schema_id: int) -> str:
-        schema_name = self.schema_names_by_id.get(schema_id)
-        if schema_name is None:
-            shape = self._get_resolver(self._lookup.by_registry_id(schema_id)).writer_shape
-            bundled_shapes = shapes_by_version(self._schema)
-            schema_name = next((name for name, bundled in bundled_shapes.items() if bundled == shape), "")
-            if len(self.schema_names_by_id) >= _MAX_REGISTRY_IDS:
-                self.schema_names_by_id.clear()
-            self.schema_names_by_id[schema_id] = schema_name
-        return schema_name
+    def _find_bundled_schema(self, frame: bytes) -> str | None:
+        if frame.startswith(SINGLE_OBJECT_MAGIC):
+            return versions_by_fingerprint(self._schema).get(frame[2:])
+        shape = self._select_resolver(frame)[0].writer_shape
+        return next((name for name, bundled in shapes_by_version(self._schema).items() if bundled == shape), None)
 
     def _select_resolver(self, value: bytes) -> tuple[SchemaResolver, int]:
         schema_id = parse_registry_id(value)
@@ -194,7 +190,6 @@ class ValueDecoder:
 class EventDecoder:
     def __init__(self, topic: str, lookup: SchemaLookup) -> None:
         self._decoder = ValueDecoder(EVENT_SCHEMAS[topic], lookup)
-        self.schema_names_by_id = self._decoder.schema_names_by_id
 
     def __call__(self, key: bytes | None, value: bytes | None) -> Event | None:
         """Return the event, or None if undecodable. Raises ClusterError if the schema source is unavailable."""

@@ -8,17 +8,17 @@ and to end an array or map, and 2 before a nullable's value.
 from collections.abc import Mapping
 from enum import StrEnum
 
-from epochfence.wire import appending
-from epochfence.wire.compiler_write import NON_NULL_TAG, BaseEncoderSource
+from epochfence.wire import appending, shapes
 from epochfence.wire.errors import EncodeError, UnsupportedSchemaError
 from epochfence.wire.shapes import Array, Enum, Fixed, Map, Nullable, Primitive, Record, Shape
-from epochfence.wire.source import codec_function_name
+from epochfence.wire.source import SourceBuilder, codec_function_name
 
 
-class AppendingEncoderSource(BaseEncoderSource):
+class AppendingEncoderSource(SourceBuilder):
     def __init__(self, root: Record, enums: Mapping[str, type[StrEnum]], version: str = "") -> None:
-        super().__init__(codec_function_name("encode", root, version), enums)
-        for name in ("BytesWriter", "put_long", "put_int", "put_bytes", "put_string"):
+        super().__init__(codec_function_name("encode", root, version))
+        self.enums = enums
+        for name in ("BytesWriter", "put_long", "put_int", "put_symbol", "put_bytes", "put_string"):
             self.bind(name, getattr(appending, name))
         self.bind("EncodeError", EncodeError)
         self.emit_record_function(root)
@@ -64,9 +64,8 @@ class AppendingEncoderSource(BaseEncoderSource):
             case Fixed():
                 raise UnsupportedSchemaError(f"{shape.name}: no schema of ours had a fixed type yet")
             case Enum():
-                self.line(f"w.write({self.bind_symbol_table(shape, b'')}[{name}])")
-            case Nullable(item=Enum() as item):
-                self.line(f"w.write({self.bind_symbol_table(item, NON_NULL_TAG)}[{name}])")
+                symbols = self.bind(shape.name.upper(), shapes.get_enum_members(shape, self.enums))
+                self.line(f"put_symbol(w, {symbols}, {name})")
             case Nullable():
                 with self.block(f"if {name} is None:"):
                     self.line("w.append(0)")

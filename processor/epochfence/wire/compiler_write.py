@@ -19,11 +19,21 @@ SOME_SMALL = tuple(NON_NULL_TAG + number for number in varint.SMALL)
 LIMIT = varint.SMALL_LIMIT
 
 
-class BaseEncoderSource(SourceBuilder):
-    def __init__(self, name: str, enums: Mapping[str, type[StrEnum]]) -> None:
-        super().__init__(name)
+class EncoderSource(SourceBuilder):
+    def __init__(
+        self, root: Record, classes: Mapping[str, type], enums: Mapping[str, type[StrEnum]], version: str = ""
+    ) -> None:
+        super().__init__(codec_function_name("encode", root, version))
+        self.classes = classes
         self.enums = enums
         self.table_names: dict[tuple[str, bytes], str] = {}
+        for name in ("SMALL", "write_long", "write_int"):
+            self.bind(name, getattr(varint, name))
+        self.bind("SOME_SMALL", SOME_SMALL)
+        self.bind("join", b"".join)
+        self.bind("wrong_size", wrong_size)
+        self.bind("EncodeError", EncodeError)
+        self.emit_entry_point(root)
 
     def bind_symbol_table(self, enum: Enum, union_tag: bytes) -> str:
         """Bind a symbol-to-bytes table and return its name. With a `union_tag` prefix, the table also encodes None."""
@@ -34,21 +44,6 @@ class BaseEncoderSource(SourceBuilder):
             name = f"SOME_{enum.name.upper()}" if union_tag else enum.name.upper()
             self.table_names[enum.name, union_tag] = self.bind(name, table)
         return self.table_names[enum.name, union_tag]
-
-
-class EncoderSource(BaseEncoderSource):
-    def __init__(
-        self, root: Record, classes: Mapping[str, type], enums: Mapping[str, type[StrEnum]], version: str = ""
-    ) -> None:
-        super().__init__(codec_function_name("encode", root, version), enums)
-        self.classes = classes
-        for name in ("SMALL", "write_long", "write_int"):
-            self.bind(name, getattr(varint, name))
-        self.bind("SOME_SMALL", SOME_SMALL)
-        self.bind("join", b"".join)
-        self.bind("wrong_size", wrong_size)
-        self.bind("EncodeError", EncodeError)
-        self.emit_entry_point(root)
 
     def emit_entry_point(self, root: Record) -> None:
         self.emit_item_functions(root)

@@ -5,6 +5,7 @@ librdkafka defaults to CRC32 instead. Records that it sends to another partition
 
 import sys
 from collections.abc import Callable
+from types import BuiltinFunctionType
 from typing import TYPE_CHECKING, Final, cast
 
 from epochfence.errors import UsageError, require_type
@@ -51,6 +52,7 @@ def _lazy_murmur2(key: bytes, partition_count: int) -> int:
 
 
 murmur2: Callable[[bytes, int], int] = _lazy_murmur2
+_IS_COMPILED: Final = isinstance(murmur2_partition, BuiltinFunctionType)
 
 
 def partition_for_key(key: bytes, partition_count: int) -> int:
@@ -61,7 +63,11 @@ def partition_for_key(key: bytes, partition_count: int) -> int:
 
 
 def is_in_partition(partition: int, key: bytes | None, partition_count: int) -> bool:
-    return key is not None and murmur2(key, partition_count) == partition
+    if key is None:
+        return False
+    if _IS_COMPILED:  # the port is then faster than a call of librdkafka's
+        return murmur2_partition(key, partition_count) == partition
+    return murmur2(key, partition_count) == partition
 
 
 def key_of(call_id: object) -> bytes:

@@ -51,7 +51,7 @@ EXPLAINED = {
     f"{_FOLD}x__require_incarnation__mutmut_3": _SAID_NEVER,
     f"{_FOLD}x_match_row__mutmut_44": _SAID_NEVER,
     f"{_FOLD}x_match_row__mutmut_45": _SAID_NEVER,
-    "epochfence.protocol.partition.xǁPartitionǁobserve_timestamp__mutmut_3": "the same timestamp is written again",
+    "epochfence.protocol.partition.xǁPartitionǁ_observe_timestamp__mutmut_3": "the same timestamp is written again",
     **{f"{_RECORDS}x_cancelled__mutmut_{number}": _NOT_READ for number in (2, 11, 12, 25, 31)},
     **{f"{_FOLD}x__retry_compensation__mutmut_{number}": _SAME_ANSWER for number in (3, 4, 5)},
     "epochfence.protocol.partition.xǁPartitionǁabort__mutmut_4": (

@@ -1,4 +1,4 @@
-"""The metric and the report count an undo that ran twice, but no OK of an operator, on both paths of the processor."""
+"""The metric and the report count an undo that ran twice, but no OK of an operator."""
 
 import pytest
 
@@ -10,8 +10,8 @@ from epochfence.protocol.admission import Parameters
 from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.vocabulary import Orphans
 from epochfence.settings import Settings
-from tests.support.logs.both_paths import BothPaths, arrived
 from tests.support.logs.builders import call, compensation, result, timeout
+from tests.support.logs.driven_task import DrivenTask, arrived
 from tests.support.logs.memory_archive import MemoryArchive
 
 
@@ -45,15 +45,15 @@ HISTORIES = {
 @pytest.mark.parametrize("name", HISTORIES)
 def test_only_a_second_undo_counts(name):
     answers, expected = HISTORIES[name]
-    archive, paths = MemoryArchive(), BothPaths(Parameters())
+    archive, driven = MemoryArchive(), DrivenTask(Parameters())
     metrics = Metrics(WorkerHealth("main-0", Settings.model_construct()))
     for event in (call(orphans=Orphans.COMPENSATE), timeout(1), *answers):
         archive.say(event)
-        paths.decide(arrived(event), 0)
-        paths.abort()
-        paths.decide(arrived(event), 0)
-        paths.commit()
-        metrics.on_commit(0, paths.committed[-1])
+        driven.decide(arrived(event), 0)
+        driven.abort()
+        driven.decide(arrived(event), 0)
+        driven.commit()
+        metrics.on_commit(0, driven.committed[-1])
 
     assert archive.decisions()[-1].reason == "DOUBLE_COMPENSATION"
     assert f"epochfence_double_compensations_total {expected}.0" in metrics.render("")[0].decode().splitlines()

@@ -33,7 +33,7 @@ DECODER = OutputDecoder(NoLookup())
 class RandomLog:
     """A partition that has decided random events. Some transactions were aborted, and some restores have failed."""
 
-    def __init__(self, seed, *, fused=False, retention_ms=10**9, loses_headers=False):
+    def __init__(self, seed, *, retention_ms=10**9, loses_headers=False):
         self._random = random.Random(seed)
         self.log = MemoryLog(FACTS)
         self.records = self.log.topics[TOPIC]
@@ -42,9 +42,7 @@ class RandomLog:
         self._restores = []
         state = TaskState(self._partition, RunningChain(), [0] * 4)
         writer = SnapshotWriter(self._begin_restore, interval=4)
-        self._task = PartitionTask(
-            0, FACTS, parameters, build_event_decoders(NoLookup()), state, fused=fused, snapshots=writer
-        )
+        self._task = PartitionTask(0, FACTS, parameters, build_event_decoders(NoLookup()), state, snapshots=writer)
         for now_ms in range(1, 100):
             self._transaction(now_ms, aborts=now_ms % 20 == 0)
             if loses_headers and now_ms == 60:
@@ -128,10 +126,10 @@ def test_each_snapshot_has_the_open_work_of_a_full_read(seed, monkeypatch):
 
 
 @pytest.mark.parametrize("seed", range(4))
-def test_both_paths_write_the_same_snapshots_while_calls_are_forgotten(seed):
-    plain, fused = (RandomLog(seed, fused=fused, retention_ms=10) for fused in (False, True))
-    assert plain.headers() == fused.headers() != []
-    assert plain.audit() == []
+def test_snapshots_are_right_while_calls_are_forgotten(seed):
+    played = RandomLog(seed, retention_ms=10)
+    assert played.headers() != []
+    assert played.audit() == []
 
 
 def test_a_header_stays_within_its_limit(monkeypatch):

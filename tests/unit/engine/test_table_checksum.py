@@ -83,11 +83,9 @@ def test_a_header_in_another_format_is_no_checksum(text):
     assert parse_checksum(text) is None
 
 
-@pytest.mark.interpreted
-def test_the_compiled_loader_counts_the_same_rows(monkeypatch):
+def test_the_loader_counts_a_replaced_row_once():
     log = build_log()
     log.say(result(1, call_id="paid", incarnation=1))  # replaces a closed row
-    monkeypatch.setattr("epochfence.engine.table_topic.is_compiled", lambda: True)
     recovered = recover(log)
     assert (recovered.state.partition.checksum, recovered.rewrite) == ((4, 15), None)
 
@@ -268,16 +266,15 @@ class CompactedLog(MemoryLog):
         table[:] = sorted(record for record in newest.values() if record.value is not None)
 
 
-@pytest.mark.parametrize("fused", [False, True])
 @pytest.mark.parametrize("seed", range(3))
-def test_every_checksum_that_a_task_writes_is_that_of_the_rows(disk, seed, fused):
+def test_every_checksum_that_a_task_writes_is_that_of_the_rows(disk, seed):
     """With ledgers, expiry, aborts, deferred writes and compaction."""
     log, dice = CompactedLog(), random.Random(seed)
     log.facts = FACTS  # for `recover`
     fill(log, seed, 400, ledgers=True)
     store = None if disk is None else StoredTable(0, disk, DECODER)
     state = Recovery(0, log, FACTS, PARAMETERS, DECODERS, DECODER, NO_GROUP, store=store).run().state
-    task = PartitionTask(0, FACTS, PARAMETERS, DECODERS, state, fused=fused)
+    task = PartitionTask(0, FACTS, PARAMETERS, DECODERS, state)
     offer_undecided(log, task)
     while task.decide(dice.randint(1, 20), 2**60, log):
         task.seal(2**60, log, with_table=dice.random() < 0.5)

@@ -112,7 +112,7 @@ def test_a_commit_tells_each_decision_once_whatever_was_aborted_before() -> None
 def test_a_commit_in_which_it_had_no_part_tells_it_nothing() -> None:
     """A worker commits for all its tasks, and tells each."""
     task, _ = after_a_commit()
-    assert task.on_commit() == (TableChanges({}, []), Counter(), 0, [], {}, 0, ())
+    assert task.on_commit() == (TableChanges({}, []), Counter(), [], {}, 0, ())
 
 
 def test_a_table_is_behind_also_where_no_call_was_changed() -> None:
@@ -148,7 +148,7 @@ def test_postponed_table_rows_come_with_a_later_transaction_or_alone() -> None:
 
     assert task.seal(9, log) == 1  # nothing decided: alone
     log.commit()
-    assert task.on_commit() == (TableChanges({}, []), Counter(), 0, [], {}, 0, ())
+    assert task.on_commit() == (TableChanges({}, []), Counter(), [], {}, 0, ())
     assert not task.is_table_behind
     assert [record.key for record in table] == [CHECKPOINT_KEY, KEY, CHECKPOINT_KEY]
     assert table[0].value is None, "a part of the table has no checkpoint"

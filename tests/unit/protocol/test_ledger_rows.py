@@ -219,17 +219,17 @@ def test_a_store_forgets_calls_behind_a_long_kept_ledger_and_holds_one_time_for_
 )
 def test_a_step_that_breaks_a_ledger_stops_the_partition(first, wrong, said):
     at = Input("tool-calls", 0, 0, 0, "")
-    before = fold_ledger(None, first, at, 1, PARAMETERS, 3).record
-    step = fold_ledger(before, first, at, 2, PARAMETERS, 3)
-    check_ledger_step(before, step)
+    before = fold_ledger(None, first, at, 1, PARAMETERS, 3)[0]
+    after, decision = fold_ledger(before, first, at, 2, PARAMETERS, 3)
+    check_ledger_step(before, after, decision)
     with pytest.raises(InvariantError, match=said):
-        check_ledger_step(before, step._replace(record=replace(step.record, **wrong)))
+        check_ledger_step(before, replace(after, **wrong), decision)
 
 
 def test_a_decision_about_a_ledger_that_speaks_of_a_call_stops_the_partition():
-    step = fold_ledger(None, append(), Input("tool-calls", 0, 0, 0, ""), 1, PARAMETERS, 3)
+    after, decision = fold_ledger(None, append(), Input("tool-calls", 0, 0, 0, ""), 1, PARAMETERS, 3)
     with pytest.raises(InvariantError, match="has call-only fields set"):
-        check_ledger_step(None, step._replace(decision=replace(step.decision, call_seq=1)))
+        check_ledger_step(None, after, replace(decision, call_seq=1))
 
 
 @pytest.mark.parametrize("payload", [b"ENTERED 0\n", b"SOMETHING 0 1 open 0 100 4\n", b"\xff"])

@@ -21,7 +21,7 @@ from bench.harness.backlog import Expectations, first_fault, noted
 from bench.harness.watching import Look, second_half
 from bench.harness.workload import FENCED, PARTITIONS, REGISTERED, SMALL, Mix, fenced_story, records
 from bench.processor import latency, rebalance, release, scale, throughput
-from bench.processor.profile_paths import PARAMETERS, by_partition, profile
+from bench.processor.profile_task import PARAMETERS, by_partition, profile
 from epochfence import Fence, fenced
 from epochfence.log.file.database import LogFile
 from epochfence.protocol.conventions.state_queries import build_state_query_event
@@ -89,16 +89,9 @@ def test_the_data_set_is_the_same_each_time() -> None:
     assert list(records(SMALL, 500)) == list(records(SMALL, 500))
 
 
-@pytest.mark.parametrize("mix", [SMALL, FENCED], ids=lambda mix: mix.name)
-def test_the_profile_decides_every_record_and_none_falls_back(mix: Mix) -> None:
-    parts = by_partition(records(mix, 2_000, lag_calls=50))
-    assert profile(parts, fused=True)[1:] == (2_000, 0)
-    assert profile(parts, fused=False)[1:] == (2_000, 2_000)
-
-
-def test_with_registry_framing_only_the_first_event_of_each_input_falls_back() -> None:
-    parts = by_partition(records(REGISTERED, 2_000, lag_calls=50))
-    assert profile(parts, fused=True)[1:] == (2_000, len(INPUT_TOPICS))
+@pytest.mark.parametrize("mix", [SMALL, FENCED, REGISTERED], ids=lambda mix: mix.name)
+def test_the_profile_decides_every_record(mix: Mix) -> None:
+    assert profile(by_partition(records(mix, 2_000, lag_calls=50))).decisions == 2_000
 
 
 def test_a_failover_with_a_lost_table_or_a_lost_or_repeated_answer_does_not_count() -> None:

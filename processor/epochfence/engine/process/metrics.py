@@ -114,7 +114,6 @@ class Metrics(Collector):
         self._double_compensations = 0
         self._orphaned_effects = 0
         self._doubt_resolutions = Counter(dict.fromkeys(DoubtResolution, 0))
-        self._fallback_count = 0  # decisions made by the reference rules instead of the fast path
         self._abort_count = 0
         self._watchdog_timeouts = 0
         self._throttled_s = {"consumer": 0.0, "producer": 0.0}
@@ -178,7 +177,6 @@ class Metrics(Collector):
 
     def on_commit(self, partition: int, result: CommitResult) -> None:
         with self._lock:
-            self._fallback_count += result.fallback_count
             self._doubt_resolutions.update(result.doubt_resolutions)
             for kind, count in result.rejection_counts.items():
                 self._rejection_counts[kind.reason] += count
@@ -321,7 +319,6 @@ class Metrics(Collector):
         for name, text, count in (
             ("double_compensations", "Undos that ran again for the same idempotency key.", self._double_compensations),
             ("orphaned_effects", "Rejected tool results that may have left a side effect.", self._orphaned_effects),
-            ("fallback_events", "Events that missed the fast path. Affects only speed.", self._fallback_count),
             ("aborted_transactions", "Transactions that were aborted and retried.", self._abort_count),
             ("watchdog_timeouts", "Timeouts sent by the watchdog for overdue attempts.", self._watchdog_timeouts),
             (

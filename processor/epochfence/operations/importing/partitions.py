@@ -74,9 +74,7 @@ class PreparedPartition:
         with _create_file(self._table_path) as self._table, _create_file(self._decisions_path) as self._decisions:
             for record in self._read_recovered_table(recovered.rewrite):
                 self._table.append(encode_raw_record(record))
-            task = PartitionTask(
-                self._number, self._log.facts, state.partition.parameters, decoders, state, fused=False
-            )
+            task = PartitionTask(self._number, self._log.facts, state.partition.parameters, decoders, state)
             self._decide(task, self._read_undecided_inputs(state))
             self.timeouts = self._build_timeout_records(task)
             self._decide(task, [iter(self.timeouts if name == "timeouts" else ()) for name in INPUT_TOPICS])

@@ -1,9 +1,9 @@
-"""The CPU time of an event on the fused path and in the fold: the engine's own code, without Kafka.
+"""The CPU time of an event in the engine's own code, without Kafka.
 
 The tasks get their records in the batches of a worker, in transactions of its largest size, and write to nowhere. Run
 it with the compiled package, also under `perf record`.
 
-    python -m bench.processor.profile_paths [--mix small|large|fenced|registered] [--events 200000]
+    python -m bench.processor.profile_task [--mix small|large|fenced|registered] [--events 200000]
 """
 
 import argparse
@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from bench.harness.registry import RegistryLookup
-from bench.harness.report import positive, table
+from bench.harness.report import positive
 from bench.harness.workload import FENCED, LARGE, PARTITIONS, REGISTERED, SMALL, START_MS, Sent, records
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.log.interface import TopicLayout
@@ -46,7 +46,6 @@ class Profile(NamedTuple):
 
     cpu_s: float
     decisions: int
-    fell_back: int
 
 
 class Nowhere:
@@ -73,14 +72,14 @@ def by_partition(sent: Iterator[Sent]) -> list[list[Fetched]]:
     return parts
 
 
-def profile(parts: list[list[Fetched]], *, fused: bool) -> Profile:
+def profile(parts: list[list[Fetched]]) -> Profile:
     """Decide all records."""
-    sink, fell_back = Nowhere(), 0
+    sink = Nowhere()
     decoders = build_event_decoders(RegistryLookup())
     began_s = time.thread_time()
     for number, part in enumerate(parts):
         state = TaskState(Partition(PARAMETERS), RunningChain(), [0] * len(INPUT_TOPICS))
-        task = PartitionTask(number, _FACTS, PARAMETERS, decoders, state, fused=fused)
+        task = PartitionTask(number, _FACTS, PARAMETERS, decoders, state)
         for batch, first in enumerate(range(0, len(part), _BATCH), 1):
             for record in part[first : first + _BATCH]:
                 task.merge.offer(*record)
@@ -89,8 +88,8 @@ def profile(parts: list[list[Fetched]], *, fused: bool) -> Profile:
             task.decide(_BATCH, START_MS, sink)
             if batch % _BATCHES_IN_A_TRANSACTION == 0 or first + _BATCH >= len(part):
                 task.seal(START_MS, sink)
-                fell_back += task.on_commit().fallback_count
-    return Profile(time.thread_time() - began_s, sink.decisions, fell_back)
+                task.on_commit()
+    return Profile(time.thread_time() - began_s, sink.decisions)
 
 
 def main() -> None:
@@ -102,11 +101,8 @@ def main() -> None:
     parts = by_partition(records(MIXES[given.mix], given.events))
     gc.freeze()  # the records are the bench's own, so the collector's walks over them are no cost of a task
     reduce_gc_frequency()
-    rounds = [(profile(parts, fused=True), profile(parts, fused=False)) for _ in range(given.rounds)]
-    rows = []
-    for name, own in zip(("fused", "only the fold"), zip(*rounds, strict=True), strict=True):
-        rows.append([name, statistics.median(one.cpu_s for one in own) / given.events * 1e6, own[0].fell_back])
-    print(table(["path", "CPU µs/event", "decided by the fold"], rows))
+    cpu_s = statistics.median(profile(parts).cpu_s for _ in range(given.rounds))
+    print(f"{cpu_s / given.events * 1e6:.1f} CPU µs/event")
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Two tasks that get the same records: one with the fused path, and one with only the fold. They must never differ."""
+"""A task that a test feeds one record at a time, and random or damaged records for it."""
 
 import random
 from collections.abc import Iterator
@@ -37,28 +37,8 @@ def arrived(event: Event) -> Arrived:
     return Arrived(INPUT_TOPICS.index(TOPIC_BY_EVENT_CLASS[type(event)]), event.call_id.encode(), encode_event(event))
 
 
-class Side:
-    """A task, and the Sink that keeps what it has written since the last comparison."""
-
-    def __init__(
-        self, number: int, facts: TopicLayout, parameters: Parameters, lookup: SchemaLookup, on_disk: bool, fused: bool
-    ) -> None:
-        self.partition = Partition(parameters)
-        self.disk = MemoryStore()
-        self.closed = StoredTable(number, self.disk, OutputDecoder(lookup)) if on_disk else MemoryCallStore()
-        state = TaskState(self.partition, RunningChain(), [0] * len(INPUT_TOPICS), self.closed)
-        self.task = PartitionTask(number, facts, parameters, build_event_decoders(lookup), state, fused=fused)
-        self.written: list[tuple[str, bytes, bytes | None]] = []
-
-    def write_decision(self, partition: int, key: bytes, value: bytes) -> None:
-        self.written.append(("decisions", key, value))
-
-    def write_table_row(self, partition: int, key: bytes, value: bytes | None) -> None:
-        self.written.append(("epoch-table", key, value))
-
-
-class BothPaths:
-    """Each method does the same to both tasks, and asserts that they have written and told the same."""
+class DrivenTask:
+    """A task, and the Sink that keeps its committed decisions."""
 
     def __init__(
         self,
@@ -69,54 +49,42 @@ class BothPaths:
         lookup: SchemaLookup | None = None,
         on_disk: bool = False,
     ) -> None:
-        self.fused = Side(number, facts, parameters, lookup or NoLookup(), on_disk, fused=True)
-        self.folded = Side(number, facts, parameters, lookup or NoLookup(), on_disk, fused=False)
-        self._sides = (self.fused, self.folded)
+        lookup = lookup or NoLookup()
+        self.partition = Partition(parameters)
+        closed = StoredTable(number, MemoryStore(), OutputDecoder(lookup)) if on_disk else MemoryCallStore()
+        state = TaskState(self.partition, RunningChain(), [0] * len(INPUT_TOPICS), closed)
+        self.task = PartitionTask(number, facts, parameters, build_event_decoders(lookup), state)
         self.decisions: list[bytes] = []
         """The values of the committed decisions."""
         self.committed: list[CommitResult] = []
-        self.fell_back = 0
+        self._uncommitted: list[bytes] = []
+
+    def write_decision(self, partition: int, key: bytes, value: bytes) -> None:
+        self._uncommitted.append(value)
+
+    def write_table_row(self, partition: int, key: bytes, value: bytes | None) -> None:
+        pass
 
     def decide(self, record: Arrived, timestamp_ms: int, offset: int | None = None, now_ms: int = 0) -> None:
-        for side in self._sides:
-            merge = side.task.merge
-            at = merge.get_position(record.input) if offset is None else offset
-            merge.offer(record.input, timestamp_ms, at, record.key, record.value)
-            for number in range(len(INPUT_TOPICS)):
-                merge.mark_end(number)
-            assert side.task.decide(1, now_ms, side) == 1
+        merge = self.task.merge
+        at = merge.get_position(record.input) if offset is None else offset
+        merge.offer(record.input, timestamp_ms, at, record.key, record.value)
+        for number in range(len(INPUT_TOPICS)):
+            merge.mark_end(number)
+        assert self.task.decide(1, now_ms, self) == 1
 
     def seal(self, now_ms: int = NO_CLOCK_MS, *, with_table: bool = True) -> None:
-        for side in self._sides:
-            side.task.seal(now_ms, side, with_table=with_table)
-        for fused, folded in zip(self.fused.written, self.folded.written, strict=True):
-            assert fused == folded
+        self.task.seal(now_ms, self, with_table=with_table)
 
     def commit(self, now_ms: int = NO_CLOCK_MS, *, with_table: bool = True) -> None:
         self.seal(now_ms, with_table=with_table)
-        fused, folded = (side.task.on_commit() for side in self._sides)
-        assert fused._replace(fallback_count=0) == folded._replace(fallback_count=0)
-        self.committed.append(fused)
-        decisions = [value for topic, _, value in self.fused.written if topic == "decisions" and value]
-        self.decisions += decisions
-        self.fell_back += fused.fallback_count
-        self._begin()
+        self.committed.append(self.task.on_commit())
+        self.decisions += self._uncommitted
+        self._uncommitted = []
 
     def abort(self) -> None:
-        for side in self._sides:
-            side.task.abort()
-        self._begin()
-
-    def configure(self, parameters: Parameters) -> None:
-        for side in self._sides:
-            side.task.configure(parameters)
-
-    def _begin(self) -> None:
-        assert self.fused.partition.calls == self.folded.partition.calls
-        assert self.fused.task.call_count == self.folded.task.call_count
-        assert self.fused.disk.values == self.folded.disk.values
-        for side in self._sides:
-            side.written.clear()
+        self.task.abort()
+        self._uncommitted = []
 
 
 # ---- random events ----------------------------------------------------------------------------------------------
@@ -238,15 +206,15 @@ def damaged_at(value: bytes, at: int) -> Iterator[bytes]:
     yield before + bytes([byte | 128, 0]) + after
 
 
-def live_at_random(seed: int, events: int, *, on_disk: bool = False, registered: bool = False) -> BothPaths:
+def live_at_random(seed: int, events: int, *, on_disk: bool = False, registered: bool = False) -> DrivenTask:
     """Random and damaged events, with aborts, forgetting, postponed tables and changing parameters.
 
     With `registered`, most of them have Confluent's framing.
     """
     chance = random.Random(seed)
     registry = RegisteredSchemas()
-    both = BothPaths(PARAMETERS, number=1, facts=TWO_PARTITIONS, lookup=registry, on_disk=on_disk)
-    source, now_ms = RandomEvents(chance, both.folded.partition), chance.choice([-500, 1_700_000_000_000])
+    driven = DrivenTask(PARAMETERS, number=1, facts=TWO_PARTITIONS, lookup=registry, on_disk=on_disk)
+    source, now_ms = RandomEvents(chance, driven.partition), chance.choice([-500, 1_700_000_000_000])
     for _ in range(events):
         now_ms += chance.randrange(-4, 24)
         event = source.next(now_ms)
@@ -261,20 +229,20 @@ def live_at_random(seed: int, events: int, *, on_disk: bool = False, registered:
             record = record._replace(**wrong)
         elif fate < 0.07:
             record = record._replace(input=chance.randrange(len(INPUT_TOPICS)))
-        both.decide(record, now_ms, now_ms=now_ms)
-        _end_perhaps(both, chance)
-    both.commit()
-    return both
+        driven.decide(record, now_ms, now_ms=now_ms)
+        _end_perhaps(driven, chance)
+    driven.commit()
+    return driven
 
 
-def _end_perhaps(both: BothPaths, chance: random.Random) -> None:
+def _end_perhaps(driven: DrivenTask, chance: random.Random) -> None:
     fate = chance.random()
     if fate < 0.01:
-        both.abort()
+        driven.abort()
     elif fate < 0.02:
-        both.seal()
-        both.abort()
+        driven.seal()
+        driven.abort()
     elif fate < 0.25:
-        both.commit(with_table=chance.random() < 0.5)
+        driven.commit(with_table=chance.random() < 0.5)
     elif fate < 0.26:
-        both.configure(Parameters(chance.choice([200, 400]), chance.choice([100, 300])))
+        driven.task.configure(Parameters(chance.choice([200, 400]), chance.choice([100, 300])))
