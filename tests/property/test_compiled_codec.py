@@ -21,10 +21,10 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from epochfence.wire.bundled_codecs import get_decoder, get_encoder
-from epochfence.wire.compiler import Decoder, Encoder, compile_decoder, compile_encoder
+from epochfence.wire.compiler import Decoder, Encoder, compile_encoder
 from epochfence.wire.errors import DecodeError, EncodeError, UnsupportedSchemaError
 from epochfence.wire.schemas import CLASSES, ENUMS
-from tests.support.logs.avro_data import Named, data, named_types
+from tests.support.logs.avro_data import Named, compile_decoder, data, named_types
 from tests.vectors.values import RECORD
 
 SCHEMAS = {path.stem: json.loads(path.read_text()) for path in (Path(__file__).parents[2] / "schemas").glob("*.avsc")}
@@ -155,6 +155,7 @@ def test_the_products_own_codecs_too(name: str, draw: st.DataObject) -> None:
     [
         ({"seq": 1 << 63}, "64 bits"),
         ({"commit_seq": -(1 << 63) - 1}, "64 bits"),
+        ({"status": "LOST"}, "symbols"),
         ({"calls_sent": 1 << 31}, "32 bits"),
         ({"calls_sent": -(1 << 31) - 1}, "32 bits"),
     ],
@@ -163,6 +164,11 @@ def test_the_products_own_encoder_refuses_what_the_schema_cannot_hold(changes: N
     record = dataclasses.replace(RECORD, **changes)
     with pytest.raises(EncodeError, match=why):
         get_encoder("call_record")(record)
+
+
+def test_the_products_own_encoder_takes_a_symbol_as_plain_text() -> None:
+    encode = get_encoder("call_record")
+    assert encode(dataclasses.replace(RECORD, status=str(RECORD.status))) == encode(RECORD)
 
 
 @each_schema
@@ -277,7 +283,6 @@ def test_legal_forms_that_our_own_encoder_never_writes(field_type: Any, raw: byt
         ({"type": "enum", "name": "E", "symbols": ["A", "B"]}, b"\x04", "no such symbol"),
         ({"type": "enum", "name": "E", "symbols": ["A", "B"]}, b"\x01", "no such symbol"),
         ({"type": "enum", "name": "E", "symbols": ["A", "B"]}, VARINT_64_ONES, "32 bits"),
-        ({"type": "fixed", "name": "F", "size": 3}, b"ab", "end inside"),
         ("string", b"\x02\xff", "UTF-8"),
         ("string", b"\x06\xed\xa0\x80", "UTF-8"),  # a lone surrogate
         ("string", b"\x01", "negative"),
@@ -339,11 +344,7 @@ def test_a_number_beyond_its_type_is_never_wrapped(value: int) -> None:
                 tested.encode(tested.classes["One"](value))
 
 
-def test_a_fixed_of_another_size_and_an_unknown_symbol_are_not_written() -> None:
-    for field_type in ({"type": "fixed", "name": "F", "size": 3}, ["null", {"type": "fixed", "name": "F", "size": 3}]):
-        tested = one_field(field_type)
-        with pytest.raises(EncodeError, match="a F must have 3 bytes"):
-            tested.encode(tested.classes["One"](b"ab"))
+def test_an_unknown_symbol_is_not_written() -> None:
     tested = one_field({"type": "enum", "name": "E", "symbols": ["A"]})
     with pytest.raises(EncodeError, match="symbols"):
         tested.encode(tested.classes["One"]("B"))
@@ -362,6 +363,7 @@ def test_values_with_arrays_in_arrays_and_optional_items() -> None:
     ("field_type", "why"),
     [
         ("double", "double"),
+        ({"type": "fixed", "name": "F", "size": 3}, "fixed"),
         ("null", "null"),
         (["long", "null"], "long"),
         (["null", "long", "string"], "null"),

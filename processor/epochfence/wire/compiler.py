@@ -8,7 +8,6 @@ from collections.abc import Mapping
 from enum import StrEnum
 from typing import Any, Protocol, cast
 
-from epochfence.wire.compiler_read import DecoderSource
 from epochfence.wire.compiler_write import EncoderSource
 from epochfence.wire.shapes import parse_record
 
@@ -27,31 +26,12 @@ class Decoder(Protocol):
 class Encoder(Protocol):
     """Encodes a value as Avro, without a schema header.
 
-    Raises EncodeError for an out-of-range integer, a `fixed` value of the wrong size, or an unknown enum symbol.
+    Raises EncodeError for an out-of-range integer or an unknown enum symbol.
     """
 
     source: str
 
     def __call__(self, value: Any, /) -> bytes: ...
-
-
-def compile_decoder(
-    schema: Mapping[str, Any],
-    classes: Mapping[str, type],
-    enums: Mapping[str, type[StrEnum]],
-    *,
-    reject_unrecognized: bool = False,
-) -> Decoder:
-    """Generate a decoder for a record schema given as parsed JSON.
-
-    `classes` and `enums` are keyed by unqualified Avro type name. Records are constructed positionally in schema order,
-    and arrays become tuples. With `reject_unrecognized`, the fallback enum symbol UNRECOGNIZED raises DecodeError. The
-    decoder does not check for trailing bytes.
-
-    Raises UnsupportedSchemaError if the schema uses an unsupported type or does not match the classes.
-    """
-    record = parse_record(schema)
-    return cast(Decoder, DecoderSource(record, classes, enums, reject_unrecognized).build_function())
 
 
 def compile_encoder(
@@ -61,8 +41,10 @@ def compile_encoder(
 ) -> Encoder:
     """Generate an encoder for a record schema given as parsed JSON.
 
-    The encoder reads attributes by field name and does not check their types. `classes` and `enums` are optimizations:
-    they enable NamedTuple unpacking and faster symbol lookup. Raises UnsupportedSchemaError like `compile_decoder`.
+    The encoder reads attributes by field name and does not check their types. `classes` and `enums`, keyed by
+    unqualified Avro type name, are optimizations: they enable NamedTuple unpacking and faster symbol lookup.
+
+    Raises UnsupportedSchemaError if the schema uses an unsupported type or does not match the classes.
     """
     record = parse_record(schema)
     return cast(Encoder, EncoderSource(record, classes or {}, enums or {}).build_function())

@@ -9,8 +9,8 @@ from collections.abc import Mapping
 from enum import StrEnum
 
 from epochfence.wire import appending, shapes
-from epochfence.wire.errors import EncodeError, UnsupportedSchemaError
-from epochfence.wire.shapes import Array, Enum, Fixed, Map, Nullable, Primitive, Record, Shape
+from epochfence.wire.errors import EncodeError
+from epochfence.wire.shapes import Array, Enum, Map, Nullable, Primitive, Record, Shape
 from epochfence.wire.source import SourceBuilder, codec_function_name
 
 
@@ -61,8 +61,6 @@ class AppendingEncoderSource(SourceBuilder):
                 self.line(f"w.append(1 if {name} else 0)")
             case Primitive() | Record():
                 self.line(f"put_{shape.name}(w, {name})")
-            case Fixed():
-                raise UnsupportedSchemaError(f"{shape.name}: no schema of ours had a fixed type yet")
             case Enum():
                 symbols = self.bind(shape.name.upper(), shapes.get_enum_members(shape, self.enums))
                 self.line(f"put_symbol(w, {symbols}, {name})")

@@ -14,7 +14,7 @@ from typing import Any
 
 from epochfence.wire import shapes, varint
 from epochfence.wire.errors import DecodeError, UnsupportedSchemaError
-from epochfence.wire.shapes import UNRECOGNIZED, Array, Enum, Fixed, Map, Nullable, Primitive, Record, Shape
+from epochfence.wire.shapes import UNRECOGNIZED, Array, Enum, Map, Nullable, Primitive, Record, Shape
 from epochfence.wire.source import SourceBuilder, codec_function_name
 
 
@@ -27,7 +27,11 @@ class DecoderSource(SourceBuilder):
         reject_unrecognized: bool,
         version: str = "",
     ) -> None:
-        """`version` is set for a legacy schema, whose missing fields take their class defaults."""
+        """Raises UnsupportedSchemaError if the schema does not match the classes.
+
+        `classes` and `enums` are keyed by unqualified Avro type name. With `reject_unrecognized`, the fallback symbol
+        UNRECOGNIZED raises DecodeError. `version` is set for a legacy schema, whose missing fields take their defaults.
+        """
         super().__init__(codec_function_name("decode", root, version))
         self.classes = classes
         self.enums = enums
@@ -105,9 +109,6 @@ class DecoderSource(SourceBuilder):
                 self.emit_boolean(target)
             case Primitive():
                 self.emit_length_prefixed(target, is_string=shape.name == "string")
-            case Fixed():
-                self.line(f"{target} = b[i : i + {shape.size}]")
-                self.line(f"i += {shape.size}")
             case Enum():
                 self.emit_enum(shape, target)
             case Nullable():

@@ -11,7 +11,7 @@ from typing import Any
 
 from epochfence.wire import shapes, varint
 from epochfence.wire.errors import EncodeError
-from epochfence.wire.shapes import Array, Enum, Fixed, Map, Nullable, Primitive, Record, Shape
+from epochfence.wire.shapes import Array, Enum, Map, Nullable, Primitive, Record, Shape
 from epochfence.wire.source import SourceBuilder, codec_function_name
 
 NULL_TAG, NON_NULL_TAG = b"\x00", b"\x02"  # the branches of ["null", X]
@@ -30,8 +30,6 @@ class EncoderSource(SourceBuilder):
         for name in ("SMALL", "write_long", "write_int"):
             self.bind(name, getattr(varint, name))
         self.bind("SOME_SMALL", SOME_SMALL)
-        self.bind("join", b"".join)
-        self.bind("wrong_size", wrong_size)
         self.bind("EncodeError", EncodeError)
         self.emit_entry_point(root)
 
@@ -121,10 +119,6 @@ class EncoderSource(SourceBuilder):
                 return [f"SMALL[n] if (n := len(utf8_{name})) < {LIMIT} else write_long(n)", f"utf8_{name}"]
             case Primitive():
                 return [f"SMALL[n] if (n := len({name})) < {LIMIT} else write_long(n)", name]
-            case Fixed():
-                with self.block(f"if len({name}) != {shape.size}:"):
-                    self.line(f'raise wrong_size("{shape.name}", {shape.size})')
-                return [name]
             case Enum():
                 return [f"{self.bind_symbol_table(shape, b'')}[{name}]"]
             case Nullable():
@@ -164,7 +158,7 @@ class EncoderSource(SourceBuilder):
 
 def item_writer_name(item: Shape) -> str:
     match item:
-        case Record() | Enum() | Fixed():
+        case Record() | Enum():
             return f"write_{item.name}_item"
         case Primitive():
             return f"write_{item.name}_primitive"
@@ -183,7 +177,3 @@ def write_map(items: Mapping[str, Any], write_item: Callable[[Any], bytes]) -> b
         encoded_key = key.encode()
         parts += (varint.write_long(len(encoded_key)), encoded_key, write_item(item))
     return b"".join((*parts, NULL_TAG))
-
-
-def wrong_size(name: str, size: int) -> EncodeError:
-    return EncodeError(f"a {name} must have {size} bytes")

@@ -16,7 +16,7 @@ import fastavro
 
 from epochfence.wire import shapes
 from epochfence.wire.errors import DecodeError, UnsupportedSchemaError
-from epochfence.wire.shapes import UNRECOGNIZED, Array, Enum, Fixed, Map, Nullable, Primitive, Record, Shape
+from epochfence.wire.shapes import UNRECOGNIZED, Array, Enum, Map, Nullable, Primitive, Record, Shape
 from epochfence.wire.validator import MAX_DEPTH, validate_value
 
 MAX_SCHEMA_CHARACTERS = 1_000_000
@@ -169,8 +169,6 @@ class _Converter:
                 return {key: self.convert(shape.item, item) for key, item in value.items()}
             case Enum(), str():
                 return self.convert_symbol(shape, value)
-            case Fixed(), bytes() if len(value) == shape.size:
-                return value
             case (Primitive("string"), str()) | (Primitive("bytes"), bytes()) | (Primitive("boolean"), bool()):
                 return value
             case Primitive(name="int" | "long"), int() if type(value) is int and value in _RANGES[shape.name]:

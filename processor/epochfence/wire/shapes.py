@@ -1,7 +1,7 @@
 """Parse an Avro schema into a typed tree of *shapes*, for the codec generators and the schema resolver.
 
-Only what the bundled schemas need is supported: string, bytes, long, int, boolean, enum, fixed, ["null", X], records,
-arrays and maps. For example, `["null", "long"]` becomes `Nullable(Primitive("long"))`.
+Only what the bundled schemas need is supported: string, bytes, long, int, boolean, enum, ["null", X], records, arrays
+and maps. For example, `["null", "long"]` becomes `Nullable(Primitive("long"))`.
 """
 
 import dataclasses
@@ -27,12 +27,6 @@ _FIELD_NAME = re.compile(r"[A-Za-z][A-Za-z0-9]*(_[A-Za-z0-9]+)*")
 @dataclass(frozen=True, slots=True)
 class Primitive:
     name: PrimitiveName
-
-
-@dataclass(frozen=True, slots=True)
-class Fixed:
-    name: str
-    size: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +64,7 @@ class Record:
     fields: tuple[Field, ...]
 
 
-Shape = Primitive | Fixed | Enum | Nullable | Array | Map | Record
+Shape = Primitive | Enum | Nullable | Array | Map | Record
 
 
 def parse_record(schema: Mapping[str, Any]) -> Record:
@@ -82,13 +76,7 @@ def parse_record(schema: Mapping[str, Any]) -> Record:
 
 
 def min_encoded_size(shape: Shape) -> int:
-    match shape:
-        case Record():
-            return sum(min_encoded_size(field.shape) for field in shape.fields)
-        case Fixed():
-            return shape.size
-        case _:
-            return 1
+    return sum(min_encoded_size(field.shape) for field in shape.fields) if isinstance(shape, Record) else 1
 
 
 def get_record_class(record: Record, classes: Mapping[str, type], *, is_legacy: bool = False) -> type:
@@ -128,7 +116,7 @@ class _Parser:
     """A single-use parser that tracks named types to resolve references and detect recursion."""
 
     def __init__(self) -> None:
-        self.types_by_full_name: dict[str, Fixed | Enum | Record] = {}
+        self.types_by_full_name: dict[str, Enum | Record] = {}
         self.in_progress: set[str] = set()
 
     def parse(self, schema: Any, namespace: str) -> Shape:
@@ -141,7 +129,7 @@ class _Parser:
                 return Nullable(self.parse(item, namespace))
             case {"logicalType": _}:
                 raise UnsupportedSchemaError("logical types are not supported: times are plain long milliseconds")
-            case {"type": "record" | "enum" | "fixed"}:
+            case {"type": "record" | "enum"}:
                 return self.parse_definition(schema, namespace)
             case {"type": "array", "items": items}:
                 return self.parse_array(items, namespace)
@@ -180,10 +168,8 @@ class _Parser:
         self.in_progress.discard(full_name)
         return shape
 
-    def parse_body(self, name: str, namespace: str, schema: Mapping[str, Any]) -> Fixed | Enum | Record:
+    def parse_body(self, name: str, namespace: str, schema: Mapping[str, Any]) -> Enum | Record:
         match schema:
-            case {"type": "fixed", "size": int() as size} if size > 0:
-                return Fixed(name, size)
             case {"type": "enum", "symbols": [*symbols]} if symbols and all(map(_is_valid_name, symbols)):
                 return Enum(name, tuple(symbols))
             case {"type": "record", "fields": [*fields]}:
@@ -217,8 +203,6 @@ def to_annotation(shape: Shape) -> str:
     match shape:
         case Primitive():
             return {"string": "str", "bytes": "bytes", "long": "int", "int": "int", "boolean": "bool"}[shape.name]
-        case Fixed():
-            return "bytes"
         case Enum() | Record():
             return shape.name
         case Nullable():
