@@ -83,7 +83,10 @@ def test_a_fence_uses_its_override_of_in_log_for_former_tool_names():
         return "reserved"
 
     async def scenario():
-        async with MemoryCluster().connect() as connection, subclass.open([reserve], connection=connection):
+        async with (
+            MemoryCluster().connect() as connection,
+            subclass.open([reserve], connection=connection, tenant=None),
+        ):
             await reserve(12)
 
     run(scenario())
