@@ -38,7 +38,7 @@ class DecoderSource(SourceBuilder):
         self.reject_unrecognized = reject_unrecognized
         self.is_legacy = bool(version)
         self.table_names_by_enum: dict[str, tuple[str, str]] = {}
-        for name in ("ONE_BYTE", "read_long", "read_int", "read_length", "read_branch"):
+        for name in ("read_long", "read_int", "read_length", "read_branch"):
             self.bind(name, getattr(varint, name))
         for helper in (read_symbol, check_count, check_block_end, bad_boolean, DecodeError):
             self.bind(helper.__name__, helper)
@@ -104,7 +104,7 @@ class DecoderSource(SourceBuilder):
     def emit_value(self, shape: Shape, target: str) -> None:
         match shape:
             case Primitive(name="long" | "int"):
-                self.emit_lookup(target, "ONE_BYTE", fallback=f"read_{shape.name}(b, i)")
+                self.emit_number(target, shape.name)
             case Primitive(name="boolean"):
                 self.emit_boolean(target)
             case Primitive():
@@ -131,12 +131,12 @@ class DecoderSource(SourceBuilder):
         self.line(f"{target} = b[i:end].decode()" if is_string else f"{target} = b[i:end]")
         self.line("i = end")
 
-    def emit_lookup(self, target: str, table: str, fallback: str) -> None:
-        """Emit code that decodes one byte with `table`, and calls `fallback` if the table has None for it."""
-        self.line(f"{target} = {table}[b[i]]")
-        with self.block(f"if {target} is None:"):
-            self.line(f"{target}, i = {fallback}")
+    def emit_number(self, target: str, type_name: str) -> None:
+        self.line("n = b[i]")
+        with self.block("if n & 129:  # negative, or more than one byte"):
+            self.line(f"{target}, i = read_{type_name}(b, i)")
         with self.block("else:"):
+            self.line(f"{target} = n >> 1")
             self.line("i += 1")
 
     def emit_boolean(self, target: str) -> None:
@@ -158,7 +158,11 @@ class DecoderSource(SourceBuilder):
             table = self.bind(enum.name.upper(), tuple(map(members_by_byte.get, range(256))))
             self.table_names_by_enum[enum.name] = table, self.bind(f"{table}_SYMBOLS", members)
         table, symbols = self.table_names_by_enum[enum.name]
-        self.emit_lookup(target, table, fallback=f"read_symbol(b, i, {symbols})")
+        self.line(f"{target} = {table}[b[i]]")
+        with self.block(f"if {target} is None:"):
+            self.line(f"{target}, i = read_symbol(b, i, {symbols})")
+        with self.block("else:"):
+            self.line("i += 1")
 
     def emit_nullable(self, item: Shape, target: str) -> None:
         self.line("n = b[i]")

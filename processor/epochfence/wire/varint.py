@@ -24,9 +24,6 @@ _PAIR_BITS: Final = 14
 _PAIR_LIMIT: Final = 1 << _PAIR_BITS
 _PAIR_MASK: Final = _PAIR_LIMIT - 1
 
-ONE_BYTE: Final[tuple[int | None, ...]] = tuple((n >> 1) ^ -(n & 1) if n < 128 else None for n in range(256))
-"""The value of a single-byte varint, indexed by that byte. None if the continuation bit is set."""
-
 # Encodings of each 14-bit group: when more bytes follow, and when it ends the varint.
 _CONTINUED: Final[tuple[bytes, ...]] = tuple(bytes((n & 127 | 128, n >> 7 | 128)) for n in range(_PAIR_LIMIT))
 _FINAL: Final[tuple[bytes, ...]] = tuple(
@@ -42,18 +39,19 @@ SMALL: Final[tuple[bytes, ...]] = _FINAL[::2]
 
 
 def read_long(buffer: bytes, offset: int) -> tuple[int, int]:
-    byte: i64 = buffer[offset]
+    position: i64 = offset
+    byte: i64 = buffer[position]
     zigzag: i64 = byte & 127
     shift: i64 = 7
     while byte > 127:
-        offset += 1
-        byte = buffer[offset]
+        position += 1
+        byte = buffer[position]
         zigzag |= (byte & 127) << shift
         if shift == 63 and byte > 1:  # the tenth byte may hold only one bit
-            raise DecodeError(f"the number that ends at byte {offset} has more than 64 bits")
+            raise DecodeError(f"the number that ends at byte {position} has more than 64 bits")
         shift += 7
     # Under mypyc the shift is signed, so mask off the extended sign bit.
-    return (zigzag >> 1 & _LOW_63_BITS) ^ -(zigzag & 1), offset + 1
+    return (zigzag >> 1 & _LOW_63_BITS) ^ -(zigzag & 1), position + 1
 
 
 def read_int(buffer: bytes, offset: int) -> tuple[int, int]:
