@@ -11,8 +11,12 @@ from epochfence.testing import MemoryCluster, run
 @pytest.mark.parametrize(
     ("mistake", "error_class", "fix"),
     [
-        (lambda _: clients.FileJournal("no-such-directory/a"), UsageError, "create it first"),
-        (lambda _: confluent.EventSerializer("a")({"type": "result", "call_id": "a"}), Exception, "epoch"),
+        (lambda _: clients.FileJournal("no-such-directory/a"), UsageError, "in a directory that exists"),
+        (
+            lambda _: confluent.EventSerializer("a")({"type": "result", "call_id": "a"}),
+            Exception,
+            "incarnation is missing",
+        ),
     ],
 )
 def test_the_error_names_the_fix(mistake, error_class, fix):
