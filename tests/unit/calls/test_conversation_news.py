@@ -8,7 +8,7 @@ import pytest
 
 from epochfence.calls import Key, PersonNeeded
 from epochfence.calls.conversation.bookmarks import Bookmark
-from epochfence.calls.conversation.listing import attach_parent_undo, fetch_call_ids_before
+from epochfence.calls.conversation.listing import attach_parent_undo
 from epochfence.clients.operator import Operator
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated, Kept
 from epochfence.protocol.conventions import ledgers
@@ -282,7 +282,6 @@ async def test_a_bookmark_includes_its_last_call(fleet):
     await replica.book("a")
     await history.read()
     await replica.book("b")
-    assert await fetch_call_ids_before(replica.calls.log, "", "trip", history.bookmark) == {"a"}
     await replica.calls.rollback("trip", bookmark=history.bookmark)
     assert fleet.seats == ["a"]
 

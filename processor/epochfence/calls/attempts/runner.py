@@ -2,7 +2,8 @@
 
 Why a tool cannot start twice:
 
-1. Attempt 1 belongs to the one request that the log has elected for the call_id (`lifecycle.py`). All others join it.
+1. Attempt 1 belongs to the one request that the log has elected for the call_id (`lifecycle.py`, by the rule in
+   `protocol/conventions/start_election.py`). All others join it. If the winner dies, nobody else gets attempt 1.
 2. There is a later attempt only if it cannot double the effect: the tool is `idempotent`, or it has `in_doubt="finish"`
    and its `lookup` has found nothing after every earlier request has settled.
 3. Such a call has an *attempt ledger* in the log. A later attempt must win `claim_next_attempt`, a compare-and-set on

@@ -1,8 +1,9 @@
-"""Attempt a tool once. If the log has no result by the deadline, the call is aborted and then undone.
+"""The default runner: attempt a tool once. Only if the log has no result by the deadline is the call undone.
 
-How a timeout becomes an undo: at the deadline, `wait` has the driver append a Timeout. The processor aborts the call,
-and dispatches its undo to every replica, where `undoing/compensation.py` runs it. If this process has died, another
-replica's sweeper or the processor's watchdog appends the Timeout. An error of the tool aborts the call at once.
+How a timeout becomes an undo: at the deadline, `wait` has the driver append a Timeout. The processor aborts the call
+(`R17_COMPENSATE` in `protocol/fold.py`), and dispatches its undo to every replica, where `undoing/compensation.py` runs
+it. If this process has died, another replica's sweeper or the processor's watchdog appends the Timeout. An error of the
+tool aborts the call at once.
 
 Say process A starts a booking with an 8 s timeout and dies, and process B gets the same request. B must not simply book
 again, because A's request may have reached the backend. So B calls `join`, which waits for the same outcome. Meanwhile

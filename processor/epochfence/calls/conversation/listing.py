@@ -6,8 +6,7 @@ Every request is appended to the conversation's ledger, an append-only list in t
     2  book_hotel, whose parent is book_trip
     3  send_email
 
-`fetch_calls` returns these three calls with their current states. If the chat history's bookmark into the ledger is at
-entry 2, `fetch_call_ids_before` returns the first two.
+`fetch_calls` returns these three calls with their current states.
 """
 
 from collections.abc import Callable, Container
@@ -51,12 +50,6 @@ async def load_call(
     if not to_listed_call(request, conversation).is_original_request(call):
         return None  # the request only shared a call, by using the same deduplication key
     return LoggedCall(request.entry.to_fields(), call, state, undo_state, request.number)
-
-
-async def fetch_call_ids_before(call_log: CallLog, agent: str, conversation: str, bookmark: str) -> set[str]:
-    head, records = await _read_creating_requests(call_log, agent, conversation)
-    seen_count = bookmark_to_position(bookmark, head)
-    return {record.entry.call_id for record in records if record.number <= seen_count}
 
 
 def bookmark_to_position(bookmark: str | None, head: LedgerHead) -> int:
