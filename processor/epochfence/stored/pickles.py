@@ -18,9 +18,10 @@ def unpickle_with_defaults(*former_layouts: str) -> Callable[[Class], Class]:
     """
     names_by_count = {len(names): names for names in map(str.split, former_layouts)}
 
-    def set_state(self: Any, state: dict[str, Any] | list[Any] | tuple[None, dict[str, Any]]) -> None:
+    def set_state(self: Any, state: dict[str, Any] | list[Any] | tuple[dict[str, Any] | None, dict[str, Any]]) -> None:
         if isinstance(state, tuple):  # a class with slots that is not frozen
-            _, state = state
+            subclass_attributes, slots = state
+            state = (subclass_attributes or {}) | slots
         if isinstance(state, list):
             names = names_by_count.get(len(state)) or [field.name for field in fields(self)]
             state = dict(zip(names, state, strict=False))

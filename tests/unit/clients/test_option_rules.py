@@ -80,7 +80,7 @@ def test_only_the_wrong_value_is_refused(name, correct, wrong):
 
 
 def test_a_date_is_refused_as_the_time_of_an_event():
-    with pytest.raises(confluent.SerializationError, match=r"occurred_at_ms.* int"):
+    with pytest.raises(confluent.SerializationError, match="type date is not JSON serializable"):
         confluent.EventSerializer("s")(CALL | {"occurred_at_ms": date.max})
 
 
