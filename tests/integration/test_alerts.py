@@ -370,7 +370,7 @@ def _(site):
     with site.backup() as folder:
         before = site.scrape(job)
         folder.rename(folder.with_suffix(".unmounted"))
-        yield Cause(before, site.scrape_above(metric, 3, job), "has lost point", metric, job)
+        yield Cause(before, site.scrape_above(metric, 3, job), "no other point is left", metric, job)
 
 
 @stages("BackupAway")

@@ -83,6 +83,7 @@ def incident(cluster: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Inci
     settings = load_settings(bootstrap_servers=cluster.bootstrap_servers, topic_prefix=prefix)
     teller = Teller(cluster, prefix)
     call = {"type": "tool_call", "tool": "reserve", "timeout_ms": 600_000, "arguments": "top-secret"}
+    call["orphans"] = "REPORT"
     more: dict[str, dict[str, Any]] = {"unsettled": {"orphans": "COMPENSATE"}, "escalated": {"max_epochs": 2}}
     with RunningProcessor(cluster, prefix, tmp_path_factory.mktemp("run")) as processor:
         processor.wait_ready()

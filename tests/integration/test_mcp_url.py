@@ -172,7 +172,7 @@ def test_a_client_that_hangs_up_has_cancelled_its_call(tmp_path: Path, token: di
     ("config", "why"),
     [
         ('[server]\nname = "seats"\ncommand = ["no-such-server"]\n', "the server 'no-such-server' cannot be started"),
-        ('[server]\nname = "seats"\ncommand = ["true"]\n', "the server has ended"),
+        ('[server]\nname = "seats"\ncommand = ["true"]\n', "server has ended"),
         ("[server]\n", "fence.toml"),
     ],
     ids=["no server", "it ends", "a faulty config"],
@@ -191,7 +191,9 @@ def test_a_client_with_the_token_is_told_why_it_is_not_served(tmp_path: Path, co
             assert answer.status_code == 200
             message = json.loads(answer.text[answer.text.index("{") :])
             assert message["id"] == 1
-            assert why in message["error"]["message"]
+            # A call that was sent before its server ended is in doubt, which is a tool's error.
+            is_in_doubt = message.get("result", {}).get("isError")
+            assert why in (message["result"]["content"][0]["text"] if is_in_doubt else message["error"]["message"])
 
 
 def test_the_door_for_http_clients_closes_without_an_error(tmp_path: Path) -> None:
