@@ -65,7 +65,8 @@ options = {"tenant": customer.get, "former_tenant": former, "on_attention": lamb
 with Fence.start([pay, book], connection="file:log.epochfence", **options) as fence:
     asks = [("birch", "birch/1"), ("acme", "acme/2"), ("birch", "acme/1"), ("acme", "acme/1")]
     print(json.dumps([ask(fence, tenant, chat, pay, 7) for tenant, chat in asks]))
-    until(lambda: len(alerts) + open("requests").read().count("cancel") >= 2, "both bookings end", 90)
+    # An undo can run twice, so equal lines count once.
+    until(lambda: len(alerts) + len({line for line in open("requests") if "cancel" in line}) >= 2, "both bookings end", 90)
     until(lambda: len(alerts) == 2 or not fence.health().pending_undos, "no undo is left", 90)
 """
 UNDONE = {("cancel", "owed", "acme"), ("cancel", "in doubt", "acme"), ("pay", 7, "birch")}

@@ -153,7 +153,7 @@ PARTITION = (
     _engine("parameters at once", _PARTITION, "        expired = self._expire_records()\n        if parameters is not None:\n            self.parameters = parameters\n", "        if parameters is not None:\n            self.parameters = parameters\n        expired = self._expire_records()\n", "partition"),
     _engine("what was restored is never forgotten", _PARTITION, "for r in self.calls.values() if r.closed_at_ms is not None", "for r in ()", "partition"),
     _engine("a commit keeps the old parameters", _PARTITION, "        self._committed_state = _CommittedState(self.seq, self.stream_time_ms, self.parameters)\n        self._reset_transaction()\n\n    def abort", "        self._committed_state = _CommittedState(self.seq, self.stream_time_ms, self._committed_state.parameters)\n        self._reset_transaction()\n\n    def abort", "partition"),
-    _engine("a step is not checked", _PARTITION, "            check_step(before, after, decision)\n", "", "stop"),
+    _engine("a step is not checked", _PARTITION, "                check_step(before, after, decision)\n", "", "stop"),
 )
 
 ENGINE = (

@@ -171,15 +171,15 @@ async def test_each_tenant_pays_its_own_order_once(shop, backend):
 async def test_a_shared_key_tells_other_tenants_only_that_it_is_taken(shop, backend):
     redeem = backend.pay(shared=True)
     fence = await shop.open(redeem, tenant=customer.get)
-    results = await asyncio.gather(
-        *(ask(shop, fence, one, redeem, 7) for one in ("acme", "birch")), return_exceptions=True
-    )
-    assert results[0] == "receipt of acme"
-    assert isinstance(results[1], KeyConflictError)
-    assert ("key is taken" in str(results[1]), "acme" in repr(vars(results[1]))) == (True, False)
-    with signed_in("birch"):
-        assert await fence.calls_of("birch/chat") == []
-    assert backend.payers == ["acme"]
+    asks = {tenant: ask(shop, fence, tenant, redeem, 7) for tenant in ("acme", "birch")}
+    results = dict(zip(asks, await asyncio.gather(*asks.values(), return_exceptions=True), strict=True))
+    [winner] = backend.payers
+    assert results.pop(winner) == f"receipt of {winner}"
+    [(loser, refusal)] = results.items()
+    assert isinstance(refusal, KeyConflictError)
+    assert ("key is taken" in str(refusal), winner in repr(vars(refusal))) == (True, False)
+    with signed_in(loser):
+        assert await fence.calls_of(f"{loser}/chat") == []
 
 
 @scene

@@ -10,6 +10,7 @@ import pytest
 
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.events import Compensation, Input, Result, Timeout, ToolCall
+from epochfence.protocol.ledgers import LedgerState
 from epochfence.protocol.records import CallRecord
 from tests.support.logs.builders import Log, call, compensation, result, timeout
 from tests.support.processes.verbs import ROOT, environment
@@ -25,6 +26,7 @@ VALUES = {
     Dispatch: FENCE.dispatch,
     Decision: FENCE,
     CallRecord: LOG.record,
+    LedgerState: LedgerState(incarnation=3, entry_count=2, closed=False, newest_seq=5),
 }
 every_class = pytest.mark.parametrize("kind", VALUES, ids=lambda kind: kind.__name__)
 
