@@ -65,8 +65,8 @@ options = {"tenant": customer.get, "former_tenant": former, "on_attention": lamb
 with Fence.start([pay, book], connection="file:log.epochfence", **options) as fence:
     asks = [("birch", "birch/1"), ("acme", "acme/2"), ("birch", "acme/1"), ("acme", "acme/1")]
     print(json.dumps([ask(fence, tenant, chat, pay, 7) for tenant, chat in asks]))
-    # An undo can run twice, so equal lines count once.
-    until(lambda: len(alerts) + len({line for line in open("requests") if "cancel" in line}) >= 2, "both bookings end", 90)
+    cancelled = lambda: {line for line in open("requests") if "cancel" in line}  # an undo can run twice
+    until(lambda: len(alerts) + len(cancelled()) >= 2, "both bookings end", 90)
     until(lambda: len(alerts) == 2 or not fence.health().pending_undos, "no undo is left", 90)
 """
 UNDONE = {("cancel", "owed", "acme"), ("cancel", "in doubt", "acme"), ("pay", 7, "birch")}
