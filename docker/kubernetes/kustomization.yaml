@@ -1,4 +1,4 @@
-# docs/guides/containers.md has the steps, and the Secrets that these pods need.
+# docs/guides/deploy.md has the steps, and the Secrets that these pods need.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: epochfence

@@ -65,7 +65,7 @@ def test_an_old_log_grows_unevenly_and_then_moves_to_more_partitions(cluster, pr
         doctor = run_verb("doctor", *where(cluster, prefix))
         assert (doctor.returncode, b"pinned to 4 partitions" in doctor.stdout) == (0, True), doctor.stdout
 
-    steps = section((ROOT / "docs/guides/partitions.md").read_text("utf-8"), "Move to more partitions")
+    steps = section((ROOT / "docs/guides/operate-kafka.md").read_text("utf-8"), "Move to more partitions")
     lines = [
         line.replace("epochfence2.", f"{prefix}2.").replace("epochfence.", prefix)
         for line in re.findall(r"`epochfence (.*?)`", steps)

@@ -15,7 +15,7 @@ from tests.support.servers.cluster import Cluster
 pytestmark = pytest.mark.integration
 
 ROOT = Path(__file__).parent.parent.parent
-PAGE = ROOT / "docs/clients" / "testing.md"
+PAGE = ROOT / "docs/clients/README.md"
 
 CONFTEST = 'pytest_plugins = ["epochfence.testing.plugin"]\n'
 CONTRACT = """

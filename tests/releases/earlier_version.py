@@ -30,7 +30,7 @@ COMMIT_BY_FORMAT = {
     8: VERSION_0_8_0,
     9: VERSION_0_9_0,
 }
-"""The release that writes each format version (docs/protocol.md)."""
+"""The release that writes each format version (CHANGELOG.md)."""
 
 
 def _git(*command: str) -> bytes:

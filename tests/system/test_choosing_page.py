@@ -1,10 +1,10 @@
-"""The tools of the guide to the options, as the page has them, against a server on loopback."""
+"""The tools of the recipes for rejected requests, as the page has them, against a server on loopback."""
 
 import pytest
 
 from epochfence.agents import Fence, NotDone
 from tests.support.logs.file_log import end_processors
-from tests.support.markdown import blocks
+from tests.support.markdown import blocks, section
 from tests.support.processes.verbs import ROOT
 from tests.support.servers.planned_http import answer
 from tests.support.servers.planned_http import serve as serve
@@ -31,7 +31,8 @@ def call(serve, monkeypatch, tmp_path):
     for name, value in {"SHIPPING_URL": serve(), "GITHUB_API_URL": serve(), "GITHUB_TOKEN": "dummy"}.items():
         monkeypatch.setenv(name, value)
     page = {"__name__": "page"}
-    exec("\n".join(blocks((ROOT / "docs/guides/choosing.md").read_text("utf-8"), "python")), page)
+    examples = section((ROOT / "docs/guides/recipes.md").read_text("utf-8"), "Rejected requests")
+    exec("\n".join(blocks(examples, "python")), page)
     exec(READS_FIRST, page)
 
     def in_step(conversation, name, *args):

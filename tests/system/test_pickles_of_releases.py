@@ -12,7 +12,7 @@ from tests.releases.earlier_version import COMMIT_BY_FORMAT, environment_of, unp
 from tests.support.processes.verbs import environment
 
 MISSING_FIELDS = {1: {"Checkpoint.continues", "Decision.tool", "ToolCall.labels"}}
-"""These classes are compiled, and take no decorator. docs/guides/upgrade-older.md states the limit."""
+"""These classes are compiled, and take no decorator. docs/guides/upgrade.md states the limit."""
 
 
 @pytest.mark.rotating

@@ -23,7 +23,7 @@ from tests.support.processes.docstring_examples import example_in
 from tests.support.processes.verbs import ROOT
 
 PAGE = (ROOT / "docs/guides/test-your-tools.md").read_text("utf-8")
-TESTED_ELSEWHERE = ("recipes.md", "choosing.md", "tutorial.md", "fence-your-tools.md", "tenants.md")
+TESTED_ELSEWHERE = ("recipes.md", "tutorial.md", "fence-your-tools.md", "tenants.md")
 VALUES = {int: 14, str: "A2", list[str]: ["Ada", "Bob"]}
 
 

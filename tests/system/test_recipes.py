@@ -72,7 +72,8 @@ def fenced_call(fence, backend, number, refusal, fault=None, step=1):
 
 def test_the_page_shows_the_programs_as_they_are():
     programs = {path.name: path.read_text("utf-8") for path in RECIPES.glob("*.py")}
-    shown = blocks((ROOT / "docs/guides/recipes.md").read_text("utf-8"), "python")
+    recipes, _ = (ROOT / "docs/guides/recipes.md").read_text("utf-8").split("\n## Rejected requests\n")
+    shown = blocks(recipes, "python")
     sources = [next((name for name, text in programs.items() if block in text), block) for block in shown]
     assert set(sources) == {"stripe_payment.py", "postgres_rows.py"}  # the page only links the others
 

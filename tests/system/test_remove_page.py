@@ -1,4 +1,4 @@
-"""The drain of docs/guides/remove.md ends what a crashed agent has left, and its commands show when."""
+"""The drain of docs/guides/changing-a-tool.md ends what a crashed agent has left, and its commands show when."""
 
 import subprocess
 import sys
@@ -34,12 +34,12 @@ def host(tmp_path):
 
 
 def lists_a_call(host):
-    commands, _ = blocks((ROOT / "docs/guides/remove.md").read_text("utf-8"), "sh")
+    commands, _ = blocks((ROOT / "docs/guides/changing-a-tool.md").read_text("utf-8"), "sh")
     return any("step/order" in host.run("-m", *command.split()).stdout for command in commands.splitlines())
 
 
 def test_no_effect_in_doubt_is_left_after_the_drain(host):
-    host.write(programs_of("guides/remove.md"))
+    host.write(programs_of("guides/changing-a-tool.md"))
     host.run("-c", CRASHING_AGENT)
     assert host.shipped == ["lamp", "vase"]
     until(lambda: lists_a_call(host), "the open call")

@@ -1,4 +1,4 @@
-"""docs/internals/testing.md and docs/reference/json-lines.md, followed by a new user: each command
+"""docs/internals/testing.md and docs/reference/cli.md, followed by a new user: each command
 prints what the page says.
 """
 
@@ -32,7 +32,7 @@ def commands(page: str, number: int) -> list[tuple[str, str]]:
     return []
 
 
-@pytest.mark.parametrize(("page", "examples"), [("internals/testing.md", 3), ("reference/json-lines.md", 1)])
+@pytest.mark.parametrize(("page", "examples"), [("internals/testing.md", 3), ("reference/cli.md", 1)])
 def test_the_page_followed_from_top_to_bottom(page: str, examples: int, tmp_path: Path) -> None:
     """Commands in a shell, in a folder of one's own; Python in files that pytest runs."""
     shims = tmp_path / "bin"

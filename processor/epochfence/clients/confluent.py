@@ -113,7 +113,7 @@ class Partitioner:
 class EventSerializer(Serializer):
     """Serializes an event, or a dict of its fields. `source` is the default sender name for dicts.
 
-    A dict follows docs/reference/json-lines.md, except that `arguments` and `payload` may also be bytes. By default,
+    A dict follows docs/reference/cli.md, except that `arguments` and `payload` may also be bytes. By default,
     `type` is inferred from the topic, `event_id` and `execution_id` are random, and `occurred_at_ms` is now.
     """
 

@@ -15,7 +15,7 @@ test backend. `MemoryCluster` replaces Kafka, and `run` runs a test in virtual t
         run(scenario())
 
 `pytest_plugins = ["epochfence.testing.plugin"]` adds fixtures, among them a real broker in a container
-(docs/clients/testing.md).
+(docs/clients/README.md).
 """
 
 from epochfence.stories.probe_report import ProbeCheck, ProbeFinding, ProbeReport

@@ -1,4 +1,4 @@
-"""Parse events and format decisions as JSON Lines for the CLI (docs/reference/json-lines.md).
+"""Parse events and format decisions as JSON Lines for the CLI (docs/reference/cli.md).
 
 Example line: `{"type": "timeout", "call_id": "7", "epoch": 1, "cause": "DEADLINE"}`
 

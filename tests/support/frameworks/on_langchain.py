@@ -178,7 +178,7 @@ class Drives(StreamingDriver):
 
 
 class DrivesOwnGraph(Drives):
-    """The graph of docs/frameworks/langchain.md, in place of `create_agent`."""
+    """The graph of docs/guides/frameworks.md, in place of `create_agent`."""
 
     def agent_for(self, fence: Fence, tools: Mapping[str, Any], script: Script) -> Any:
         made = [tool(name)(function) for name, function in tools.items()]
@@ -192,7 +192,7 @@ class DrivesOwnGraph(Drives):
 
 
 class DrivesOwnNodes(Drives):
-    """The hand-written nodes of docs/frameworks/langchain.md."""
+    """The hand-written nodes of docs/guides/frameworks.md."""
 
     def agent_for(self, fence: Fence, tools: Mapping[str, Any], script: Script) -> Any:
         page = {"fence": fence, "FenceMiddleware": FenceMiddleware, "SystemMessage": SystemMessage}
