@@ -209,3 +209,11 @@ groups:
         annotations:
           summary: "An undo of {{ $labels.tool }} in {{ $labels.agent }} has been pending for over 15 minutes."
           command: epochfence audit find --outcome being-undone
+
+      # The processor reports this, so it also fires for an agent that has no metrics or has never started.
+      - alert: EpochfenceCallsOverdue
+        expr: sum by (job, tool) (epochfence_overdue_calls) > 0
+        labels: {severity: page}
+        annotations:
+          summary: "{{ $value }} calls of {{ $labels.tool }} are overdue. Its agent is down, or its backend hangs."
+          command: epochfence audit find --unresolved

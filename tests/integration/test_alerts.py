@@ -416,6 +416,15 @@ def _(site):
     yield Cause(before, "", "step/gone/1/a/0 .* order-8", job="epochfence-agents")
 
 
+@stages("CallsOverdue")
+def _(site):
+    """That takes a minute, unless an earlier staging has left an undo behind."""
+    before = re.sub(r"epochfence_overdue_calls{.*\n", "", site.scrape())
+    site.give_up_call("order-9", [], timeout_ms=1)
+    until(lambda: site.highest("epochfence_overdue_calls"), "a call is overdue", 120)
+    yield Cause(before, site.scrape(), "being undone .* order-9")
+
+
 # ---- the test -------------------------------------------------------------------------------------------------------
 
 

@@ -32,7 +32,11 @@ from tests.support.waiting import until
 pytestmark = pytest.mark.rotating(one_in=4, files="own servers")
 
 MONITORING = ROOT / "docker/monitoring"
-ONLY_IN_AN_INCIDENT = {"epochfence_calls_needing_a_person", "epochfence_open_transaction_seconds"}
+ONLY_IN_AN_INCIDENT = {
+    "epochfence_calls_needing_a_person",
+    "epochfence_open_transaction_seconds",
+    "epochfence_overdue_calls",
+}
 
 
 @pytest.fixture(scope="module")

@@ -151,11 +151,11 @@ def test_calls_that_wait_for_a_compensator_that_nobody_runs(sandbox: Sandbox) ->
         return list(check_waiting_calls(settings, sandbox.bootstrap, now_ms))
 
     # The table has it a moment after the decisions.
-    until(lambda: [finding.message[:8] for finding in looked(61_000)] == ["2 calls "], "two wait")
+    until(lambda: [finding.message[:8] for finding in looked(63_000)] == ["2 calls "], "two wait")
     assert looked(0) == []
-    (finding,) = looked(61_000)
+    (finding,) = looked(63_000)
     assert (finding.kind, finding.subject) == (DiagnosisKind.WAITING_CALLS, f"{sandbox.prefix}epoch-table")
-    assert finding.message.startswith("2 calls have been waiting for an undo for more than 60 s. The oldest is ")
+    assert finding.message.startswith("2 calls have been waiting for an undo for too long. The oldest is ")
     assert processor.stop() == 0
 
 

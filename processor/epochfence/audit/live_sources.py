@@ -3,6 +3,7 @@
 They see only the records that are still in the log. `archive_directory` says where older ones were moved.
 """
 
+import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
@@ -11,7 +12,8 @@ from epochfence.log.file.archive_commands import ARCHIVE_DIRECTORY_KEY, archived
 from epochfence.log.file.database import LogFile
 from epochfence.log.file.history import FileHistory, FileSchemaLookup
 from epochfence.log.file.paths import is_file_address, resolve_log_path
-from epochfence.log.interface import PartitionHistory
+from epochfence.log.file.sqlite_side_files import get_inode
+from epochfence.log.interface import LogReplacedError, PartitionHistory
 from epochfence.log.kafka.archive_location import fetch_archive_directory
 from epochfence.log.kafka.extra_partitions import StrayRecords, find_stray_records
 from epochfence.log.kafka.first_connection import open_admin
@@ -22,6 +24,8 @@ from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.log.kafka.topic_metadata import fetch_topic_metadata
 from epochfence.settings import Settings
 from epochfence.wire.codec import OutputDecoder, SchemaLookup
+
+_TOPIC_CHECK_INTERVAL_S = 10.0
 
 
 class ClusterSource:
@@ -38,6 +42,16 @@ class ClusterSource:
         self.facts = fetch_topic_metadata(self.admin, self._reader_config, settings.topic_prefix)
         self.partitions: Mapping[int, Extent] = default_extents(self.facts)
         self.lookup: SchemaLookup = TopicSchemaLookup(settings, bootstrap, self.admin)
+        self._topics_checked_at_s = time.monotonic()
+
+    def require_same_log(self) -> None:
+        """Raise LogReplacedError if the topics were created anew. Asks the cluster only every few seconds."""
+        if time.monotonic() - self._topics_checked_at_s < _TOPIC_CHECK_INTERVAL_S:
+            return
+        current = fetch_topic_metadata(self.admin, self._reader_config, self.prefix)
+        if current.decisions_topic_id != self.facts.decisions_topic_id:
+            raise LogReplacedError(f"the topic {current.decisions_topic} was deleted and created again")
+        self._topics_checked_at_s = time.monotonic()
 
     def partition(self, number: int) -> PartitionHistory:
         return KafkaHistory(number, self.admin, self._reader_config, self._should_stop)
@@ -64,6 +78,7 @@ class FileSource:
     def __init__(self, path: Path, prefix: str | None = None) -> None:
         """Raises UsageError if `path` has no log with this prefix, LogError if the log is corrupt."""
         self.path = path
+        self._inode = get_inode(str(path))
         self.file = LogFile(path, prefix=prefix)
         self.prefix, self.facts = self.file.prefix, self.file.topic_metadata
         self.lookup: SchemaLookup = FileSchemaLookup(path)
@@ -72,6 +87,16 @@ class FileSource:
         }
         directory = self.file.get_metadata(ARCHIVE_DIRECTORY_KEY)
         self.archive_directory = None if directory is None else Path(directory)
+
+    def require_same_log(self, positions: Mapping[int, int]) -> None:
+        """Raise LogReplacedError unless the path still has this log, with its decisions up to these offsets."""
+        if get_inode(str(self.path)) != self._inode:
+            raise LogReplacedError(f"{self.path} was moved, deleted or replaced while it was read")
+        # A copy onto the file keeps its inode, and an open connection would answer from its cache.
+        with LogFile(self.path) as current:
+            is_shorter = any(current.end_offset("decisions", number) < end for number, end in positions.items())
+            if is_shorter or current.topic_metadata != self.facts:
+                raise LogReplacedError(f"{self.path} was overwritten while it was read")
 
     def _read_extent(self, partition: int) -> Extent:
         checkpoint_hex = self.file.get_metadata(archived_checkpoint_key(partition))

@@ -32,6 +32,8 @@ class SnapshotEscalations(NamedTuple):
     summaries: list[CallSummary]
     calls_to_reload: dict[str, int]
     next_offset: int
+    decisions: list[Decision]
+    """Those about all unfinished calls, escalated or not."""
 
 
 def read_snapshot_escalations(log: ClusterSource, partition: int) -> SnapshotEscalations | None:
@@ -52,7 +54,8 @@ def read_snapshot_escalations(log: ClusterSource, partition: int) -> SnapshotEsc
     calls_to_reload = {
         first.call_id: first.input.timestamp_ms for first in first_decisions if first.call_id not in summary_by_id
     }
-    return SnapshotEscalations(list(summary_by_id.values()), calls_to_reload, next_offset=latest.offset + 1)
+    decisions = [committed.decision for committed in unfinished.decisions]
+    return SnapshotEscalations(list(summary_by_id.values()), calls_to_reload, latest.offset + 1, decisions)
 
 
 def _summarize_calls(

@@ -3,7 +3,7 @@
 Say a booking succeeded on Monday and was rolled back on Tuesday. The log has two calls, the booking and a separate
 *undo call*, each with several decisions. The operator wants one summary, "undone", which `read_summaries` builds:
 
-1. `_read_unmerged` reads the decisions of both calls, and `build_summaries` folds them into one summary each.
+1. `read_unmerged` reads the decisions of both calls, and `build_summaries` folds them into one summary each.
 2. `merge_undos` merges the undo call's summary into the booking's.
 3. `_load_outer_states` adds, for a call made inside another call, whether that outer call is being undone.
 
@@ -11,9 +11,10 @@ A call_id can be reused after it expires. Each use is an *incarnation* with its 
 identified by the offset of the ToolCall that opened it, so it can be compared with other offsets in `tool-calls`.
 """
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from itertools import chain
 from math import inf
 from urllib.parse import quote
@@ -48,8 +49,8 @@ def read_summaries(
     decision is corrupt, or a missing one hides later ones.
     """
     undo_ids = (to_undo_id(call_id) for call_id in call_ids if not is_undo(call_id))
-    summaries = _read_unmerged(log, {*call_ids, *undo_ids}, since_ms, last_seqs)
-    return _load_outer_states(log, _merge_with_undo_targets(log, summaries))
+    summaries = read_unmerged(log, {*call_ids, *undo_ids}, since_ms, last_seqs)
+    return load_outer_states(partial(read_unmerged, log), _merge_with_undo_targets(log, summaries))
 
 
 def refresh_rollback_status(log: LogSource, summaries: Iterable[CallSummary]) -> Iterator[CallSummary]:
@@ -84,17 +85,19 @@ def _merge_with_undo_targets(log: LogSource, selected: list[CallSummary]) -> lis
 
     # A trial merge leaves exactly those undo calls unmatched whose target is missing.
     missing_ids = {summary.undoes for summary in merge_undos(selected) if summary.undoes is not None}
-    candidates = _read_unmerged(log, missing_ids, since_ms=None)
+    candidates = read_unmerged(log, missing_ids, since_ms=None)
     merged = merge_undos(selected + [summary for summary in candidates if not is_selected(summary)])
     # The candidates include every incarnation of those ids. Only the real targets have gained an `undo_call_id`.
     return [summary for summary in merged if summary.undo_call_id or is_selected(summary)]
 
 
-def _load_outer_states(log: LogSource, summaries: list[CallSummary]) -> list[CallSummary]:
+def load_outer_states(
+    read_calls: Callable[[set[str], int], list[CallSummary]], summaries: list[CallSummary]
+) -> list[CallSummary]:
     """Set `outer_state` on each successful call that has an ancestor being undone or waiting for an operator.
 
     Such a call's own decisions say only "done", which would hide that it may be about to be undone.
-    Each iteration reads one level of ancestors for all summaries at once.
+    Each iteration reads one level of ancestors for all summaries at once. `read_calls` is like `read_unmerged`.
     """
     pending = [(summary, summary.outer) for summary in summaries if summary.is_success and summary.outer is not None]
     ancestors: list[CallSummary] = []
@@ -105,7 +108,7 @@ def _load_outer_states(log: LogSource, summaries: list[CallSummary]) -> list[Cal
         since_ms = max(0, min(summary.began_ms for summary, _ in pending) - MAX_CLOCK_SKEW_MS)
         new_ids = {call_id for _, outer in pending for call_id in (outer, to_undo_id(outer))} - fetched_ids
         fetched_ids |= new_ids
-        ancestors += _read_unmerged(log, new_ids, since_ms)
+        ancestors += read_calls(new_ids, since_ms)
         by_id: dict[str, list[CallSummary]] = {}
         for summary in merge_undos(ancestors):
             by_id.setdefault(summary.call_id, []).append(summary)
@@ -172,7 +175,7 @@ def build_summaries(decisions_and_events: Iterable[tuple[Decision, Event | None]
     return summaries
 
 
-def _read_unmerged(
+def read_unmerged(
     log: LogSource, call_ids: Collection[str], since_ms: int | None, last_seqs: Mapping[int, int] | None = None
 ) -> list[CallSummary]:
     """Read the summaries of exactly these ids, without merging undo calls. For the limits, see `read_summaries`."""

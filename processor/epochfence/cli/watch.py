@@ -56,7 +56,7 @@ def watch(
         Path | None,
         typer.Option(metavar="FILE", help="State file, so that a restart repeats no alerts."),
     ] = None,
-    once: Annotated[bool, typer.Option("--once", help="Alert on the currently escalated calls, then exit.")] = False,
+    once: Annotated[bool, typer.Option("--once", help="Send the alerts that are due now, then exit.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print each call as one line of JSON.")] = False,
     bootstrap_servers: BootstrapServers = None,
     prefix: Prefix = None,
@@ -77,10 +77,14 @@ def watch(
     An all-clear uses the same channels, with `type` and `CALL_TYPE` set to `all_clear` instead of `attention`. With
     --state, it is also sent for calls that ended while no watcher was running.
 
+    A call that is still running or being undone after twice its timeout and a minute, as when no agent runs, raises an
+    alert of type `overdue`.
+
     A misconfigured sender raises an alert of type `rejected_inputs`, with the reason, the sender and the fix. It is
     repeated once an hour while the rejections go on.
 
-    With --once, exits with 1 if an alert could not be delivered.
+    With --once, exits with 1 if an alert could not be delivered. It also ends with an error if the log is moved or
+    replaced.
     """
     if all_clear and once and state is None:
         raise UsageError("--all-clear with --once needs --state, which stores the alerts of earlier runs")

@@ -1,6 +1,6 @@
 """Alert receivers for `epochfence watch` and the MCP proxy: a shell command and a webhook.
 
-An alert is about an escalated call or rejected input events. An all-clear follows when an alerted call is closed.
+An alert is about an escalated or overdue call, or rejected input events. An all-clear follows when a call is closed.
 """
 
 import json
@@ -85,11 +85,16 @@ class NotTakenError(EpochfenceError):
 def get_alert_type(subject: AlertSubject) -> str:
     if isinstance(subject, RejectionAlert):
         return "rejected_inputs"
+    if subject.due_at_ms is not None:
+        return "overdue"
     return "attention" if subject.state.is_open else "all_clear"
 
 
 def format_alert_text(subject: AlertSubject) -> str:
-    return f"All clear. {subject}" if get_alert_type(subject) == "all_clear" else str(subject)
+    alert_type = get_alert_type(subject)
+    if alert_type == "overdue":
+        return f"Overdue. {subject} Check that its agent is running, and that its backend answers."
+    return f"All clear. {subject}" if alert_type == "all_clear" else str(subject)
 
 
 def encode_alert_json(subject: AlertSubject) -> bytes:
@@ -97,6 +102,8 @@ def encode_alert_json(subject: AlertSubject) -> bytes:
     # Escape "<", because chat apps display `text` and interpret <...> as a mention or link.
     text = format_alert_text(subject).replace("<", "&lt;")
     fields = {"type": get_alert_type(subject), "text": text, **subject.to_json(), "dedup_key": subject.dedup_key}
+    if isinstance(subject, CallSummary) and subject.due_at_ms is not None:
+        fields["due_at_ms"] = subject.due_at_ms
     return json.dumps(fields, ensure_ascii=False).encode() + b"\n"
 
 

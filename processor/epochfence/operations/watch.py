@@ -1,8 +1,9 @@
-"""`epochfence watch`: deliver an alert for each escalated call, at least once, to every receiver.
+"""`epochfence watch`: deliver an alert for each escalated or overdue call, at least once, to every receiver.
 
-A call is escalated when it needs an operator. A receiver prints the alert, runs a command or calls a webhook.
+A call is escalated when it needs an operator, and overdue when no program has ended it in time (protocol/overdue.py). A
+receiver prints the alert, runs a command or calls a webhook.
 
-On startup, all currently escalated calls are alerted, so nothing is lost while no watcher runs. The optional state file
+On startup, all such calls are alerted at once, so nothing is lost while no watcher runs. The optional state file
 suppresses duplicates of the alerts that all receivers have accepted, for as long as the receivers stay the same.
 
 An *all-clear* reports that an alerted call has been closed. It is opt-in, because older receivers would mistake it for
@@ -23,6 +24,7 @@ from epochfence.operations.watch_rejections import RejectionWatcher
 from epochfence.protocol.conventions.relations import to_undo_id
 from epochfence.stories.story import CallSummary
 from epochfence.system.backoff import backoff_delay
+from epochfence.system.clock import wall_clock_ms
 from epochfence.system.files import replace_file
 
 _INITIAL_BACKOFF_S = 1.0
@@ -42,7 +44,7 @@ class _AlertId(NamedTuple):
 
     @classmethod
     def from_summary(cls, summary: CallSummary) -> "_AlertId":
-        return cls(summary.incarnation, summary.changed_at_ms, summary.call_id)
+        return cls(summary.incarnation, summary.due_at_ms or summary.changed_at_ms, summary.call_id)
 
     @classmethod
     def from_rejections(cls, rejections: RejectionAlert) -> "_AlertId":
@@ -112,7 +114,9 @@ class AlertDispatcher:
         destinations: Sequence[str] = (),
         all_clear: bool = False,
         rejections: RejectionWatcher | None = None,
+        clock_ms: Callable[[], int] = wall_clock_ms,
     ) -> None:
+        self._clock_ms = clock_ms
         self._rejections = rejections
         self._escalated = escalated
         self._state_file = state_file
@@ -134,8 +138,9 @@ class AlertDispatcher:
 
         `log_options` holds the CLI options that select this log, for the commands suggested in alerts.
         """
+        now_ms = self._clock_ms()  # before the read, which may take long
         self._escalated.refresh(self._mark_for_recheck)
-        summaries = self._escalated.summaries
+        summaries = self._escalated.summaries + self._escalated.read_overdue(now_ms)
         active: dict[_AlertId, AlertSubject] = {_AlertId.from_summary(summary): summary for summary in summaries}
         if self._rejections is not None:
             active |= {_AlertId.from_rejections(rejection): rejection for rejection in self._rejections.refresh()}

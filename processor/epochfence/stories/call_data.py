@@ -149,6 +149,8 @@ class CallData:
 
     successor: str | None = field(default=None, metadata={"exclude": True})
     """For an escalated call, the id of a later equal call that succeeded. Only the audit searches for one."""
+    due_at_ms: int | None = field(default=None, metadata={"exclude": True})
+    """For an overdue call, since when it is. Only `watch` and the console set it."""
     log_id: str = field(default="", metadata={"exclude": True})
     """In an alert, the id of the log's topic `decisions`."""
 

@@ -6,8 +6,10 @@ one epoch of the call, until a later decision ends it. The compensator is the cl
 
 from epochfence.protocol.conventions.resolutions import prepares_manual_resolution
 from epochfence.protocol.decisions import Decision, Dispatch
+from epochfence.protocol.overdue import PendingCall
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Action, EventType, Kind, Status, Verdict
+from epochfence.stories.states import State, state_after
 
 _FINAL_VERDICTS = frozenset({Verdict.COMMIT, Verdict.SETTLE, Verdict.ESCALATE})
 
@@ -28,6 +30,19 @@ def ends_dispatch(decision: Decision, action: Action, token: tuple[int | None, i
     if action is Action.CALL:
         return decision.status is not Status.INFLIGHT
     return decision.event is EventType.COMPENSATION and decision.verdict in _FINAL_VERDICTS
+
+
+def pending_after(previous: PendingCall | None, decision: Decision) -> PendingCall | None:
+    """Apply a call's next decision. None means that the call is not pending."""
+    state = state_after(decision)
+    if state is None:
+        return previous
+    if state not in (State.RUNNING, State.BEING_UNDONE):
+        return None
+    if decision.dispatch is None:
+        return previous
+    since_ms = decision.input.timestamp_ms if previous is None else previous.since_ms
+    return PendingCall(since_ms, decision.dispatch.timeout_ms, decision.dispatch.action is Action.COMPENSATE)
 
 
 def waits_for_compensator(record: CallRecord) -> bool:

@@ -27,10 +27,10 @@ class Shop:
     def __init__(self, planner, max_epochs=2):
         self.planner, self.max_epochs = planner, max_epochs
 
-    async def open(self, tool, call_id, order, **labels):
+    async def open(self, tool, call_id, order, timeout_ms=LONG_MS, **labels):
         terms = Terms(max_epochs=self.max_epochs)
         return await self.planner.open(
-            tool, {"order": order}, call_id=call_id, timeout_ms=LONG_MS, terms=terms, labels=labels
+            tool, {"order": order}, call_id=call_id, timeout_ms=timeout_ms, terms=terms, labels=labels
         )
 
     async def done(self, tool, call_id, order, answer="ok", **labels):
@@ -65,7 +65,7 @@ async def stage(connection):
         async for _ in Operator(connection, "ada").keep("delivered", EVIL):
             pass
         await planner.fail(await shop.open("shop/charge", "declined", 7), "card declined")
-        await shop.open("shop/reserve", "slow", 8)
+        await shop.open("shop/reserve", "slow", 8, timeout_ms=60 * LONG_MS)  # never overdue during a test
         for tool, call_id in (("shop/reserve", TAKEN_BACK), ("shop/charge", STUCK_UNDO)):
             await shop.done(tool, call_id, 9)
             await shop.given_up(tool, to_undo_id(call_id), 9, undoes=call_id)

@@ -129,7 +129,13 @@ def test_watch_raises_one_alarm_an_hour_also_across_restarts(tmp_path):
         archive.say(LOST)
         waiting, rejected = EscalatedCalls(archive), RejectionWatcher(archive)
         assert not AlertDispatcher(
-            waiting, [told.append], tmp_path / "state", notes.append, all_clear=True, rejections=rejected
+            waiting,
+            [told.append],
+            tmp_path / "state",
+            notes.append,
+            all_clear=True,
+            rejections=rejected,
+            clock_ms=lambda: 0,
         ).poll()
         assert (len(told), notes) == (alarms, [])
     expected = {"type": "rejected_inputs", "reason": "WRONG_INCARNATION", "sender": "gateway", "call_id": "7"}

@@ -16,6 +16,7 @@ from epochfence.protocol.events import Event
 from epochfence.protocol.partition import Partition, TableChanges
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Orphans, Outcome, Reason, Status, Verdict
+from epochfence.stories.dispatches import pending_after
 from epochfence.wire.codec import NoLookup, OutputDecoder, build_event_decoders, encode_event
 from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_BY_EVENT_CLASS
 from tests.support.logs.builders import Log, call, compensation, result, timeout
@@ -81,6 +82,13 @@ class Recount:
         newest = {story.call_id: story for story in build_summaries(decided)}
         return sum(newest[call_id].state == "needs a person" for call_id in self.table)
 
+    def due_times_in_the_audit(self) -> list[int]:
+        decoder, pending = OutputDecoder(NoLookup()), {}
+        for record in self.log.topics[FACTS.decisions_topic]:
+            decision = decoder.decode_decision(record.value)
+            pending[decision.call_id] = pending_after(pending.get(decision.call_id), decision)
+        return sorted(call.due_at_ms for call in pending.values() if call)
+
     def counted(self, standing: CallCounts) -> tuple[int, int, int, int, int | None]:
         may_stand = standing.count_unwanted_effects_by_tool()
         assert may_stand.keys() <= {"reserve"}
@@ -138,6 +146,10 @@ def test_the_counts_are_those_of_what_is_committed(seed: int) -> None:
                 recount.table.pop(call_id, None)
         assert recount.counted(standing) == recount.recounted()
         assert standing.count_needing_operator_by_tool().total() == recount.escalated_in_the_audit()
+        # A transaction may hide how a call was reopened within it, and lasts less than 125 ms.
+        due_times_ms = sorted(due_at_ms for _, due_at_ms in standing.list_overdue(2**50))
+        assert due_times_ms == pytest.approx(recount.due_times_in_the_audit(), abs=125)
+        assert not standing.list_overdue(62_000)
         # As after a restore: counted from the table alone.
         assert recount.counted(CallCounts(task.unfinished_records)) == recount.recounted()
         names = ("open", "unsettled", "escalated", "may stand")

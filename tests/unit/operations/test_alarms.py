@@ -32,6 +32,7 @@ ALARM = ("attention", "7", "needs a person")
 
 
 def watcher(log, *pagers, state=None, all_clear=True, **options):
+    options["clock_ms"] = lambda: log.now_ms
     return AlertDispatcher(EscalatedCalls(log), pagers, state, lambda line: None, all_clear=all_clear, **options)
 
 
@@ -44,6 +45,37 @@ def test_a_channel_that_is_added_hears_of_an_open_call_once_and_gets_its_all_cle
         step()
     assert pager.got == [ALARM, ("all_clear", "7", "kept")]
     assert "secret" not in state.read_text()
+
+
+@pytest.mark.parametrize("kind", ["timed out", "rolled back", "late effect", "retried"])
+@pytest.mark.parametrize("restarts", [False, True])
+def test_an_undo_that_nobody_runs_is_alerted_once_although_the_watchdog_repeats_it(tmp_path, kind, restarts):
+    log, pager = MemoryArchive(), Pager()
+    if kind == "retried":
+        call, epoch = escalated(log, "7"), 3
+        log.now_ms += 3_600_000
+        call.times_out(2, Cause.OPERATOR)
+    elif kind == "late effect":
+        call, epoch = Doubt(log, "7", finishes=False).times_out().ok(2), 3
+        log.now_ms += 3_600_000
+        call.succeeds()
+    else:
+        if kind == "rolled back":
+            Doubt(log, "7", finishes=False).succeeds()
+        call, epoch = Doubt(log, "7" if kind == "timed out" else to_undo_id("7"), finishes=False).times_out(), 2
+    watching = watcher(log, pager, state=tmp_path / "state")
+    for alerts in (0, 1, 1):  # after 40, 80 and 120 s
+        log.now_ms += 40_000
+        if kind != "retried":  # which has no epoch left
+            call.times_out(epoch, Cause.WATCHDOG)
+            epoch += 1
+        log.restart()  # writes the table
+        watching = watcher(log, pager, state=tmp_path / "state") if restarts else watching
+        watching.poll()
+        assert pager.got == [("overdue", "7", "being undone")] * alerts
+    call.ok(epoch)
+    watching.poll()
+    assert pager.got[1:] == [("all_clear", "7", "undone")]
 
 
 def test_the_alerts_of_two_logs_have_different_keys():

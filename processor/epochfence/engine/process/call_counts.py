@@ -4,6 +4,7 @@ The counts start from the restored table. `on_commit` applies only committed cha
 A call can be in several counts at once:
 
     open                  it waits for the result of its tool or undo
+    overdue               it has been open for too long, by the rule in protocol/overdue.py
     unsettled             its result was rejected, for example as late, and the automatic undo has not succeeded yet
     escalated             it ran out of attempts before it had a final outcome
     unwanted effect       it is unsettled or escalated, or has a late effect that is reported instead of undone
@@ -18,6 +19,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from epochfence.engine.watchdog import has_open_epoch
+from epochfence.protocol.overdue import is_reopened, pending_of_record
 from epochfence.protocol.partition import TableChanges
 from epochfence.protocol.records import CallRecord, cleanup_covers_latest_effect, needs_operator
 from epochfence.protocol.vocabulary import Status
@@ -30,8 +32,9 @@ class CallCounts:
     """The counts of one partition. Not thread-safe."""
 
     def __init__(self, records: Iterable[CallRecord]) -> None:
-        self._open_since_ms: dict[str, int] = {}
-        """When each open call's current attempt (its *live epoch*) began, in broker time."""
+        self._open: dict[str, CallRecord] = {}
+        self._reopened_at_ms: dict[str, int] = {}
+        """When an open call got an undo after its final outcome or its escalation. Records lack this time."""
         self._unsettled: set[str] = set()
         self._escalated: set[str] = set()
         self._tool_by_unwanted_call: dict[str, str] = {}
@@ -73,11 +76,23 @@ class CallCounts:
                 self._remove_closed(call_id)
                 continue
             if has_open_epoch(record):
-                self._open_since_ms[call_id] = record.live_since_ms
+                self._open[call_id] = record
             else:
-                self._open_since_ms.pop(call_id, None)
+                self._open.pop(call_id, None)
+            if record.status is not Status.INFLIGHT:
+                self._track_reopening(record)
             _set_membership(self._unsettled, call_id, record.unsettled)
             _set_membership(self._escalated, call_id, record.status is Status.ESCALATED)
+
+    def _track_reopening(self, record: CallRecord) -> None:
+        call_id = record.call_id
+        if not self._is_pending(call_id):
+            self._reopened_at_ms.pop(call_id, None)
+        elif is_reopened(record) or call_id in self._escalated:  # it was, until this record
+            self._reopened_at_ms.setdefault(call_id, record.live_since_ms)
+
+    def _is_pending(self, call_id: str) -> bool:
+        return call_id in self._open and call_id not in self._needing_operator
 
     def _needs_operator(self, record: CallRecord) -> bool:
         # A clean-up undoes a late effect of a committed call. Its record looks the same whether the last attempt is
@@ -90,14 +105,15 @@ class CallCounts:
         return needs_operator(record)
 
     def _remove_closed(self, call_id: str) -> None:
-        if call_id in self._open_since_ms:
-            del self._open_since_ms[call_id]
+        if call_id in self._open:
+            del self._open[call_id]
+            self._reopened_at_ms.pop(call_id, None)
         _set_membership(self._unsettled, call_id, is_member=False)
         _set_membership(self._escalated, call_id, is_member=False)
 
     @property
     def open(self) -> int:
-        return len(self._open_since_ms)
+        return len(self._open)
 
     @property
     def unsettled(self) -> int:
@@ -119,7 +135,16 @@ class CallCounts:
 
     def find_oldest_open_ms(self) -> int | None:
         """Return the broker time at which the oldest open epoch started, or None. Scans all open calls."""
-        return min(self._open_since_ms.values(), default=None)
+        return min((record.live_since_ms for record in self._open.values()), default=None)
+
+    def list_overdue(self, now_ms: int) -> list[tuple[str, int]]:
+        """Return the tool and the due time of each overdue call. Scans all open calls."""
+        overdue = []
+        for call_id, record in self._open.items():
+            pending = pending_of_record(record, self._reopened_at_ms.get(call_id))
+            if pending.is_overdue(now_ms) and self._is_pending(call_id):
+                overdue.append((record.tool, pending.due_at_ms))
+        return overdue
 
 
 def _set_membership(call_ids: set[str], call_id: str, is_member: bool) -> None:

@@ -77,6 +77,7 @@ class _PartitionSample(NamedTuple):
     blocked: bool  # the next record is waiting for its schema
     needs_operator_by_tool: Mapping[str, int]
     timeout_held_since_s: float | None  # a Timeout event waits, as an open Kafka transaction may hide a result
+    overdue: list[tuple[str, int]]  # the tool and the due time of each call
 
     def oldest_age_s(self, now_ms: int) -> float:
         return 0 if self.oldest_open_since_ms is None else max(0, now_ms - self.oldest_open_since_ms) / 1000
@@ -225,6 +226,7 @@ class Metrics(Collector):
                 blocked=tasks[partition].blocked_by is not None,
                 needs_operator_by_tool=_to_tool_labels(counts.count_needing_operator_by_tool()),
                 timeout_held_since_s=tasks[partition].timeout_gate.waiting_since_s,
+                overdue=counts.list_overdue(wall_clock_ms()),
             )
             for partition, counts in self._call_counts.items()
             if partition in tasks
@@ -265,6 +267,7 @@ class Metrics(Collector):
     def collect(self) -> Iterator[Metric]:
         with self._lock:
             yield from self._collect_standing_calls()
+            yield from self._collect_overdue_calls()
         build = InfoMetricFamily("epochfence_build", "Versions of epochfence and of its decision rules.")
         build.add_metric([], {"version": __version__, "rules_version": str(RULES_VERSION)})
         yield build
@@ -303,6 +306,18 @@ class Metrics(Collector):
             for tool, count in sample.needs_operator_by_tool.items():
                 needs_operator.add_metric([str(partition), tool], count)
         yield from (standing, needs_operator)
+
+    def _collect_overdue_calls(self) -> Iterator[Metric]:
+        text = "Calls that still wait for their tool or undo after twice their timeout and a minute."
+        calls = GaugeMetricFamily("epochfence_overdue_calls", text, labels=("partition", "tool"))
+        longest_s = {}
+        now_ms = wall_clock_ms()
+        for partition, sample in sorted(self._samples.items()):
+            for tool, count in _to_tool_labels(Counter(tool for tool, _ in sample.overdue)).items():
+                calls.add_metric([str(partition), tool], count)
+            longest_s[partition] = max((now_ms - due_at_ms for _, due_at_ms in sample.overdue), default=0) / 1000
+        yield calls
+        yield _make_partition_gauge("overdue_seconds", "How long the oldest of them is overdue, or 0.", longest_s)
 
     def _collect_counters(self) -> Iterator[Metric]:
         text = "Committed decisions about calls, by verdict and reason."

@@ -1,7 +1,7 @@
 """`doctor` reads each call's latest state from the compacted topic `epoch-table`, and reports three problems:
 
 - Outstanding effects: a call was aborted, but its side effect, such as a booking, may still exist ("may stand").
-- Overdue undos: no compensator (the client that runs undos) has responded, so probably none is running.
+- Overdue undos: no compensator (the client that runs undos) has ended them in time (protocol/overdue.py).
 - Lost rows. They can be rebuilt only while the log has their events (table_completeness.py).
 """
 
@@ -27,13 +27,13 @@ from epochfence.log.table_checksum import RowCounter
 from epochfence.log.topics import topic_name
 from epochfence.operations.diagnostics.findings import Diagnosis, DiagnosisKind, Severity
 from epochfence.operations.diagnostics.table_completeness import describe_lost_rows
+from epochfence.protocol.overdue import pending_of_record
 from epochfence.protocol.records import CallRecord
 from epochfence.settings import Settings
 from epochfence.stories.dispatches import waits_for_compensator
 from epochfence.text.printable import printable
 from epochfence.wire.codec import OutputDecoder
 
-UNDO_OVERDUE_S = 60.0  # a running compensator responds well within this time
 _SCAN_TIMEOUT_S = 10.0  # for each scan of the table or the decisions
 
 
@@ -50,7 +50,7 @@ class _ProblemCall(NamedTuple):
     call_id: str
     tool: str
     opened_at_ms: int
-    live_since_ms: int  # when its current epoch started
+    due_at_ms: int
     is_being_undone: bool
     is_undo_overdue: bool
     effect: _EffectKind | None
@@ -103,13 +103,14 @@ def _read_problem_calls(log: LogSource, partition: int, now_ms: int, counter: Ro
 
 def _summarize_call(partition: int, record: CallRecord, now_ms: int) -> _ProblemCall:
     awaits_undo = waits_for_compensator(record)
-    is_old = now_ms - record.live_since_ms > UNDO_OVERDUE_S * 1000
+    pending = pending_of_record(record)
+    is_old = pending.is_overdue(now_ms)
     return _ProblemCall(
         partition,
         record.call_id,
         record.tool,
         record.opened_at_ms,
-        record.live_since_ms,
+        pending.due_at_ms,
         is_undo_overdue=awaits_undo and is_old,  # an escalated call waits for an operator instead
         effect=_classify_effect(record),
         is_being_undone=awaits_undo and not is_old,
@@ -169,12 +170,12 @@ def _build_audit_report(settings: Settings, address: str, calls: Iterable[_Probl
 
 
 def _diagnose_overdue_undos(overdue: list[_ProblemCall], topic: str, now_ms: int) -> Diagnosis:
-    oldest = min(overdue, key=lambda call: call.live_since_ms)
+    oldest = min(overdue, key=lambda call: call.due_at_ms)
     subject = f"{len(overdue)} calls have" if len(overdue) > 1 else "a call has"
     message = (
-        f"{subject} been waiting for an undo for more than {UNDO_OVERDUE_S:.0f} s. The oldest is "
-        f"{printable(oldest.call_id)} of the tool {printable(oldest.tool)}, for "
-        f"{(now_ms - oldest.live_since_ms) / 1000:.0f} s: check that its agent or compensator is running"
+        f"{subject} been waiting for an undo for too long. The oldest is "
+        f"{printable(oldest.call_id)} of the tool {printable(oldest.tool)}, overdue for "
+        f"{(now_ms - oldest.due_at_ms) / 1000:.0f} s: check that its agent or compensator is running"
     )
     return Diagnosis(Severity.WARNING, DiagnosisKind.WAITING_CALLS, topic, message)
 
