@@ -22,6 +22,7 @@ from bench.harness.workload import HUGE, LARGE, SMALL
 from bench.processor import backups, latency, publishing, rebalance, release, scale, standby_cost, throughput
 from bench.turns import counts
 from bench.turns import latency as turn_latency
+from bench.wide import table as wide
 from epochfence.engine.hot_path import is_compiled
 
 
@@ -47,6 +48,7 @@ SECTIONS = {
     "file": Section(file_log.section, 2),
     "durable": Section(compare.section, 2),
     "release": Section(release.section, 2),
+    "wide": Section(wide.section, 1),
     "large": Section(partial(throughput.section, LARGE), 1),
     "huge": Section(partial(throughput.section, HUGE), 1),
     "scale": Section(scale.section, 1),
@@ -66,7 +68,7 @@ def prepare(sections: list[str]) -> None:
     stage.broker_jars()
     if {"small", "framing", "large", "latency", "rebalance", "standby"} & set(sections):
         java_program.command([])
-    if {"release", "start", "call", "rollback", "standby"} & set(sections):
+    if {"release", "start", "call", "rollback", "standby", "wide"} & set(sections):
         earlier_release.compiled_package()
     if "durable" in sections:
         compare.python_of_peers()

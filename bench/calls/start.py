@@ -5,7 +5,6 @@ python -m bench start
 
 import json
 import os
-import resource
 import subprocess
 import sys
 import tempfile
@@ -14,7 +13,7 @@ from pathlib import Path
 import epochfence
 from bench.harness import machine
 from bench.harness.earlier_release import RELEASE, compiled_package
-from bench.harness.processes import ROOT
+from bench.harness.processes import ROOT, cpu_s_of_children
 from bench.harness.report import count, table
 from bench.processor.release import row
 
@@ -26,16 +25,11 @@ def _run(package: Path, *arguments: str) -> bytes:
     return subprocess.check_output([sys.executable, "-m", *arguments], cwd=ROOT, env=environment)
 
 
-def _cpu_s_of_children() -> float:
-    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return usage.ru_utime + usage.ru_stime
-
-
 def measure(package: Path, calls_of_a_lane: int) -> dict[str, float]:
     """CPU seconds, by the names of the rows."""
-    before_s = _cpu_s_of_children()
+    before_s = cpu_s_of_children()
     _run(package, "epochfence", "--help")
-    help_s = _cpu_s_of_children() - before_s
+    help_s = cpu_s_of_children() - before_s
     with tempfile.TemporaryDirectory(prefix="epochfence-bench-", ignore_cleanup_errors=True) as folder:
         of_agent = json.loads(_run(package, "bench.calls.starting_agent", folder, str(calls_of_a_lane)))
     return {"`epochfence --help`": help_s, **of_agent}

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from bench.harness.processes import ROOT
 
-RELEASE = "0.7.1"
-COMMIT = "8356b535"
+RELEASE = "0.9.0"
+COMMIT = "6e449689"
 
 
 def unpack(commit: str, folder: Path, *paths: str) -> Path:

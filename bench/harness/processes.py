@@ -2,6 +2,7 @@
 
 import json
 import os
+import resource
 import signal
 import subprocess
 import sys
@@ -114,6 +115,12 @@ def family(root: int) -> tuple[int, ...]:
 def cpu_s_of(pids: Iterable[int]) -> float:
     """Seconds of CPU, user and system, that these processes have taken so far."""
     return sum(map(_cpu_ticks, pids)) / _TICKS_PER_S
+
+
+def cpu_s_of_children() -> float:
+    """Seconds of CPU, user and system, that the ended children of this process have taken."""
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
 
 
 def _cpu_ticks(pid: int) -> int:
