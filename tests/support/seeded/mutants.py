@@ -2,7 +2,7 @@
 
     python -m tests.support.seeded.mutants [--seeds 300]
 
-The median is over runs of seeds from one that noticed to the next. docs/internals/testing.md sums it up.
+The median is over runs of seeds from one that noticed to the next.
 """
 
 import argparse

@@ -1,4 +1,1 @@
-"""Takes calls back on two real replicas, in every order to a bound, and compares with a model.
-
-See docs/internals/testing.md.
-"""
+"""Takes calls back on two real replicas, in every order to a bound, and compares with a model."""
