@@ -20,6 +20,7 @@ from epochfence.operations.importing.to_cluster import ClusterImport
 from epochfence.operations.importing.to_file import import_to_file, require_empty_log, require_unpruned
 from epochfence.protocol.admission import Parameters
 from epochfence.settings import load_settings
+from epochfence.system.gc_tuning import reduce_gc_frequency
 from epochfence.text.formatting import pluralize
 from epochfence.text.input import expand_home
 from epochfence.text.printable import printable
@@ -70,6 +71,7 @@ def import_command(
     if cluster_import is None:
         require_empty_log(resolve_log_path(address))
         parameters = ProcessorOptions.from_settings(settings).parameters
+    reduce_gc_frequency()
     with show_progress() as progress:
         backup = None if store is None else _open_restorable(store, cluster_import, point, accept_loss=accept_loss)
         source = ImportSource(backup or directory, settings.topic_prefix, progress, parameters)

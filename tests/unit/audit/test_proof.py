@@ -252,8 +252,8 @@ def test_the_proof_forgets_the_calls_that_the_processor_forgets(monkeypatch: pyt
     used = []
 
     class Watched(CallInvariantChecker):
-        def __init__(self, on_disk: bool) -> None:
-            super().__init__(on_disk)
+        def __init__(self) -> None:
+            super().__init__()
             used.append(self)
 
     monkeypatch.setattr("epochfence.audit.verification.partition.CallInvariantChecker", Watched)

@@ -8,12 +8,13 @@ import pytest
 from epochfence.audit.export import export
 from epochfence.audit.live_sources import FileSource
 from epochfence.audit.verification.verifier import prove
+from epochfence.engine import startup_recovery
 from epochfence.errors import UsageError
 from epochfence.log.interface import LogRecord
 from epochfence.operations.importing.source import ImportSource
 from epochfence.operations.importing.to_file import import_to_file
 from epochfence.operations.importing.writer import WriteMode, plan_write_steps
-from epochfence.wire.codec import NoLookup, encode_body
+from epochfence.wire.codec import CHECKPOINT_KEY, NoLookup, encode_body
 from epochfence.wire.schemas import load_schema
 from tests.support.logs.builders import call, result
 from tests.support.logs.memory_archive import MemoryArchive
@@ -84,3 +85,21 @@ def test_an_export_whose_table_had_lost_a_call_is_imported_with_that_call(tmp_pa
     history = restored.partition(0)
     assert b"7" in [row.key for row in history.read("m.epoch-table", *history.bounds("m.epoch-table"))]
     assert prove(restored, at_rest=False).findings == []
+
+
+def test_a_table_that_is_behind_costs_no_second_replay(tmp_path, monkeypatch):
+    archive = MemoryArchive()
+    archive.say(call(), call(call_id="8"))
+    old_table = archive.topics["m.epoch-table"].copy()
+    archive.say(result(1, call_id="8", incarnation=1))
+    archive.say(result(1))
+    archive.topics["m.epoch-table"] = old_table
+    export(archive, tmp_path / "backup")
+    monkeypatch.delattr(startup_recovery, "TableReplayer")
+    import_to_file(ImportSource(tmp_path / "backup", "m.", lambda words: None), tmp_path / "log")
+    restored = FileSource(tmp_path / "log")
+    history = restored.partition(0)
+    keys = [row.key for row in history.read("m.epoch-table", *history.bounds("m.epoch-table"))]
+    assert keys == [b"8", b"7", CHECKPOINT_KEY]
+    proof = prove(restored, at_rest=True)
+    assert (proof.findings, proof.table_calls) == ([], 2)

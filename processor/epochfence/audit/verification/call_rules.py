@@ -9,15 +9,13 @@
 Memory use is one small entry per call that the processor has not yet expired.
 """
 
-from collections.abc import Callable, Iterable, MutableMapping
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final
 
 from epochfence.audit.verification.findings import FindingKind
-from epochfence.audit.verification.on_disk import create_mapping
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Compensation, Event, Result
-from epochfence.protocol.values import reduce_dataclass
 from epochfence.protocol.vocabulary import Action, Reason, Verdict
 
 FindingCallback = Callable[[FindingKind, str], None]
@@ -42,9 +40,6 @@ class _LoggedDispatch:
         self.epoch = epoch
         self.offset = offset
         self.timestamp_ms = timestamp_ms
-
-    def __reduce__(self) -> tuple[object, ...]:
-        return reduce_dataclass(self)
 
 
 @dataclass(slots=True, init=False)
@@ -73,15 +68,12 @@ class _TrackedCall:
         self.dispatch = dispatch
         self.dispatch_unknown = dispatch_unknown
 
-    def __reduce__(self) -> tuple[object, ...]:
-        return reduce_dataclass(self)
-
 
 class CallInvariantChecker:
     """Checks a partition's decisions in order. Call `evict` when the processor expires calls."""
 
-    def __init__(self, on_disk: bool = False) -> None:
-        self._calls: MutableMapping[str, _TrackedCall] = create_mapping(on_disk)
+    def __init__(self) -> None:
+        self._calls: dict[str, _TrackedCall] = {}
 
     def check(
         self,

@@ -3,12 +3,14 @@
 SQLite unlinks temporary files on creation, so they need no cleanup. Writes raise sqlite3.Error if the disk is full.
 """
 
+import heapq
 import pickle
 import sqlite3
 from collections import OrderedDict
 from collections.abc import Iterator, Mapping, MutableMapping
-from typing import Any, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
+from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.partition import Partition, TableChanges
 from epochfence.protocol.records import CallRecord
 from epochfence.wire.codec import NoLookup, OutputDecoder, encode_record
@@ -17,11 +19,12 @@ Key = TypeVar("Key", str, bytes)
 Value = TypeVar("Value")
 
 _CACHE_SIZE = 1_000
+_PAGE_CACHE_KIB = 16_384
 
 
 def _open_temp_db(*statements: str) -> sqlite3.Connection:
     db = sqlite3.connect("", isolation_level=None)
-    for statement in ("PRAGMA journal_mode = OFF", "BEGIN", *statements):
+    for statement in ("PRAGMA journal_mode = OFF", f"PRAGMA cache_size = -{_PAGE_CACHE_KIB}", "BEGIN", *statements):
         db.execute(statement)
     return db
 
@@ -71,6 +74,14 @@ def create_mapping(on_disk: bool) -> MutableMapping[Any, Any]:
     return DiskDict[str, Any]() if on_disk else {}
 
 
+class ReplayedTable(NamedTuple):
+    """A partition's `epoch-table` at `checkpoint`. `rows` has (key, value), oldest change first, and is single-use."""
+
+    partition: int
+    checkpoint: Checkpoint
+    rows: Iterator[tuple[bytes, bytes]]
+
+
 class ReplayedCalls(Mapping[str, CallRecord]):
     """A replayed partition's records, by key. Ledgers (lists that clients append to) are stored like calls.
 
@@ -84,7 +95,7 @@ class ReplayedCalls(Mapping[str, CallRecord]):
         self._decoder = OutputDecoder(NoLookup())
         if on_disk:
             self._db = _open_temp_db(
-                "CREATE TABLE closed (key BLOB PRIMARY KEY, closed_at_ms INTEGER, value BLOB)",
+                "CREATE TABLE closed (key BLOB PRIMARY KEY, closed_at_ms INTEGER, seq INTEGER, value BLOB)",
                 "CREATE INDEX by_time ON closed (closed_at_ms)",
             )
             partition.attach_closed_store(self)
@@ -104,13 +115,15 @@ class ReplayedCalls(Mapping[str, CallRecord]):
     def commit(self, changes: TableChanges) -> None:
         """Store the calls that a transaction closed, and delete those that it reopened or expired."""
         if self._db is not None:
-            for call_id in (*changes.expired, *changes.changed):
-                record = changes.changed.get(call_id)
-                if record is None or record.closed_at_ms is None:
-                    self._delete(call_id)
+            deleted = [(call_id.encode(),) for call_id in changes.expired]
+            closed = []
+            for call_id, record in changes.changed.items():
+                if record.closed_at_ms is None:
+                    deleted.append((call_id.encode(),))
                 else:
-                    row = call_id.encode(), record.closed_at_ms, encode_record(record)
-                    self._execute("INSERT OR REPLACE INTO closed VALUES (?, ?, ?)", *row)
+                    closed.append((call_id.encode(), record.closed_at_ms, record.seq, encode_record(record)))
+            self._db.executemany("DELETE FROM closed WHERE key = ?", deleted)
+            self._db.executemany("INSERT OR REPLACE INTO closed VALUES (?, ?, ?, ?)", closed)
         self._partition.commit()
 
     def _delete(self, call_id: str) -> None:
@@ -124,6 +137,13 @@ class ReplayedCalls(Mapping[str, CallRecord]):
     def drop_ledger(self, key: str) -> None:
         self._partition.drop_ledger(key)
         self._delete(key)
+
+    def iter_rows(self) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the encoded records with their keys, oldest change first. Call this only between two transactions."""
+        records = sorted(self._partition.calls.values(), key=lambda record: record.seq)
+        in_memory = ((record.seq, record.call_id.encode(), encode_record(record)) for record in records)
+        for _, key, value in heapq.merge(in_memory, self._execute("SELECT seq, key, value FROM closed ORDER BY seq")):
+            yield key, value
 
     def __getitem__(self, call_id: str) -> CallRecord:
         if (record := self._partition.get_record(call_id)) is None:

@@ -42,6 +42,7 @@ from epochfence.audit.verification.findings import (
     describe_difference,
 )
 from epochfence.audit.verification.inputs import InputChecker, RepairChecker
+from epochfence.audit.verification.on_disk import ReplayedTable
 from epochfence.audit.verification.replay import ReplayChecker
 from epochfence.audit.verification.snapshots import SnapshotChecker
 from epochfence.audit.verification.table import TableChecker
@@ -101,7 +102,7 @@ class PartitionVerifier:
     def __init__(
         self, log: LogSource, partition: int, decoders: tuple[EventDecoder, ...], proof: Proof, on_disk: bool
     ) -> None:
-        """With `on_disk`, the checkers keep their per-call state in temporary files, to save memory."""
+        """With `on_disk`, the checkers keep the calls' records in temporary files, to save memory."""
         self._log = log
         layout = self._layout = log.facts
         self._partition = partition
@@ -113,7 +114,7 @@ class PartitionVerifier:
         self._checkpoints = CheckpointChecker(layout, findings)
         self._chain = ChainChecker(log, findings)
         self._replay = ReplayChecker(log.lookup, findings, on_disk)
-        self._invariants = CallInvariantChecker(on_disk)
+        self._invariants = CallInvariantChecker()
         self._snapshots = SnapshotChecker()
         self._undos = UndoCallCollector(partition, proof.undos)
 
@@ -129,6 +130,7 @@ class PartitionVerifier:
         self._repairs = RepairChecker(partition, matcher, self._inputs, findings)
         self._encoded_topics = tuple(topic.encode() for topic in topics)
         self._checkpoint_offsets = [0] * len(topics)
+        self._last_checkpoint: Checkpoint | None = None
 
     def verify(self, at_rest: bool, progress: ProgressCallback) -> None:
         """`at_rest` asserts that no processor is running, so an undecided input is a finding instead of lag."""
@@ -171,6 +173,15 @@ class PartitionVerifier:
         self._finish(has_void_tail)
         progress(self._partition, total_offsets, total_offsets)
 
+    def get_newer_table(self) -> ReplayedTable | None:
+        """After `verify`: the replayed table, if it reflects every decision since seq 1 and the log's own does not."""
+        checkpoint = self._last_checkpoint
+        if checkpoint is None or checkpoint.seq == self._table.checkpoint_seq:
+            return None
+        if self._proof.contradiction is not None or self._replay.replayed_count != checkpoint.seq:
+            return None
+        return ReplayedTable(self._partition, checkpoint, self._replay.records.iter_rows())
+
     def _start_at_first_checkpoint(self, last: LoggedDecision, decision: Decision) -> None:
         checkpoint = decision.checkpoint
         assert checkpoint is not None
@@ -204,6 +215,7 @@ class PartitionVerifier:
         self._checkpoints.check_topics(last, checkpoint)
         self._checkpoint_offsets = self._checkpoints.get_next_offsets(checkpoint)
         self._replay_transaction(transaction, checkpoint)
+        self._last_checkpoint = checkpoint
         self._checkpoints.check_position(last, checkpoint, self._replay.state_machine.seq, self._cursors.next_offsets)
         self._proof.counts["transactions"] += 1
         if self._replay.state_machine.seq == self._table.checkpoint_seq:

@@ -53,8 +53,8 @@ class ReplayChecker:
         self._schemas = schemas
         self._findings = findings
         self.state_machine = Partition(Parameters())
-        self._replayed_records = ReplayedCalls(self.state_machine, on_disk)
-        self.filter = ReplayFilter(self._replayed_records, UnreplayableCalls(on_disk))
+        self.records = ReplayedCalls(self.state_machine, on_disk)
+        self.filter = ReplayFilter(self.records, UnreplayableCalls(on_disk))
         self._diverged_keys: set[str] = set()  # later differences only follow from the first, so are not reported
         self.replayed_count = 0
         self.inputs_by_unknown_schema: Counter[str] = Counter()
@@ -132,7 +132,7 @@ class ReplayChecker:
         # Decisions that could not be replayed also advance stream time, the clock by which calls expire.
         state.stream_time_ms = max(state.stream_time_ms, min(newest_input_ms, checkpoint.stream_time_ms))
         changes = state.end_transaction(checkpoint.stream_time_ms, parameters)
-        self._replayed_records.commit(changes)
+        self.records.commit(changes)
         expired_skipped_ids = self.filter.end_transaction(state.stream_time_ms, state.parameters.retention_ms)
         self._diverged_keys.difference_update(changes.expired)
         return (*changes.expired, *expired_skipped_ids)
@@ -151,7 +151,7 @@ class ReplayChecker:
     def compare_stored_state(self, stored: TableChecker, checkpoint: Checkpoint | None) -> int:
         """Compare the processor's stored state with the replayed one, and return the number of records compared."""
         base_seq = self.filter.complete_after_seq
-        return stored.compare(checkpoint, self._replayed_records, self._has_unknown_state, base_seq)
+        return stored.compare(checkpoint, self.records, self._has_unknown_state, base_seq)
 
     def _has_unknown_state(self, key: str) -> bool:
         return key in self._diverged_keys or self.filter.is_skipped(key)

@@ -21,6 +21,7 @@ from epochfence.audit.archive import LogSource
 from epochfence.audit.export_source import ExportSource
 from epochfence.audit.missing_data import format_missing_partitions
 from epochfence.audit.verification.findings import Finding, FindingKind, Proof
+from epochfence.audit.verification.on_disk import ReplayedTable
 from epochfence.audit.verification.partition import PartitionVerifier, ProgressCallback
 from epochfence.audit.verification.undo_order import UndoCall, find_duplicate_undos, find_premature_undos
 from epochfence.errors import EpochfenceError, UsageError
@@ -37,11 +38,13 @@ def prove(
     at_rest: bool = True,
     progress: ProgressCallback = _NO_PROGRESS,
     on_disk: bool = False,
+    on_table: Callable[[ReplayedTable], None] | None = None,
 ) -> Proof:
     """Verify the given partitions of a log, or all of them.
 
     `at_rest` asserts that no processor is running, so an undecided input is a finding instead of lag. `on_disk` is
-    slower, but saves memory by moving the epoch table and the closed calls to temporary files.
+    slower, but saves memory by moving the epoch table and the closed calls to temporary files. `on_table` gets each
+    partition's replayed table, if it is complete and the log's own is not current.
 
     Raises ClusterError if the cluster is unreachable, LogError if records are deleted while reading or an export file
     was modified, and UsageError for a newer rules version.
@@ -49,7 +52,7 @@ def prove(
     proof = create_proof(archive)
     partition_ids = archive.partitions if partitions is None else partitions
     try:
-        verify_partitions(proof, archive, partition_ids, at_rest, progress, on_disk)
+        verify_partitions(proof, archive, partition_ids, at_rest, progress, on_disk, on_table)
     except sqlite3.Error as error:
         raise UsageError(
             f"cannot write a temporary file ({error}): set TMPDIR to a directory with free space"
@@ -94,10 +97,23 @@ def verify_partitions(
     at_rest: bool,
     progress: ProgressCallback = _NO_PROGRESS,
     on_disk: bool = False,
+    on_table: Callable[[ReplayedTable], None] | None = None,
 ) -> None:
     decoders = build_event_decoders(log.lookup)
     for partition in partitions:
-        PartitionVerifier(log, partition, decoders, proof, on_disk).verify(at_rest, progress)
+        _verify_partition(PartitionVerifier(log, partition, decoders, proof, on_disk), at_rest, progress, on_table)
+
+
+def _verify_partition(
+    verifier: PartitionVerifier,
+    at_rest: bool,
+    progress: ProgressCallback,
+    on_table: Callable[[ReplayedTable], None] | None,
+) -> None:
+    """A function of its own, so that the partition's memory is free before the next one is loaded."""
+    verifier.verify(at_rest, progress)
+    if on_table is not None and (table := verifier.get_newer_table()) is not None:
+        on_table(table)
 
 
 def verify_in_parallel(

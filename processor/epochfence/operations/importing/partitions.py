@@ -1,6 +1,7 @@
 """Prepares what `import` adds to a partition, so that the new log is safe before any processor has started.
 
-1. Replay the decisions as a processor does at its start. A backup has an old `epoch-table` or none.
+1. Recover the partition as a processor does at its start. A backup has an old `epoch-table` or none, so the table from
+   the verification's replay takes its place. If that had to skip a decision, the recovery replays them itself.
 2. Decide the inputs that were undecided at the point, and then a Timeout for each call that is still open.
    `open_calls.py` chooses which of these decisions escalate.
 
@@ -10,6 +11,7 @@ shows before the import has written anything.
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
@@ -17,7 +19,10 @@ from typing import NamedTuple
 from epochfence.audit.archive import LogSource
 from epochfence.audit.backups.downloads import RECORD_SCHEMA
 from epochfence.audit.export_files import ContainerReader, ContainerWriter, RecordDecoder, encode_raw_record
-from epochfence.engine.startup_recovery import Recovery, TableRewrite
+from epochfence.audit.verification.on_disk import ReplayedTable
+from epochfence.engine.closed_calls_in_memory import MemoryCallStore
+from epochfence.engine.startup_recovery import Recovery
+from epochfence.engine.table_topic import LoadedTable, TableLoader
 from epochfence.engine.table_writing import encode_table_rows
 from epochfence.engine.task import PartitionTask, TaskState
 from epochfence.log.archive_marks import TIMEOUTS_INDEX
@@ -25,7 +30,9 @@ from epochfence.log.interface import LogRecord
 from epochfence.log.topics import INPUT_TOPICS
 from epochfence.operations.importing.open_calls import OpenCallTracker
 from epochfence.protocol.admission import Parameters
-from epochfence.wire.codec import OutputDecoder, build_event_decoders, encode_event
+from epochfence.protocol.decisions import Checkpoint
+from epochfence.protocol.records import CallRecord
+from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder, build_event_decoders, encode_checkpoint, encode_event
 
 _MAX_TRANSACTION_DECISIONS = 500
 _MAX_TRANSACTION_BYTES = 1 << 20
@@ -46,13 +53,23 @@ class PreparedPartition:
         self._calls = calls
         self._decoder = OutputDecoder(log.lookup)
         self._decisions_path = directory / f"added-decisions-{number}.avro"
-        self._table_path = directory / f"table-{number}.avro"
+        self._table_path = directory / f"added-rows-{number}.avro"
+        self._replayed_table_path = directory / f"replayed-table-{number}.avro"
+        self._replayed_to: Checkpoint | None = None
+        self._is_table_rewritten = False
         self._now_ms = 0  # the newest timestamp among the inputs that were read
         self._decision_ms = 0
         self.retention_ms = 0
         self.opened_count = 0
         self.timeouts: list[LogRecord] = []
         self.escalated: list[EscalatedCall] = []
+
+    def save_replayed_table(self, table: ReplayedTable) -> None:
+        """Use this table in place of the export's. Raises OSError."""
+        checkpoint = self._replayed_to = table.checkpoint
+        with _create_file(self._replayed_table_path) as file:
+            for key, value in chain(table.rows, [(CHECKPOINT_KEY, encode_checkpoint(checkpoint))]):
+                file.append(encode_raw_record(LogRecord(0, checkpoint.stream_time_ms, key, value)))
 
     def prepare(self, parameters: Parameters, last_decision_ms: int, progress: Callable[[str], None]) -> None:
         """`parameters` apply if there is no checkpoint yet. Raises LogError if the replay differs, and OSError."""
@@ -66,31 +83,44 @@ class PreparedPartition:
             self._decoder,
             group_offsets=(0,) * len(INPUT_TOPICS),
             on_progress=lambda name, done, total: progress(f"partition {self._number}: building the table, {done:,}"),
+            promoted=self._load_replayed_table(),
         ).run()
         state = recovered.state
         self._now_ms = self._decision_ms = max(last_decision_ms, state.partition.stream_time_ms)
         self.retention_ms = state.partition.parameters.retention_ms if state.partition.seq else 0
         state.partition.is_outcome_lost = self._calls.is_outcome_lost
         with _create_file(self._table_path) as self._table, _create_file(self._decisions_path) as self._decisions:
-            for record in self._read_recovered_table(recovered.rewrite):
-                self._table.append(encode_raw_record(record))
+            if recovered.rewrite is not None and recovered.rewrite.checkpoint is not None:
+                self._rewrite_table(recovered.rewrite.records, recovered.rewrite.checkpoint)
             task = PartitionTask(self._number, self._log.facts, state.partition.parameters, decoders, state)
             self._decide(task, self._read_undecided_inputs(state))
             self.timeouts = self._build_timeout_records(task)
             self._decide(task, [iter(self.timeouts if name == "timeouts" else ()) for name in INPUT_TOPICS])
 
-    def _read_recovered_table(self, rewrite: TableRewrite | None) -> Iterator[LogRecord]:
+    def _load_replayed_table(self) -> LoadedTable | None:
+        if self._replayed_to is None:
+            return None
+        loader = TableLoader(self._decoder, MemoryCallStore(), {})
+        for record in _read_file(self._replayed_table_path):
+            loader.apply([(record.key or b"", record.value)])
+        return replace(loader.build_table(self._replayed_to), written_checksum=loader.checksum)
+
+    def _read_initial_table(self) -> Iterator[LogRecord]:
+        if self._replayed_to is not None:
+            return _read_file(self._replayed_table_path)
         topic = self._log.facts.table_topic
-        stored = self._history.read(topic, *self._history.bounds(topic))
-        if rewrite is None or rewrite.checkpoint is None:
-            yield from stored
-            return
+        return self._history.read(topic, *self._history.bounds(topic))
+
+    def _rewrite_table(self, changes: dict[str, CallRecord | None], checkpoint: Checkpoint) -> None:
+        changed_keys = {key.encode() for key in changes}
+        for record in self._read_initial_table():
+            if record.key not in changed_keys:
+                self._table.append(encode_raw_record(record))
         # In the order of their last change, as a processor writes them.
-        rows = sorted(((key, row) for key, row in rewrite.records.items() if row), key=lambda pair: pair[1].seq)
-        changed_keys = {key.encode() for key in rewrite.records}
-        yield from (record for record in stored if record.key not in changed_keys)
-        for key, value in encode_table_rows(dict(rows), rewrite.checkpoint):
-            yield LogRecord(0, rewrite.checkpoint.stream_time_ms, key, value)
+        rows = sorted(((key, row) for key, row in changes.items() if row), key=lambda pair: pair[1].seq)
+        for key, value in encode_table_rows(dict(rows), checkpoint):
+            self._table.append(encode_raw_record(LogRecord(0, checkpoint.stream_time_ms, key, value)))
+        self._is_table_rewritten = True
 
     def _read_undecided_inputs(self, state: TaskState) -> list[Iterator[LogRecord]]:
         starts = zip(self._log.facts.input_topics, state.next_offsets, strict=True)
@@ -145,7 +175,8 @@ class PreparedPartition:
         return _read_file(self._decisions_path)
 
     def read_table(self) -> Iterator[LogRecord]:
-        return _read_file(self._table_path)
+        initial = () if self._is_table_rewritten else self._read_initial_table()
+        return chain(initial, _read_file(self._table_path))
 
 
 @contextmanager

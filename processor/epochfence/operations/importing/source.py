@@ -21,6 +21,7 @@ from epochfence.audit.missing_data import describe_missing_data
 from epochfence.audit.verification.final_checks import START_IS_MISSING
 from epochfence.audit.verification.findings import FindingKind, Proof
 from epochfence.audit.verification.inputs import SKIPPED_BUT_KEPT
+from epochfence.audit.verification.on_disk import ReplayedTable
 from epochfence.audit.verification.verifier import prove
 from epochfence.errors import LogError, UsageError
 from epochfence.log.archive_marks import build_noop_timeout
@@ -73,10 +74,12 @@ class ImportSource:
         """The checkpoint after which each partition of a pruned backup begins."""
         if self._backup is None:
             self._require_complete(describe_missing_data(self._export, self._export.partitions))
-        proof = self._verify()
+        self._calls = OpenCallTracker()
         with translate_scratch_errors():
             self._scratch = ScratchDirectory()
-            self._partitions = self._prepare_partitions(parameters or Parameters())
+        proof = self._verify()
+        with translate_scratch_errors():
+            self._prepare_partitions(parameters or Parameters())
         opened_count = sum(partition.opened_count for partition in self._partitions.values())
         self.call_count = proof.counts["calls"] + opened_count
         self.retention_ms = max(partition.retention_ms for partition in self._partitions.values())
@@ -84,10 +87,15 @@ class ImportSource:
         """The calls that were open or undecided at the point, and whose outcome is lost."""
 
     def _verify(self) -> Proof:
+        self._partitions = {
+            number: PreparedPartition(self._export, number, self._scratch.path, self._calls)
+            for number in self._export.partitions
+        }
         proof = prove(
             self._export,
             at_rest=False,  # the export may have inputs that were not decided yet
             on_disk=True,  # use temporary files to save memory
+            on_table=self._save_table,
             progress=lambda number, done, total: self.report_progress(
                 f"partition {number}: verified {done:,} of {total:,}"
             ),
@@ -103,6 +111,10 @@ class ImportSource:
         accepted = [NOT_RECOMPUTED, SKIPPED_BUT_KEPT, *([START_IS_MISSING] if self.cuts else [])]
         self._require_complete([part for part in proof.unverified if not any(text in part for text in accepted)])
         return proof
+
+    def _save_table(self, table: ReplayedTable) -> None:
+        with translate_scratch_errors():
+            self._partitions[table.partition].save_replayed_table(table)
 
     def _drop_tables(self) -> bool:
         if not isinstance(self._export, JoinedPoint):
@@ -121,20 +133,14 @@ class ImportSource:
         # Decisions are renumbered. Any offset but 0 tells the processor that the earlier ones were deleted.
         return 1 if topic == DECISIONS else cut.inputs[INPUT_TOPICS.index(topic)].next_offset
 
-    def _prepare_partitions(self, parameters: Parameters) -> dict[int, PreparedPartition]:
-        calls = OpenCallTracker()
+    def _prepare_partitions(self, parameters: Parameters) -> None:
         last_decision_ms = dict.fromkeys(self._export.partitions, 0)
         for number in self._export.partitions:
             for record in self._read_decisions(number):
-                calls.apply(self.decoder.decode_decision(record.value))
+                self._calls.apply(self.decoder.decode_decision(record.value))
                 last_decision_ms[number] = record.timestamp_ms
-        partitions = {
-            number: PreparedPartition(self._export, number, self._scratch.path, calls)
-            for number in self._export.partitions
-        }
-        for number, partition in partitions.items():
+        for number, partition in self._partitions.items():
             partition.prepare(parameters, last_decision_ms[number], self.report_progress)
-        return partitions
 
     def _build_cut_record(self, partition: int, target_metadata: TopicLayout) -> LogRecord:
         """Restate the archive's cut with the target's topic ids, so that its table can be rebuilt from there."""

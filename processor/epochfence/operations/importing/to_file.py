@@ -12,9 +12,9 @@ from epochfence.errors import UsageError
 from epochfence.log.file.database import SCHEMAS, TOPICS, LogFile, translate_file_errors
 from epochfence.log.file.history import REGISTRY_KEY_PREFIX
 from epochfence.log.file.packs import Row
-from epochfence.log.file.records import MAX_OFFSET, PACKED_TOPICS
+from epochfence.log.file.records import MAX_OFFSET
 from epochfence.log.interface import LogRecord
-from epochfence.log.topics import DECISIONS, EPOCH_TABLE
+from epochfence.log.topics import DECISIONS, EPOCH_TABLE, INPUT_TOPICS
 from epochfence.operations.compaction import exclusive_access
 from epochfence.operations.importing.source import ImportSource
 from epochfence.protocol.decisions import Checkpoint
@@ -87,14 +87,22 @@ def _write_schemas(source: ImportSource, log: LogFile) -> None:
 
 
 def _write_partition(source: ImportSource, log: LogFile, partition: int) -> None:
-    """Write a partition's events and decisions, pack (compress) the old ones, then write its epoch table."""
-    # Decisions come last, because packing them also packs their events.
-    for topic in PACKED_TOPICS:
-        for batch in _iter_batches(source.read_records(topic, partition, log.topic_metadata)):
-            with log.transaction():
-                log.append(topic, partition, cast(list[Row], batch))
-                while topic == DECISIONS and log.pack(partition, partial(parse_input_ends, source.decoder)):
-                    pass
+    """Decisions come last, because they are packed (compressed) with their events, which the table's rows look up."""
+    for topic in INPUT_TOPICS:
+        _write_records(source, log, topic, partition)
+    _write_table(source, log, partition)
+    _write_records(source, log, DECISIONS, partition)
+
+
+def _write_records(source: ImportSource, log: LogFile, topic: str, partition: int) -> None:
+    for batch in _iter_batches(source.read_records(topic, partition, log.topic_metadata)):
+        with log.transaction():
+            log.append(topic, partition, cast(list[Row], batch))
+            while topic == DECISIONS and log.pack(partition, partial(parse_input_ends, source.decoder)):
+                pass
+
+
+def _write_table(source: ImportSource, log: LogFile, partition: int) -> None:
     for batch in _iter_batches(source.read_records(EPOCH_TABLE, partition, log.topic_metadata)):
         with log.transaction():
             for timestamp_ms, records in groupby(batch, attrgetter("timestamp_ms")):
