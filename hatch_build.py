@@ -73,6 +73,16 @@ HOT = (
     "log/sealed_records.py",
     "operations/publishing/decision_batches.py",
     "operations/publishing/decision_records.py",
+    # What it does to each call's outcome.
+    "stories/call_fold.py",
+    "stories/late_effects.py",
+    "stories/resolutions.py",
+    "stories/states.py",
+    "stories/narrative.py",
+    "operations/publishing/store_updater.py",
+    "operations/publishing/summary_table.py",
+    "operations/publishing/choice.py",
+    "operations/publishing/records.py",
 )
 WANTED = os.environ.get("EPOCHFENCE_COMPILE", "")
 

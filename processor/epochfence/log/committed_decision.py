@@ -39,12 +39,16 @@ def collect_newest_by_key(records: Iterable[CommittedRecord], key: bytes) -> lis
 
 
 def decode_committed(topic: str, record: CommittedRecord, decoder: "OutputDecoder") -> CommittedDecision:
+    decision = decode_or_raise(topic, record, decoder)
+    return CommittedDecision(decision, record.partition, record.offset, record.timestamp_ms)
+
+
+def decode_or_raise(topic: str, record: CommittedRecord, decoder: "OutputDecoder") -> Decision:
     """Decode a record of `decisions`. Raises LogError if it is malformed."""
     try:
-        decision = decoder.decode_decision(record.value)
+        return decoder.decode_decision(record.value)
     except DecodeError as error:
         raise LogError(
             f"{topic}[{record.partition}]@{record.offset} is not a decision: {error}. Only the processor may write "
             "there. `epochfence audit verify` lists all faults"
         ) from None
-    return CommittedDecision(decision, record.partition, record.offset, record.timestamp_ms)

@@ -2,9 +2,9 @@
 
 A `Story.sentence` may read: "book timed out after 5 s and succeeded 2 s later. It is undone."
 
-- State: `call_data` holds what is known about one call, including one of the seven `states`. `call_view` folds
-  decisions into it, with `resolutions`, `late_effects` and `forward_recovery` for the rarer cases. `dispatches` and
-  `progress` track outstanding work.
+- State: `call_data` holds what is known about one call, including one of the seven `states`. `call_fold` applies
+  decisions to it, with `resolutions`, `late_effects` and `forward_recovery` for the rarer cases, and `call_view` joins
+  the two. `dispatches` and `progress` track outstanding work.
 - Text: `story` extends that view with `sentences`, a `narrative`, suggested `commands`, decoded `bodies` and the
   backend's UUID. `causes` groups similar calls.
 - Diagnostics: `probe_report` holds the results of testing a tool and its undo.

@@ -12,6 +12,7 @@ import pytest
 
 from epochfence.errors import LogError
 from epochfence.log.topics import OUTCOMES, PUBLISHED_DECISIONS
+from epochfence.operations.publishing import store
 from epochfence.operations.publishing.options import PublisherOptions
 from tests.support.publishers.calls import Calls
 from tests.support.publishers.cluster import Killed, Process, SimulatedCluster
@@ -38,6 +39,7 @@ FAULTS = (
 )
 _REPUBLISHING = ("lose_file", "change_answers", "recreate_topic")
 _RETENTIONS_MS = (None, 45_000, 90_000)
+_CACHED_CALLS = (1_000, 20, 1)
 _DURATION_S = 150
 _SETTLING_S = 300
 _STEP_S, _SLOW_STEP_S, _LAGGING_STEP_S = 0.05, 0.25, 0.6
@@ -49,6 +51,7 @@ def play(seed, faults=FAULTS):
         pytest.MonkeyPatch.context() as monkeypatch,
         tempfile.TemporaryDirectory(dir=_MEMORY if _MEMORY.is_dir() else None) as folder,
     ):
+        monkeypatch.setattr(store, "_CACHED_CALLS", _CACHED_CALLS[seed % len(_CACHED_CALLS)])
         scenario = Scenario(Random(seed), faults, monkeypatch, Path(folder))
         try:
             scenario.play()

@@ -97,6 +97,8 @@ TESTS_OF_COMPILED = [
             "engine/test_closed_calls_in_memory",
             "engine/test_merge",
             "engine/test_overdue_transaction",
+            "operations/test_outcome_store",
+            "stories/test_pickles",
             "protocol/test_partition",
             "audit/test_proof",
             "protocol/test_records",

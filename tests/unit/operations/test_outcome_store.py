@@ -206,6 +206,36 @@ def test_an_error_in_a_batch_leaves_neither_calls_nor_positions(tmp_path):
         assert (store.load_positions(), store.load_due(9)) == ({}, {})
 
 
+def test_a_batch_that_is_rolled_back_does_not_change_a_known_call(tmp_path):
+    opened, timed_out, undone = decided(call(), timeout(1), compensation(2))
+    with OutcomeStore(tmp_path / "state", "topics", stores_results=False) as store:
+        store.apply_decisions([opened, timed_out], {0: 2})
+        with pytest.raises(OverflowError):
+            store.apply_decisions([undone], {0: 1 << 64})  # the position is written after the call
+        assert (store.load_positions(), due(store)) == ({0: 2}, {"7": State.BEING_UNDONE})
+
+
+def test_a_call_is_the_same_after_a_restart(tmp_path):
+    events = call(labels={"order": "ü"}), timeout(1), result(1), compensation(2, Outcome.FAILED)
+    with OutcomeStore(tmp_path / "state", "topics", stores_results=True) as store:
+        store.apply_decisions(decided(*events), {0: 4})
+        before = store.load_due(9)["7"]
+    with OutcomeStore(tmp_path / "state", "topics", stores_results=True) as store:
+        assert store.load_due(9) == {"7": replace(before, undo_failed_at_ms=None)}
+    assert before.undo_failure is not None
+
+
+@pytest.mark.parametrize("schema_id", [None, 1])
+def test_a_record_has_the_fields_of_its_schema_as_the_audit_shows_them(schema_id):
+    story = Story("7", 1, "a/b", State.KEPT, {"conversation": "c", "outer": "d"}, opened_at_ms=2, changed_at_ms=3)
+    story = replace(story, answered_at_ms=4, undo_failures=5, resolved_by="e", tenant="f", is_finished=True)
+    schema = json.loads(read_outcome_schema())
+    value = OutcomeRecordEncoder(1_000_000, schema_id).encode(story)
+    record = json.loads(value) if schema_id is None else fastavro.schemaless_reader(io.BytesIO(value[5:]), schema)
+    shown = story.to_json() | {"answer": None, "answer_left_out": False}
+    assert list(record.items()) == [(field["name"], shown[field["name"]]) for field in schema["fields"]]
+
+
 @pytest.mark.parametrize("schema_id", [None, 0, 258])
 @pytest.mark.parametrize("fits", [True, False])
 def test_an_answer_is_left_out_if_the_record_is_one_byte_too_large(schema_id, fits):

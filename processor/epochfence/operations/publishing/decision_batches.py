@@ -3,14 +3,12 @@
 from collections.abc import Callable
 from typing import Any
 
-from epochfence.log.committed_decision import decode_committed
+from epochfence.log.committed_decision import decode_or_raise
 from epochfence.log.interface import CommittedRecord
 from epochfence.operations.publishing.decision_positions import POSITION_HEADER, PublishPosition, TopicIds
 from epochfence.operations.publishing.decision_records import DecisionRecordEncoder
-from epochfence.protocol.decisions import Decision
 from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.wire.codec import OutputDecoder
-from epochfence.wire.errors import DecodeError
 
 
 class BatchCopier:
@@ -47,7 +45,7 @@ class BatchCopier:
         write = self._write
         written = 0
         for record in records:
-            decision = self._decode(record)
+            decision = decode_or_raise(self._topic, record, self._decoder)
             if decision.seq <= seq:
                 continue
             if decision.seq > seq + 1:
@@ -61,9 +59,3 @@ class BatchCopier:
                 written += 1
         positions[partition] = PublishPosition(seq, offset, published_seq)
         return written
-
-    def _decode(self, record: CommittedRecord) -> Decision:
-        try:
-            return self._decoder.decode_decision(record.value)
-        except DecodeError:
-            return decode_committed(self._topic, record, self._decoder).decision  # raises LogError, with the place

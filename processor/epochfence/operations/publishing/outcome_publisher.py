@@ -43,7 +43,8 @@ from epochfence.wire.routing import partition_for_key
 
 log = Logger()
 
-_BATCH_SIZE = 2_000
+_BATCH_SIZE = 10_000
+"""Clearing a batch's marks rewrites pages all over the outbox's index, so a few large batches cost less."""
 _BATCH_SIZE_WITH_RESULTS = 200  # each may have 1 MB
 _ARCHIVE_ADVICE = "delete the state file and start with --archive DIR"
 

@@ -8,6 +8,7 @@ import io
 import json
 from dataclasses import replace
 from functools import cache
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import fastavro
@@ -18,6 +19,7 @@ from epochfence.operations.publishing.target import TRUNCATED_LENGTHS, replace_n
 from epochfence.stories.bodies import get_call_result
 from epochfence.stories.story import CallSummary
 from epochfence.wire.codec import CONFLUENT_MAGIC
+from epochfence.wire.compiler import compile_encoder
 from epochfence.wire.data_files import read_outcome_schema
 
 _MAX_TEXT_LENGTH = 4_000
@@ -71,49 +73,67 @@ class OutcomeRecordEncoder:
         self._max_bytes = max_bytes
         self._max_clean_bytes = min(max_bytes, _MAX_TEXT_LENGTH)
         self._schema_id = schema_id
-        schema = json.loads(read_outcome_schema())
-        self._field_names = [field["name"] for field in schema["fields"]]
-        self._schema = fastavro.parse_schema(schema)
+        self._encode_avro = compile_encoder(json.loads(read_outcome_schema()))
 
     def encode(self, summary: CallSummary) -> bytes:
         """Return the record value. To fit the size limit, omit the tool's result, and then labels and long texts."""
         if not self._with_messages and (summary.tool_error or summary.undo_error or summary.note):
             summary = replace(summary, tool_error=None, undo_error=None, note=None)
-        data = summary.to_json()
-        data["answer"] = None
-        data["answer_left_out"] = False
-        fields = {name: data[name] for name in self._field_names}
-        result = get_call_result(summary)
-        value = self._serialize(fields | {"answer": result})
+        fields = _build_fields(summary)
+        result = None if summary.answer is None else get_call_result(summary)
+        value = self._serialize(fields, result)
         # Cleaning costs more than encoding, and a short record without NUL needs none.
         if len(value) <= self._max_clean_bytes and not self._has_nul(fields, value):
             return value
         fields = {name: _clean(field, _MAX_TEXT_LENGTH) for name, field in fields.items()}
-        value = self._serialize(fields | {"answer": result})
+        value = self._serialize(fields, result)
         if len(value) > self._max_bytes:
             fields["answer_left_out"] = result is not None
-            value = self._serialize(fields)
+            value = self._serialize(fields, None)
         for length in TRUNCATED_LENGTHS:
             if len(value) <= self._max_bytes:
                 break
             shortened = {name: _clean(field, length) for name, field in fields.items()}
-            value = self._serialize(shortened | {"call_id": fields["call_id"], "labels": _TRUNCATED_LABELS})
+            value = self._serialize(shortened | {"call_id": fields["call_id"], "labels": _TRUNCATED_LABELS}, None)
         return value
 
     def _has_nul(self, fields: dict[str, Any], value: bytes) -> bool:
         """May also be true for a text that spells out its escape."""
         return b"\\u0000" in (value if self._schema_id is None else to_json(fields))
 
-    def _serialize(self, fields: dict[str, Any]) -> bytes:
-        result = fields["answer"]
-        if self._schema_id is None and result is None:
+    def _serialize(self, fields: dict[str, Any], result: Any) -> bytes:
+        if self._schema_id is not None:
+            record = SimpleNamespace(**fields)
+            record.answer = None if result is None else _dump_json(result)
+            return CONFLUENT_MAGIC + self._schema_id.to_bytes(4, "big") + self._encode_avro(record)
+        if result is None:
             return to_json(fields)  # faster than `json`, but it writes floats differently
-        if self._schema_id is None:
-            return _dump_json(fields if _is_portable(result) else fields | {"answer": _dump_json(result)}).encode()
-        buffer = io.BytesIO()
-        result = None if result is None else _dump_json(result)
-        fastavro.schemaless_writer(buffer, self._schema, fields | {"answer": result})
-        return CONFLUENT_MAGIC + self._schema_id.to_bytes(4, "big") + buffer.getvalue()
+        return _dump_json(fields | {"answer": result if _is_portable(result) else _dump_json(result)}).encode()
+
+
+def _build_fields(summary: CallSummary) -> dict[str, Any]:
+    """Return the schema's fields, in its order and without the result. They mean the same as in `Story.to_json`."""
+    kept_by, finished_by = summary.kept_by, summary.finished_by
+    return {
+        "call_id": summary.call_id,
+        "incarnation": summary.incarnation,
+        "tool": summary.tool,
+        "outcome": str(summary.state),
+        "conversation": summary.conversation,
+        "outer": summary.outer,
+        "labels": summary.labels,
+        "cause": summary.cause,
+        "opened_at_ms": summary.opened_at_ms,
+        "answered_at_ms": summary.answered_at_ms,
+        "changed_at_ms": summary.changed_at_ms,
+        "undo_failures": summary.undo_failures,
+        "resolved_by": summary.resolved_by,
+        "answer": None,
+        "answer_left_out": False,
+        "kept_by": None if kept_by is None else str(kept_by),
+        "finished_by": None if finished_by is None else str(finished_by),
+        "tenant": summary.tenant,
+    }
 
 
 def _is_portable(value: Any, max_depth: int = _MAX_JSON_DEPTH) -> bool:

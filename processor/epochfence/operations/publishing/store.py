@@ -20,11 +20,10 @@ from epochfence.operations.publishing.missing_history import MissingHistory, Mis
 from epochfence.operations.publishing.records import RecordHead
 from epochfence.operations.publishing.retention import get_refresh_interval_ms, review_call
 from epochfence.operations.publishing.state_files import warn_state_reset
-from epochfence.operations.publishing.summary_table import Row, SummaryTable, parse_row
+from epochfence.operations.publishing.summary_table import SummaryTable, parse_row
 from epochfence.protocol.conventions.relations import is_undo, to_undo_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event
-from epochfence.stories import State
 from epochfence.stories.story import CallSummary
 from epochfence.system.files import create_private
 
@@ -33,6 +32,7 @@ log = Logger()
 _APPLICATION_ID = 0x45465042  # "EFPB" in the SQLite header marks a publisher's file
 _MAX_REVIEWS = 20_000  # in one transaction
 _CACHE_KIB = 32_768
+_CACHED_CALLS = 20_000
 _TABLES = {
     **summary_table.TABLES,
     **standing_records.TABLES,
@@ -100,7 +100,7 @@ class OutcomeStore:
             self._database = sqlite3.connect(path, timeout=0)
         except (OSError, sqlite3.Error) as error:
             raise UsageError(f"cannot open {path}: {error}. Name another file with --state") from None
-        self._summaries = SummaryTable(self._database, stores_results=stores_results)
+        self._summaries = SummaryTable(self._database, stores_results=stores_results, cached_calls=_CACHED_CALLS)
         self._standing = standing_records.StandingRecords(self._database)
         self._expired_before_ms = 0
         try:
@@ -140,6 +140,7 @@ class OutcomeStore:
                 db.execute("DELETE FROM partition_counts WHERE topic_id = ?", (NO_TOPIC_ID,))  # not unique to one log
                 previous = None
             if previous is None:
+                self._summaries.clear_cache()
                 for name in _TABLES:
                     db.execute(f"DELETE FROM {name}")
             had_results = self.stores_results if previous is None else previous.stores_results == "True"
@@ -217,7 +218,10 @@ class OutcomeStore:
         try:
             with self._database:
                 yield self._database
-        except sqlite3.Error as error:
+        except BaseException as error:
+            self._summaries.clear_cache()  # it may have what was rolled back
+            if not isinstance(error, sqlite3.Error):
+                raise
             if error.sqlite_errorcode == sqlite3.SQLITE_BUSY:
                 raise UsageError(
                     f"another `epochfence publish` uses {self.path}: stop it first, or use a separate --state for a "
@@ -275,49 +279,13 @@ class OutcomeStore:
     ) -> None:
         """Apply (decision, input event) pairs to the summaries, and save the offsets that follow them."""
         with self._transaction() as db:
-            self._update_summaries(list(decisions))
+            self._note_changes(self._summaries.apply(list(decisions)))
             db.executemany("REPLACE INTO positions VALUES (?, ?)", positions.items())
             rows = [(number, positions[number], seq) for number, seq in (seqs or {}).items() if number in positions]
             db.executemany("REPLACE INTO seqs VALUES (?, ?, ?)", rows)
             db.execute("REPLACE INTO log_retention (rowid, ms) VALUES (1, ?)", (self.log_retention_ms,))
             starts = [(number, *start) for number, start in self.missing_starts.items()]
             db.executemany("REPLACE INTO missing_starts VALUES (?, ?, ?, ?)", starts)
-
-    def _update_summaries(self, decisions: list[tuple[Decision, Event | None]]) -> None:
-        stored = self._summaries.load_newest_rows({decision.call_id for decision, _ in decisions})
-        summaries: dict[str, CallSummary] = {}
-        stored_states: dict[str, State] = {}
-        replaced: list[CallSummary] = []
-        for decision, event in decisions:
-            call_id = decision.call_id
-            summary = summaries.get(call_id)
-            if summary is None and call_id in stored:
-                summary = parse_row(stored[call_id])
-                stored_states[call_id] = summary.state
-            if summary is not None and not summary.is_continued_by(decision):
-                if summary.has_state:
-                    self._summaries.move_to_earlier(summary)
-                    replaced.append(summary)
-                summary = None
-            if summary is None:
-                summary = CallSummary(call_id)
-            summary.take(decision, event)
-            summaries[call_id] = summary
-        current = [summary for summary in summaries.values() if summary.has_state]
-        self._summaries.save(current)
-        changed = [
-            summary
-            for summary in (*replaced, *current)
-            if summary.state is not stored_states.get(summary.call_id)
-            or self._differs(summary, stored[summary.call_id])
-        ]
-        self._note_changes(changed)
-
-    def _differs(self, summary: CallSummary, stored: Row) -> bool:
-        """Whether its published form differs from that of the stored row."""
-        previous = parse_row(stored)
-        result = summary.answer if self.stores_results else None
-        return (previous.to_json(), previous.answer) != (summary.to_json(), result)
 
     def _note_changes(self, summaries: list[CallSummary]) -> None:
         """Mark each call, or the call that it undoes, as due."""
@@ -398,7 +366,7 @@ class OutcomeStore:
 
     def mark_published(self, call_ids: Collection[str]) -> None:
         with self._transaction() as db:
-            self._execute_for_each("DELETE FROM due WHERE call_id = ?", call_ids)
+            self._execute_for_each("DELETE FROM due WHERE call_id = ?", sorted(call_ids))  # as in the index
             if db.execute("SELECT 1 FROM repeats").fetchone():
                 self._execute_for_each("DELETE FROM repeats WHERE call_id = ?", call_ids)
 

@@ -8,7 +8,7 @@ from epochfence.audit.segmented_archive import SegmentedArchive, list_segments
 from epochfence.audit.summaries import fetch_input_events
 from epochfence.errors import LogError, UsageError
 from epochfence.log.archive_marks import parse_cut_checkpoint
-from epochfence.log.committed_decision import decode_committed
+from epochfence.log.committed_decision import decode_or_raise
 from epochfence.log.gap_watch import lost_decisions_error
 from epochfence.log.interface import Bounds, CommittedRecord, get_lookback_offset
 from epochfence.log.kafka.reader import Stopped
@@ -22,8 +22,8 @@ from epochfence.protocol.events import Event
 from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import OutputDecoder
 
-_BATCH_SIZE = 10_000
-"""Each batch costs a sync of the file, and a seek in the input topics."""
+_BATCH_SIZE = 40_000
+"""Each batch costs a sync of the file, a seek in the input topics, and a write of each call that it changes."""
 _BATCH_SIZE_WITH_RESULTS = 2_000
 _ARCHIVED_BATCH_BYTES = 2 << 20
 
@@ -149,7 +149,8 @@ class StoreUpdater:
         missing_starts = self._store.missing_starts
         decisions_by_partition: dict[int, list[Decision]] = {}
         for record in records:
-            decision, partition, _, _ = decode_committed(self._topic, record, decoder)
+            decision = decode_or_raise(self._topic, record, decoder)
+            partition = record.partition
             # The seal misses a gap at the saved position if the checkpoint before it is lost too.
             if partition in self._seqs and decision.seq > self._seqs[partition] + 1:
                 raise lost_decisions_error(self._topic, partition, self._seqs[partition] + 1)

@@ -2,48 +2,114 @@
 
 `stories` has the newest call of each id, and `earlier_stories` the calls whose ids were reused. Statements take many
 ids at once, because each one costs more than its rows.
+
+A call that has just changed will soon be published, or change again. So the newest rows are cached with their parsed
+summaries. The cache is write-through: it has only what the file has, or will have when the transaction commits.
 """
 
 import sqlite3
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterator
+from dataclasses import fields
+from enum import EnumType
+from operator import attrgetter
+from typing import Any, Final
 
 from pydantic import TypeAdapter
+from pydantic_core import to_json
 
 from epochfence.protocol.conventions.relations import UNDO_PREFIX, to_undo_id
-from epochfence.protocol.events import MAX_CALL_ID_BYTES
+from epochfence.protocol.decisions import Decision
+from epochfence.protocol.events import MAX_CALL_ID_BYTES, Event
+from epochfence.stories.call_fold import apply_decision
 from epochfence.stories.story import CallSummary
+from epochfence.system.bounded_dict import BoundedDict
 
 TABLES = {
     "stories": "call_id BLOB PRIMARY KEY, story BLOB, answer BLOB",
     "earlier_stories": "call_id BLOB, seq INTEGER, story BLOB, answer BLOB, PRIMARY KEY (call_id, seq)",
 }
-_ADAPTER = TypeAdapter(CallSummary)
-_BODIES = {"arguments", "answer"}
-_IDS_PER_STATEMENT = 500  # SQLite before 3.32 allows 999 parameters
+_parse_json: Final = TypeAdapter(CallSummary).validator.validate_json
+_STORED_FIELDS: Final = [
+    field.name
+    for field in fields(CallSummary)
+    if field.name not in ("arguments", "answer") and not field.metadata.get("exclude")
+]
+_get_stored_values: Final = attrgetter(*_STORED_FIELDS)
+_DEFAULTS: Final[tuple[Any, ...]] = _get_stored_values(CallSummary(""))
+_MAX_CACHED_ROW_BYTES: Final = 2_000
+_IDS_PER_STATEMENT: Final = 500  # SQLite before 3.32 allows 999 parameters
 
 Row = tuple[bytes, bytes | None]
 """A summary's JSON, and its result."""
 
 
+class _StoredCall:
+    def __init__(self, summary: CallSummary, row: Row) -> None:
+        self.summary = summary
+        self.row = row
+
+
 class SummaryTable:
-    def __init__(self, database: sqlite3.Connection, *, stores_results: bool) -> None:
+    def __init__(self, database: sqlite3.Connection, *, stores_results: bool, cached_calls: int) -> None:
         self._database = database
         self._stores_results = stores_results
+        self._cache: BoundedDict[str, _StoredCall] = BoundedDict(cached_calls)
+
+    def clear_cache(self) -> None:
+        """Call it after a rollback, and after changing `stories` in another way."""
+        self._cache.clear()
+
+    def apply(self, decisions: list[tuple[Decision, Event | None]]) -> list[CallSummary]:
+        """Fold (decision, input event) pairs into the summaries. Return those whose published form has changed."""
+        stored = self._load_newest({decision.call_id for decision, _ in decisions})
+        stored_states = {call_id: call.summary.state for call_id, call in stored.items()}
+        summaries: dict[str, CallSummary] = {}
+        replaced: list[CallSummary] = []
+        for decision, event in decisions:
+            call_id = decision.call_id
+            summary = summaries.get(call_id)
+            if summary is None and call_id in stored:
+                summary = stored[call_id].summary
+            if summary is not None and not summary.is_continued_by(decision):
+                if summary.has_state:
+                    self._move_to_earlier(summary)
+                    replaced.append(summary)
+                summary = None
+            if summary is None:
+                summary = CallSummary(call_id)
+            apply_decision(summary, decision, event)
+            summaries[call_id] = summary
+        current = [summary for summary in summaries.values() if summary.has_state]
+        self._save(current)
+        return [
+            summary
+            for summary in replaced + current
+            if summary.state is not stored_states.get(summary.call_id) or _differs(summary, stored[summary.call_id].row)
+        ]
+
+    def _load_newest(self, call_ids: Collection[str]) -> dict[str, _StoredCall]:
+        cache = self._cache
+        calls = {call_id: cache[call_id] for call_id in call_ids if call_id in cache}
+        for call_id, row in self._select("stories", [call_id for call_id in call_ids if call_id not in calls], ""):
+            calls[call_id] = _StoredCall(parse_row(row), row)
+        return calls
 
     def load_newest_rows(self, call_ids: Collection[str]) -> dict[str, Row]:
         return dict(self._select("stories", call_ids, ""))
 
     def load_all(self, call_ids: Collection[str]) -> dict[str, list[CallSummary]]:
-        """Return every call that has used each id, oldest first."""
+        """Return every call that has used each id, oldest first. The next `apply` may change them."""
         summaries: dict[str, list[CallSummary]] = {}
         has_earlier = self._database.execute("SELECT 1 FROM earlier_stories").fetchone()
         earlier = self._select("earlier_stories", call_ids if has_earlier else (), "ORDER BY seq")
-        for call_id, row in (*earlier, *self._select("stories", call_ids, "")):
+        for call_id, row in earlier:
             summaries.setdefault(call_id, []).append(parse_row(row))
+        for call_id, call in self._load_newest(call_ids).items():
+            summaries.setdefault(call_id, []).append(call.summary)
         return summaries
 
     def _select(self, table: str, call_ids: Collection[str], order: str) -> Iterator[tuple[str, Row]]:
-        keys = sorted(map(str.encode, call_ids))
+        keys = sorted([call_id.encode() for call_id in call_ids])
         for start in range(0, len(keys), _IDS_PER_STATEMENT):
             some = keys[start : start + _IDS_PER_STATEMENT]
             statement = f"SELECT call_id, story, answer FROM {table} WHERE call_id IN ({','.join('?' * len(some))})"
@@ -64,24 +130,36 @@ class SummaryTable:
         for table in TABLES:
             yield from map(parse_row, self._database.execute(f"SELECT story, answer FROM {table} WHERE answer NOTNULL"))
 
-    def to_row(self, summary: CallSummary) -> Row:
-        encoded = _ADAPTER.serializer.to_json(summary, exclude=_BODIES, exclude_defaults=True)
-        return encoded, summary.answer if self._stores_results else None
+    def _to_row(self, summary: CallSummary) -> Row:
+        """Also remove from the summary the bodies that the row lacks."""
+        summary.arguments = None
+        if not self._stores_results:
+            summary.answer = None
+        return _dump_json(summary), summary.answer
 
-    def save(self, summaries: Iterable[CallSummary]) -> None:
-        rows = [(summary.call_id.encode(), *self.to_row(summary)) for summary in summaries]
+    def _save(self, summaries: list[CallSummary]) -> None:
+        rows = []
+        for summary in summaries:
+            story, result = row = self._to_row(summary)
+            rows.append((summary.call_id.encode(), story, result))
+            if len(story) + len(result or b"") <= _MAX_CACHED_ROW_BYTES:
+                self._cache[summary.call_id] = _StoredCall(summary, row)
+            else:
+                self._cache.pop(summary.call_id, None)
         update = "ON CONFLICT (call_id) DO UPDATE SET story = excluded.story, answer = excluded.answer"
         self._database.executemany(f"INSERT INTO stories VALUES (?, ?, ?) {update}", rows)
 
-    def move_to_earlier(self, summary: CallSummary) -> None:
+    def _move_to_earlier(self, summary: CallSummary) -> None:
         """Retain a call whose id was reused, because its undo may still be unread in another partition."""
         key = summary.call_id.encode()
-        statement = "REPLACE INTO earlier_stories VALUES (?, ?, ?, ?)"
-        self._database.execute(statement, (key, summary.seq, *self.to_row(summary)))
+        story, result = self._to_row(summary)
+        self._database.execute("REPLACE INTO earlier_stories VALUES (?, ?, ?, ?)", (key, summary.seq, story, result))
         self._database.execute("DELETE FROM stories WHERE call_id = ?", (key,))
+        self._cache.pop(summary.call_id, None)
 
     def add_result(self, found: CallSummary) -> bool:
         """Give the stored summary of the same call the result of `found`. Return whether there is one."""
+        self._cache.pop(found.call_id, None)
         for table in TABLES:
             statement = f"SELECT rowid, story FROM {table} WHERE call_id = ?"
             for rowid, story in self._database.execute(statement, (found.call_id.encode(),)).fetchall():
@@ -91,16 +169,37 @@ class SummaryTable:
         return False
 
     def delete_results(self) -> None:
+        self.clear_cache()
         self._database.execute("PRAGMA secure_delete = ON")
         for table in TABLES:
             self._database.execute(f"UPDATE {table} SET answer = NULL WHERE answer NOTNULL")
 
     def delete(self, call_ids: Collection[str]) -> None:
+        for call_id in call_ids:
+            self._cache.pop(call_id, None)
         for table in TABLES:
             self._database.executemany(f"DELETE FROM {table} WHERE call_id = ?", [(one.encode(),) for one in call_ids])
 
 
 def parse_row(row: Row) -> CallSummary:
-    summary: CallSummary = _ADAPTER.validator.validate_json(row[0])
+    summary: CallSummary = _parse_json(row[0])
     summary.answer = row[1]
     return summary
+
+
+def _dump_json(summary: CallSummary) -> bytes:
+    """Write the fields that differ from their defaults. Compiled, this is faster than pydantic's serializer."""
+    values: tuple[Any, ...] = _get_stored_values(summary)
+    stored: dict[str, Any] = {"call_id": summary.call_id}
+    for index in range(len(values)):
+        value, default = values[index], _DEFAULTS[index]
+        if value is not default and value != default:
+            is_enum = type(type(value)) is EnumType  # `isinstance` is slow for them, and so is `to_json`
+            stored[_STORED_FIELDS[index]] = value._value_ if is_enum else value
+    return to_json(stored)
+
+
+def _differs(summary: CallSummary, stored: Row) -> bool:
+    """Whether its published form differs from that of the stored row."""
+    previous = parse_row(stored)
+    return (previous.to_json(), previous.answer) != (summary.to_json(), summary.answer)

@@ -54,6 +54,7 @@ NO_RUNNER = "nobody"
 """The runner name of calls that run no tool and exist only to be compensated: undo calls and rollbacks."""
 UNDO_PREFIX, LONG_UNDO_PREFIX = "undo/", "undo-sha256/"
 _NESTED_TOOL_CALL_ID = "inside"
+_ORDER_PATTERN = re.compile("([0-9]{1,19}) ([0-9]{1,19}) (.*)")
 
 
 def to_undo_id(call_id: str) -> str:
@@ -111,7 +112,7 @@ class _StepId(NamedTuple):
 
 
 def _parse_step_id(call_id: str) -> _StepId | None:
-    kind, *parts = map(unquote, call_id.split("/"))
+    kind, *parts = map(unquote, call_id.split("/")) if "%" in call_id else call_id.split("/")
     if kind == "key" and len(parts) == 3 and parts[0] == "again":
         return _parse_step_id(parts[1])
     return _StepId(*parts) if kind == "step" and len(parts) == 4 else None
@@ -132,5 +133,5 @@ class Order(NamedTuple):
 
 
 def parse_undo_order(labels: Mapping[str, str]) -> Order | None:
-    match = re.fullmatch("([0-9]{1,19}) ([0-9]{1,19}) (.*)", labels.get(ORDER_LABEL, ""))
+    match = _ORDER_PATTERN.fullmatch(labels.get(ORDER_LABEL, ""))
     return None if match is None else Order(int(match[1]), int(match[2]), match[3])
