@@ -6,8 +6,10 @@ import random
 import pytest
 
 from epochfence.clients import connect
+from epochfence.clients.ledgers import Ledgers
 from epochfence.errors import LogError
 from epochfence.settings import load_settings
+from tests.support.contract.ledgers import is_last
 from tests.support.logs import builders
 from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import until
@@ -63,3 +65,31 @@ def test_the_calls_of_an_outage_share_their_reads(cluster, prefix, tmp_path):
     with Sandbox(cluster, prefix, tmp_path, partitions=1) as sandbox:
         sandbox.apply().send_all(calls)
         asyncio.run(search())
+
+
+def test_a_head_from_the_cache_misses_no_entry_around_a_torn_transaction(cluster, prefix, tmp_path):
+    async def watch_heads():
+        settings = load_settings(bootstrap_servers=sandbox.bootstrap, topic_prefix=prefix)
+        async with connect(settings) as connection, connect(settings) as other:
+            own, others = (Ledgers(one, "test", answer_timeout_ms=120_000) for one in (connection, other))
+            untouched = await own.append("untouched", b"")
+            heads = await asyncio.gather(*(own.append(f"chat {number}", b"") for number in range(20)))
+
+            async def overtake(head):
+                await others.append(head.name, b"")
+                assert not await is_last(connection, head)
+
+            def fill(head):
+                return [others.head(f"{head.name}/{number}") for number in range(150)]
+
+            # Each entry is followed by enough requests that the torn transaction has some of the entries.
+            requests = [request for head in heads for request in (overtake(head), *fill(head))]
+            await asyncio.gather(*requests)
+            assert await is_last(connection, untouched)
+
+    with Sandbox(cluster, prefix, tmp_path, partitions=1, commit_interval_ms=5_000) as sandbox:
+        processor = sandbox.apply().torn_processor("early")
+        processor.start()
+        asyncio.run(watch_heads())
+        assert processor.stop() == 0, processor.excerpt()
+        assert sum(map(len, sandbox.read("decisions"))) > sandbox.sealed(), "some decisions are void"

@@ -16,6 +16,7 @@ from epochfence.clients import Committed, Planner, connect
 from epochfence.clients.connections import file as file_connection
 from epochfence.clients.connections.interface import ConnectionClosedError
 from epochfence.clients.function_runner import ToolRun
+from epochfence.clients.ledgers import Ledgers
 from epochfence.errors import ClusterError, LogError
 from epochfence.log.file import processor_launcher
 from epochfence.log.file.database import DEFAULT_PARTITIONS, DiskError, LogFile
@@ -23,6 +24,7 @@ from epochfence.log.file.options import ProcessorOptions
 from epochfence.log.file.paths import call_with_socket_path, open_socket
 from epochfence.log.file.processor_launcher import connect_to_processor, start_processor
 from epochfence.settings import Settings
+from tests.support.contract.ledgers import is_last
 from tests.support.logs.builders import call
 from tests.support.logs.file_log import address, end_processors, processors_of, run
 
@@ -195,5 +197,22 @@ def test_a_cancelled_close_still_ends_the_appends_that_wait(folder: Path) -> Non
                 limit.reschedule(0)
         with pytest.raises(ClusterError, match="closed before the event was acknowledged"):
             await appending
+
+    run(scene)
+
+
+@pytest.mark.parametrize("socket_is", ["behind", "lost"])
+def test_an_entry_that_a_connection_has_not_heard_of_ends_its_head(folder: Path, socket_is: str) -> None:
+    async def scene() -> None:
+        async with connect(address(folder)) as connection, connect(address(folder)) as other:
+            head = await Ledgers(connection, "test").append("chat", b"mine")
+            connection._transport.pause_reading()
+            await Ledgers(other, "test").append("chat", b"another's")
+            if socket_is == "lost":
+                connection._transport.abort()
+                await Ledgers(connection, "test").head("another chat")
+            else:
+                asyncio.get_running_loop().call_soon(connection._transport.resume_reading)
+            assert not await is_last(connection, head)
 
     run(scene)

@@ -58,6 +58,10 @@ class RecentRecords:
         records = self._tail_by_partition[partition]
         return bool(records) and records[0].offset <= offset <= records[-1].offset
 
+    def get_newest(self, partition: int, key: bytes) -> CommittedDecision | None:
+        records = self._tail_by_key.get((partition, key))
+        return self._decode(records[-1]) if records else None
+
     def get_decision(self, partition: int, seq: int) -> CommittedDecision | None:
         records = self._tail_by_partition[partition]
         if not records:

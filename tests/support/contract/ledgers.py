@@ -6,6 +6,7 @@ import pytest
 
 from epochfence.clients.call_ids import mint
 from epochfence.clients.ledgers import EntryTooLargeError, Ledgers
+from epochfence.protocol.ledgers import LEDGER_PREFIX
 
 
 async def entries_come_back_in_order_to_another_client(connection):
@@ -93,7 +94,25 @@ async def a_ledger_is_not_among_the_calls(connection):
     assert await connection.calls(lambda record: "~ledger/" in record.call_id) == []
 
 
+async def is_last(connection, head):
+    """`Ledgers.is_unchanged` without its time limit."""
+    return await connection.is_last_decision(LEDGER_PREFIX + head.name, head.partition, head.newest_seq)
+
+
+async def a_head_holds_until_the_next_request_is_sent(connection):
+    ledgers, name = Ledgers(connection, "test"), mint()
+    head = await ledgers.append(name, b"first")
+    await ledgers.append(mint(), b"elsewhere")
+    assert await is_last(connection, head)
+    closing = asyncio.create_task(ledgers.close(name))
+    await asyncio.sleep(0)
+    assert not await is_last(connection, head)
+    await closing
+    assert not await is_last(connection, head)
+
+
 SCENARIOS = [
+    a_head_holds_until_the_next_request_is_sent,
     entries_come_back_in_order_to_another_client,
     a_look_and_a_refused_append_create_no_ledger,
     of_many_appends_with_one_expected_count_one_is_accepted,

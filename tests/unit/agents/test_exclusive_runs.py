@@ -299,3 +299,12 @@ async def test_a_handoff_does_not_vouch_for_the_older_answers_that_it_carries(sh
 
     await LangChain().run(await shop.open(), [helper], Model(HELP), exclusive())
     assert older.response_metadata == {}
+
+
+@pytest.mark.parametrize(("tool_s", "commits"), [(0, 3), (100, 4)])
+@scene
+async def test_the_request_after_a_call_reads_a_recent_head_without_a_commit(shop, tool_s, commits):
+    chat = await Chat.open(shop, timeout=200)
+    await chat.send(Model(books(1, wait=tool_s)))
+    call_ids = [found.decision.call_id for found in shop.cluster.decisions(ledgers=True)]
+    assert sum(call_id.startswith("~ledger/conversation/") for call_id in call_ids) == commits

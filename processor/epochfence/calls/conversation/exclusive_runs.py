@@ -246,6 +246,12 @@ class ExclusiveRun:
             self._checked_head = head
         return head
 
+    async def read_head(self) -> LedgerHead:
+        """Like `check`, but without a commit if the run's own entry is still the newest, as after a tool call."""
+        assert self._call_log is not None, "the run has begun"
+        assert self._checked_head is not None
+        return await self.check(await self._call_log.renew_head(self._checked_head))
+
     async def append_if_current(self, mark: TurnMark) -> LedgerHead:
         """Append `mark` atomically, or raise SupersededError. A late mark would misrepresent the newer run's turn."""
         assert self._checked_head is not None, "the run has begun"

@@ -168,6 +168,7 @@ class FileConnection(LogConnection):
         self._pings: dict[int, asyncio.Future[bool]] = {}  # by request id. The result is False if the socket is lost
         self._can_ping = False
         self._positions: dict[int, int] = {}  # partition -> offset of the next decision to deliver
+        self._positions_at_connect: dict[int, int] = {}  # the cache may have gaps below them
         self._input_ends: dict[tuple[str, int], int] = {}  # (input topic, partition) -> end offset at the last connect
         self._deferred_decisions: list[DecisionRecord] | None = None
         """Live decisions that arrive while connecting, until `_catch_up` has read the file. None at other times."""
@@ -291,6 +292,7 @@ class FileConnection(LogConnection):
         self._topic_metadata = state.topic_metadata
         self._input_ends = state.input_ends
         self._positions = state.positions
+        self._positions_at_connect = dict(state.positions)
         # 1. Deliver the decisions in their order: first those from the file, then those from the new socket.
         for buffer in self._live_buffers:
             buffer.drop_all()
@@ -468,6 +470,10 @@ class FileConnection(LogConnection):
             if await pong:  # the socket is ordered, so all earlier decisions have arrived
                 return dict(self._positions)
         return await self._read_offsets(lambda log, partition: log.end_offset("decisions", partition))
+
+    async def _cache_until_end(self, partition: int, start: int) -> bool:
+        ends = await self.committed_ends()
+        return self._positions_at_connect[partition] <= start and ends[partition] <= self._positions[partition]
 
     async def offsets_at(self, timestamp_ms: int) -> Mapping[int, int]:
         """Fetch each partition's offset of the first decision at or after `timestamp_ms`."""

@@ -25,6 +25,7 @@ from epochfence.log.recent_records import RecentRecords, get_bodies
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.system.clock import wall_clock_ms
+from epochfence.wire.routing import key_of
 
 if TYPE_CHECKING:
     from epochfence.log.topics import Role
@@ -282,6 +283,17 @@ class LogConnection(LogReader, ABC):
             return []  # `decision` will be served from the cache
         return await self._fetch_decisions_near(found, back)
 
+    async def is_last_decision(self, call_id: str, partition: int, seq: int) -> bool:
+        """Whether no decision about the id has been committed after `seq`, or is awaited. False also if unknown."""
+        key = key_of(call_id)
+        newest = self._recent.get_newest(partition, key)
+        if newest is None or newest.decision.seq != seq or self._watches.is_watched(key):
+            return False
+        if not await self._cache_until_end(partition, start=newest.offset):
+            return False
+        still_newest = self._recent.get_newest(partition, key)
+        return still_newest is not None and still_newest.offset == newest.offset
+
     async def max_body_bytes(self) -> int:
         """Fetch the processor's size limit for arguments and payloads, or the local setting if the log is empty."""
         checkpoint = await self._fetch_checkpoint()
@@ -300,6 +312,10 @@ class LogConnection(LogReader, ABC):
     async def _search_cache(self, partition: int, search: Callable[[], Value | None]) -> Value | None:
         """Run `search` against the cache. On a miss, a subclass may load more of `partition` and retry."""
         return search()
+
+    @abstractmethod
+    async def _cache_until_end(self, partition: int, start: int) -> bool:
+        """Return True once the cache has received every decision from offset `start` on that is committed by now."""
 
     @abstractmethod
     async def _fetch_decision(self, partition: int, seq: int) -> CommittedDecision: ...

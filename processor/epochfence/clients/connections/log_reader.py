@@ -79,6 +79,13 @@ class LogReader:
         """
         return {}
 
+    async def is_last_decision(self, call_id: str, partition: int, seq: int) -> bool:
+        """Whether no decision about the id has been committed after `seq`, or is awaited on this connection.
+
+        It writes nothing and searches nothing, so False may also mean "unknown".
+        """
+        return False
+
     async def offsets_at(self, timestamp_ms: int) -> Mapping[int, int]:
         """Fetch start offsets for `read` that cover all decisions since `timestamp_ms`. Defaults to the beginning."""
         return {}
