@@ -73,7 +73,7 @@ def test_after_a_night_without_a_processor_an_old_call_is_overdue(
         monkeypatch.setattr(decider_module, name, lambda clock=clock: clock() + 12 * HOUR_MS)
     with closing(Decider(path, PREFIX, Parameters(), 0)) as decider:
         server = Server(decider, path, None)
-        server._queue_timeouts()
+        server._queue_timeouts(server._decider.next_due_s)
         server.close()
         assert [one.key for _, one in server._pending_events] == [b"7"]
 

@@ -238,14 +238,17 @@ class ValueCodec:
         """
         if (type(value) is self.annotation and type(value) in JSON_PRIMITIVES) or self._adapter is None:
             return value
-        attempts = [partial(self._adapter.validate_python, value)]
-        if fallback_json is not _NO_FALLBACK:
-            attempts.append(partial(self._adapter.validate_json, json.dumps(fallback_json)))
-        for validate in attempts:
-            for options in _VALIDATION_OPTIONS:
-                with suppress(Exception):
-                    return validate(**options)
-        return _INVALID
+        validated = _try_validate(self._adapter.validate_python, value)
+        if validated is _INVALID and fallback_json is not _NO_FALLBACK:
+            return _try_validate(self._adapter.validate_json, json.dumps(fallback_json))
+        return validated
+
+
+def _try_validate(validate: Callable[..., Any], value: Any) -> Any:
+    for options in _VALIDATION_OPTIONS:
+        with suppress(Exception):
+            return validate(value, **options)
+    return _INVALID
 
 
 def _store_snapshot(as_json: Any, snapshot: Snapshot) -> StoredValue:

@@ -111,8 +111,9 @@ class Server:
                     self._last_active_s = now_s
                 if self._idle_timeout_s is not None and now_s - self._last_active_s > self._idle_timeout_s:
                     return
-                self._poll_sockets()
-                self._queue_timeouts()
+                watchdog_due_s = self._decider.next_due_s  # it changes only when the decider runs
+                self._poll_sockets(watchdog_due_s)
+                self._queue_timeouts(watchdog_due_s)
                 self._decide_next_batch()
                 while self._archive_commands:
                     self._run_archive_command(*self._archive_commands.pop(0))
@@ -141,11 +142,11 @@ class Server:
         except OSError:
             return False
 
-    def _poll_sockets(self) -> None:
+    def _poll_sockets(self, watchdog_due_s: float | None) -> None:
         timeout_s = _CHECK_INTERVAL_S
         if self._pending_events:
             timeout_s = 0
-        elif (watchdog_due_s := self._decider.next_due_s) is not None:
+        elif watchdog_due_s is not None:
             timeout_s = min(timeout_s, max(0.0, watchdog_due_s - time.monotonic()))
         for key, _ in self._selector.select(timeout_s):
             if key.fileobj is self._listener:
@@ -220,8 +221,8 @@ class Server:
             self._selector.unregister(client.sock)
             client.sock.close()
 
-    def _queue_timeouts(self) -> None:
-        due_s, now_s = self._decider.next_due_s, time.monotonic()
+    def _queue_timeouts(self, due_s: float | None) -> None:
+        now_s = time.monotonic()
         # `next_due_s` does not know the stream time, and an event can make an old call overdue at any moment.
         if now_s - self._last_watchdog_s >= _CHECK_INTERVAL_S or (due_s is not None and due_s <= now_s):
             self._last_watchdog_s = now_s
