@@ -4,7 +4,8 @@ The log is a shop's: five calls for each order, and one in twenty calls is given
 
     python -m bench.calls.on_call --calls 300000 --file big.epochfence
 
-Making that log takes about four minutes. A second run with the same file takes one.
+Making that log takes about four minutes. A second run with the same file takes one. With `--pages`, it prints only the
+wall time of each kind of the console's pages. `--kafka` first imports the log into a temporary broker.
 """
 
 import argparse
@@ -15,6 +16,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -29,12 +31,26 @@ from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Compensation, Event, Result, Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
 from epochfence.settings import Settings
+from epochfence.testing.brokers import provide_test_cluster
 from epochfence.wire.codec import encode_event
 from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_BY_EVENT_CLASS
 
 TOOLS = ("reserve_stock", "reserve_stock", "charge_card", "send_email", "send_email")
 _AT_ONCE = 100
 _GIVEN_UP_EVERY, _PERSON_EVERY = 20, 3_000
+_PAGES = (
+    "./",
+    "./?tool=charge_card",
+    "./?tenant=tenant-7",
+    "waiting?tool=charge_card",
+    "overdue",
+    "find?text=%234711",
+    "find?text=timed+out",
+    "find?text=order",
+    "find?text=0b9f6c1e",
+    "find?since=30d&page=100",
+    "find?at=undo-failed&tenant=tenant-1",
+)
 
 
 def fill(path: Path, calls: int) -> None:
@@ -57,7 +73,9 @@ def conversation_of(order: int) -> str:
 def _call(number: int, now_ms: int) -> ToolCall:
     order, step = number // len(TOOLS) + 1, number % len(TOOLS)
     conversation = conversation_of(order)
-    arguments = json.dumps({"order": order, "to": f"customer{order}@example.com"}).encode()
+    arguments = json.dumps(
+        {"@tenant": f"tenant-{order % 40}", "order": order, "to": f"customer{order}@example.com"}
+    ).encode()
     terms = "", 60_000, Policy.COMPENSATE, Orphans.COMPENSATE, 2 if number % _PERSON_EVERY == 2 else 8, "shop", "shop"
     call_id = f"step/{conversation}/{step}/call_{step}/0"
     return ToolCall(new_id(), call_id, f"shop/{TOOLS[step]}", arguments, *terms, now_ms, {"conversation": conversation})
@@ -84,8 +102,8 @@ def _said(event: Event) -> EventToAppend:
     )
 
 
-def _start(path: Path, *words: str) -> "subprocess.Popen[bytes]":
-    command = [sys.executable, "-m", "epochfence", *words, "--log", f"file:{path}"]
+def _start(log: list[str], *words: str) -> "subprocess.Popen[bytes]":
+    command = [sys.executable, "-m", "epochfence", *words, *log]
     return subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
 
 
@@ -98,10 +116,10 @@ def _used(process: "subprocess.Popen[bytes]") -> dict[str, float]:
     return {"cpu_s": round(used.ru_utime + used.ru_stime, 2), "memory_mib": used.ru_maxrss >> 10}
 
 
-def _console(path: Path) -> dict[str, float]:
+def _console(log: list[str]) -> dict[str, float]:
     """Wall times of the start, of the slowest first page, and of the count. Then what the console has used."""
     started_s, pages_s = time.perf_counter(), list[float]()
-    process = _start(path, "console", "--listen", "127.0.0.1:0", "--last", "30d")
+    process = _start(log, "console", "--listen", "127.0.0.1:0", "--last", "30d")
     try:
         assert process.stdout is not None
         address = process.stdout.readline().decode().strip()
@@ -119,7 +137,36 @@ def _console(path: Path) -> dict[str, float]:
     return {name: round(seconds, 2) for name, seconds in times.items()} | _used(process)
 
 
-def measure(path: Path) -> dict[str, Any]:
+def _time_pages(log: list[str]) -> dict[str, Any]:
+    """The wall time of the first request for each page, once the console has read the log."""
+    process = _start(log, "console", "--listen", "127.0.0.1:0", "--last", "30d")
+    try:
+        assert process.stdout is not None
+        with httpx.Client(base_url=process.stdout.readline().decode().strip(), timeout=None, trust_env=False) as client:
+            while "still counting" in client.get("./").text:
+                time.sleep(1)
+            pages_s = {}
+            conversation = conversation_of(1)
+            calls = (f"call?id=step/{conversation}/{step}/call_{step}/0" for step in (0, 2))  # done, and escalated
+            for page in (*_PAGES, f"conversation?id={conversation}", *calls):
+                response = client.get(page).raise_for_status()
+                assert "still counting" not in response.text
+                pages_s[page] = round(response.elapsed.total_seconds(), 3)
+    finally:
+        process.terminate()
+    return {"pages_s": pages_s, "slowest_page_s": max(pages_s.values())} | _used(process)
+
+
+def _import_into(bootstrap_servers: str, log: list[str], folder: str) -> list[str]:
+    """Return the options that select the copy."""
+    copy = ["--bootstrap-servers", bootstrap_servers]
+    export = f"{folder}/export"
+    for words in (["audit", "export", export, *log], ["topics", "apply", *copy], ["import", export, *copy]):
+        subprocess.run([sys.executable, "-m", "epochfence", *words], check=True, stdout=sys.stderr)
+    return copy
+
+
+def measure(log: list[str]) -> dict[str, Any]:
     """Each verb once, in a process of its own."""
     verbs = {
         "doctor": ["doctor"],
@@ -128,19 +175,26 @@ def measure(path: Path) -> dict[str, Any]:
         "find without a text": ["audit", "find", "--outcome", "undone", "--unanswered"],
         "watch --once": ["watch", "--once"],
     }
-    return {name: _used(_start(path, *words)) for name, words in verbs.items()} | {"console": _console(path)}
+    return {name: _used(_start(log, *words)) for name, words in verbs.items()} | {"console": _console(log)}
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--calls", type=positive, default=300_000)
     parser.add_argument("--file", type=Path, help="keep the log here; an existing one is used as it is")
+    parser.add_argument("--pages", action="store_true", help="time only the console's pages")
+    parser.add_argument("--kafka", action="store_true", help="measure a copy of the log on Kafka")
     given = parser.parse_args()
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as folder, ExitStack() as stack:
         path = given.file or Path(folder) / "shop.epochfence"
         if not path.exists():
             fill(path, given.calls)
-        print(json.dumps({"load": round(os.getloadavg()[0], 1), "bytes": path.stat().st_size, **measure(path)}))
+        log = ["--log", f"file:{path}"]
+        if given.kafka:
+            cluster = stack.enter_context(provide_test_cluster(Path(folder), "local"))
+            log = _import_into(cluster.bootstrap_servers, log, folder)
+        figures = _time_pages(log) if given.pages else measure(log)
+        print(json.dumps({"load": round(os.getloadavg()[0], 1), "bytes": path.stat().st_size, **figures}))
 
 
 if __name__ == "__main__":

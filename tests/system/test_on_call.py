@@ -445,7 +445,7 @@ def test_in_a_browser_the_first_page_says_for_as_long_as_the_console_does_not_an
 
 
 def test_in_a_browser_a_selected_command_stays_selected_when_the_first_page_changes(console):
-    changed = console.get("/").text.replace("By tool and cause", "Changed")
+    changed = console.get("/").text.replace("Escalated, by tool and cause", "Changed")
     with tab() as shown:
         shown.goto(str(console.base_url))
         command = shown.locator(".command").nth(1)

@@ -1,4 +1,4 @@
-"""A temporary index of the state of every call in a range of the log, for reports, searches and the console.
+"""A temporary index of the state of every call in a range of the log, for reports and searches.
 
 "How many bookings were undone last week?" may involve more calls than fit in memory. So only running calls stay there,
 and the rest go into a temporary SQLite database, which spills to disk as it grows:
@@ -217,11 +217,11 @@ class CallIndex:
         return self._execute(statement, *values, **named_values)
 
     def _execute(self, statement: str, *values: object, **named_values: object) -> list[Any]:
-        with _translate_disk_errors():
+        with translate_disk_errors():
             return self._db.execute(statement, named_values or values).fetchall()
 
     def _execute_many(self, statement: str, rows: Iterable[tuple[object, ...]]) -> None:
-        with _translate_disk_errors():
+        with translate_disk_errors():
             self._db.execute("BEGIN")
             try:
                 self._db.executemany(statement, rows)
@@ -236,10 +236,6 @@ class CallIndex:
         for tool, state, count in self._flush_and_execute("SELECT tool, state, count(*) FROM calls GROUP BY 1, 2"):
             tools.setdefault(tool, Counter())[State(state)] = count
         return dict(sorted(tools.items(), key=lambda pair: (-pair[1].total(), pair[0])))
-
-    def span_ms(self) -> int:
-        """Return the time between the starts of the first and the last call."""
-        return int(self._flush_and_execute("SELECT ifnull(max(began_ms) - min(began_ms), 0) FROM calls")[0][0])
 
     def count_over_time(self, width_ms: int) -> dict[int, Counter[State]]:
         """Count calls by start time and state. Keys are the start times of the non-empty buckets."""
@@ -258,11 +254,6 @@ class CallIndex:
         )
         groups = [Group(row[0], State(row[1]), *row[2:5]) for row in self._flush_and_execute(statement)]
         return sorted(groups, key=lambda group: (-list(State).index(group.state), -group.calls, group))
-
-    def evict(self, before_ms: int) -> None:
-        """Drop the calls that started before `before_ms` and are no longer running."""
-        self._flush_and_execute("DELETE FROM plain_successes WHERE began_ms < ?", before_ms)
-        self._execute("DELETE FROM stopped_calls WHERE began_ms < ?", before_ms)
 
     # ---- search ------------------------------------------------------------------------------------------------------
 
@@ -318,7 +309,7 @@ def _to_columns(call: CallView) -> tuple[object, ...]:
 
 
 @contextmanager
-def _translate_disk_errors() -> Iterator[None]:
+def translate_disk_errors() -> Iterator[None]:
     try:
         yield
     except sqlite3.OperationalError as error:

@@ -8,10 +8,10 @@ To find "order 4711", `find_calls` takes three steps:
 3. Read their summaries, and filter these by tool, state and cause.
 """
 
+import re
 import sys
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from difflib import get_close_matches
-from itertools import chain
 from typing import NamedTuple
 from uuid import UUID
 
@@ -20,7 +20,7 @@ from epochfence.audit.outcome_counts import CallIndex, OutcomeFilter
 from epochfence.audit.successors import read_successors
 from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS, build_summaries, fetch_input_events, read_summaries
 from epochfence.audit.tenant_decisions import read_tenant_decisions
-from epochfence.audit.text_matcher import TextMatcher
+from epochfence.audit.text_matcher import Match, TextMatcher
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange, fetch_offset_bounds
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions.reason_codes import parse_event_reason
@@ -74,13 +74,18 @@ def find_calls(
 
     Raises UsageError for an overlong text or an unknown tool, and the errors of `read_decisions`.
     """
-    uuid = parse_call_uuid(text)
-    uuid_matches = [] if uuid is None else list(_scan_for_uuid(log, uuid, within))
+    uuid = parse_uuid_prefix(text)
+    uuid_matches: list[tuple[str, int, bool]] = []
     read_limit = limit if call_filter.cause is None else sys.maxsize  # only a summary shows the cause
     with CallIndex() as index:
         if text:
-            matches = chain(_scan_for_text(log, TextMatcher(text), within), uuid_matches)
-            candidates = _pick_newest_matches(index, log, matches, call_filter, within, read_limit, anywhere=anywhere)
+            _, whole_word_count = index.add_matches(_scan_for_text(log, TextMatcher(text), within))
+            is_known_number = text.isdecimal() and whole_word_count > 0  # spares an order number the second scan
+            if uuid is not None and not is_known_number:
+                uuid_matches += _scan_for_uuid(log, uuid, within)
+            candidates = _pick_newest_matches(
+                index, log, uuid_matches, call_filter, within, read_limit, anywhere=anywhere
+            )
         else:
             _index_call_states(index, log, within, call_filter.tenant)
             candidates = _Candidates(*index.find_newest(call_filter, read_limit))
@@ -89,7 +94,7 @@ def find_calls(
     summaries = list(filter(call_filter.matches, read_summaries(log, call_ids, since_ms)))
     uuid_call_ids = {call_id for call_id, _, _ in uuid_matches}
     # Summaries are read by call_id, which a new call can reuse after expiry. A search by UUID means just one of them.
-    summaries = [summary for summary in summaries if summary.call_id not in uuid_call_ids or summary.uuid == uuid]
+    summaries = [one for one in summaries if one.call_id not in uuid_call_ids or _has_prefix(one.uuid, uuid)]
     if not summaries and call_filter.tool is not None:
         require_known_tool(call_filter.tool, read_tool_names(log))
     has_read_all = len(candidates.newest) == candidates.total
@@ -100,14 +105,14 @@ def find_calls(
 def _pick_newest_matches(
     index: CallIndex,
     log: LogSource,
-    matches: Iterator[tuple[str, int, bool]],
+    more_matches: Iterable[tuple[str, int, bool]],
     call_filter: OutcomeFilter,
     within: TimeRange,
     limit: int,
     *,
     anywhere: bool,
 ) -> _Candidates:
-    match_count, whole_word_count = index.add_matches(matches)
+    match_count, whole_word_count = index.add_matches(more_matches)
     whole_word = whole_word_count > 0 and not anywhere
     total = whole_word_count if whole_word else match_count
     partial_matches = match_count - total
@@ -135,9 +140,9 @@ def _scan_for_text(log: LogSource, matcher: TextMatcher, within: TimeRange) -> I
         for topic, decode in zip(log.facts.input_topics, build_event_decoders(log.lookup), strict=True):
             for _, timestamp_ms, key, value in history.read(topic, *fetch_offset_bounds(history, topic, within)):
                 if value is not None and matcher.may_match(value.lower()) and (event := decode(key, value)) is not None:
-                    haystack = b"\0".join(_get_searchable_fields(event)).lower()
-                    if matcher.matches(haystack):
-                        yield event.call_id, timestamp_ms, matcher.matches_whole_word(haystack)
+                    haystack = b"\0".join(list_searchable_fields(event)).lower()
+                    if match := matcher.find(haystack):
+                        yield event.call_id, timestamp_ms, match is Match.WHOLE_WORD
 
 
 def parse_call_uuid(text: str) -> str | None:
@@ -149,22 +154,33 @@ def parse_call_uuid(text: str) -> str | None:
     return str(uuid) if uuid.version == 5 else None
 
 
+def parse_uuid_prefix(text: str) -> str | None:
+    """Return the hex digits if `text` may be a call's UUID, or at least its first eight digits."""
+    digits = (parse_call_uuid(text) or text).lower().replace("-", "")
+    return digits if re.fullmatch("[0-9a-f]{8,12}|[0-9a-f]{12}5[0-9a-f]{0,19}", digits) else None
+
+
+def _has_prefix(uuid: str | None, digits: str | None) -> bool:
+    return uuid is not None and digits is not None and uuid.replace("-", "").startswith(digits)
+
+
 def _scan_for_uuid(log: LogSource, uuid: str, within: TimeRange) -> Iterator[tuple[str, int, bool]]:
-    """Like `_scan_for_text`, for a call UUID. The log does not store it, so it is derived from idempotency keys."""
+    """Like `_scan_for_text`, for the start of a call UUID, which has to be derived from each idempotency key."""
     for partition in log.partitions:
         never_dispatched = []  # they were undecided at a recovery point
         for decided in read_decisions(log, partition, within):
             dispatch = decided.decision.dispatch
-            if dispatch and derive_call_uuid(dispatch.call_idempotency_key or dispatch.idempotency_key) == uuid:
+            key = dispatch and (dispatch.call_idempotency_key or dispatch.idempotency_key)
+            if key and _has_prefix(derive_call_uuid(key), uuid):
                 yield decided.decision.call_id, decided.decision.input.timestamp_ms, True
             if dispatch is None and decided.decision.opens_call:
                 never_dispatched.append(decided.decision)
         for summary in build_summaries(fetch_input_events(log, partition, never_dispatched)):
-            if summary.uuid == uuid:
+            if _has_prefix(summary.uuid, uuid):
                 yield summary.call_id, summary.began_ms, True
 
 
-def _get_searchable_fields(event: Event) -> list[bytes]:
+def list_searchable_fields(event: Event) -> list[bytes]:
     if is_ledger_request(event):
         return []
     if isinstance(event, ToolCall):

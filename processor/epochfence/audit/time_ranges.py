@@ -5,7 +5,7 @@ Internally, times are broker timestamps in Unix milliseconds.
 
 import re
 from collections.abc import Iterator
-from datetime import UTC, datetime, time, timedelta
+from datetime import UTC, datetime, time, timedelta, tzinfo
 from typing import NamedTuple
 
 from epochfence.errors import UsageError
@@ -20,22 +20,23 @@ _MILLISECONDS_DIGITS = 13
 _LIKELY_MEANING_BY_DIGITS = {4: "a year", 8: "a date", 10: "in seconds", 16: "in microseconds", 19: "in nanoseconds"}
 
 
-def parse_time_ms(text: str, now: datetime | None = None) -> int:
+def parse_time_ms(text: str, now: datetime | None = None, *, zone: tzinfo | None = None) -> int:
     """Parse a user-supplied time into Unix milliseconds.
 
     Accepts a duration before `now` (`10m`), the most recent local time of day (`00:10`), ISO 8601 with a time zone
     (`2026-12-01T10:00:00Z`), or Unix milliseconds. Raises UsageError for anything else, including a date without a time
-    zone, which would be ambiguous.
+    zone, which would be ambiguous. With `zone`, each time and date that names none is in that zone.
     """
     stripped = text.strip()
     if stripped.isascii() and stripped.isdecimal():
-        return _parse_unix_ms(stripped)
+        return _parse_unix_ms(stripped, zone)
     if now is None:
         now = datetime.now(UTC)
     if _DURATION_PATTERN.fullmatch(stripped):
         timestamp_ms = _to_unix_ms(now) - parse_duration_ms(stripped)
     else:
-        timestamp_ms = _to_unix_ms(_parse_time_of_day(stripped, now) or _parse_iso(stripped))
+        moment = re.sub(r"(?<=[0-9])\s*(?:UTC|GMT|Z)$", "Z", stripped, flags=re.IGNORECASE)
+        timestamp_ms = _to_unix_ms(_parse_time_of_day(moment, now, zone) or _parse_iso(moment, zone))
     if timestamp_ms < 0:
         raise UsageError(f"{text!r} is before 1970")
     return timestamp_ms
@@ -53,14 +54,18 @@ def _to_unix_ms(moment: datetime) -> int:
     return (moment - _UNIX_EPOCH) // timedelta(milliseconds=1)
 
 
-def _parse_unix_ms(digits: str) -> int:
+def _parse_unix_ms(digits: str, zone: tzinfo | None) -> int:
     if len(digits) == _MILLISECONDS_DIGITS or digits == "0":
         return int(digits)
     meaning = _LIKELY_MEANING_BY_DIGITS.get(len(digits), "not a valid time")
-    raise UsageError(f"'{digits:.30}' is {meaning}, and would be read as milliseconds. Write {TIME_FORMATS_HELP}")
+    raise UsageError(f"'{digits:.30}' is {meaning}, and would be read as milliseconds. Write {_describe_formats(zone)}")
 
 
-def _parse_time_of_day(text: str, now: datetime) -> datetime | None:
+def _describe_formats(zone: tzinfo | None) -> str:
+    return TIME_FORMATS_HELP if zone is None else TIME_FORMATS_HELP.replace("local time", str(zone))
+
+
+def _parse_time_of_day(text: str, now: datetime, zone: tzinfo | None) -> datetime | None:
     """Return the most recent occurrence of a time such as `00:10` (local by default), or None if it is invalid."""
     if text.removeprefix("T").startswith("24"):  # Python 3.14 reads 24:00 as 00:00, which is the wrong end of today
         return None
@@ -68,6 +73,7 @@ def _parse_time_of_day(text: str, now: datetime) -> datetime | None:
         time_of_day = time.fromisoformat(f"0{text}" if text[1:2] == ":" else text)
     except ValueError:
         return None
+    time_of_day = time_of_day.replace(tzinfo=time_of_day.tzinfo or zone)
     local_now = now.astimezone(time_of_day.tzinfo)
     for days_ago in range(2):
         day = local_now.date() - timedelta(days=days_ago)
@@ -79,11 +85,12 @@ def _parse_time_of_day(text: str, now: datetime) -> datetime | None:
     return None
 
 
-def _parse_iso(text: str) -> datetime:
+def _parse_iso(text: str, zone: tzinfo | None) -> datetime:
     try:
-        parsed = datetime.fromisoformat(re.sub(r"\s*(?:UTC|GMT|Z)$", "Z", text, flags=re.IGNORECASE))
+        parsed = datetime.fromisoformat(text)
     except ValueError:
-        raise UsageError(f"{text!r} is not a valid time. Write {TIME_FORMATS_HELP}") from None
+        raise UsageError(f"{text!r} is not a valid time. Write {_describe_formats(zone)}") from None
+    parsed = parsed.replace(tzinfo=parsed.tzinfo or zone)
     if parsed.tzinfo is None:
         with_time = text if ":" in text else f"{text}T00:00"
         raise UsageError(

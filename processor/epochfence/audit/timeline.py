@@ -220,9 +220,17 @@ def read_timeline(archive: LogSource, call_id: str, within: TimeRange = ALL_TIME
 
 
 def read_timelines(
-    archive: LogSource, partition: int, call_ids: Collection[str], within: TimeRange = ALL_TIME
+    archive: LogSource,
+    partition: int,
+    call_ids: Collection[str],
+    within: TimeRange = ALL_TIME,
+    *,
+    rollbacks: bool = True,
 ) -> dict[str, Timeline]:
-    """Read several timelines in one scan of a partition. Calls with nothing but status queries are omitted."""
+    """Read several timelines in one scan of a partition. Calls with nothing but status queries are omitted.
+
+    Without `rollbacks`, a success that was rolled back reads as done, which saves a second scan.
+    """
     decisions, gap = read_call_decisions(archive, partition, {call_id.encode() for call_id in call_ids}, within)
     events = fetch_events(archive, partition, [decision for _, decision in decisions])
     moments_by_call: dict[str, list[Moment]] = {}
@@ -252,7 +260,7 @@ def read_timelines(
             decided=tuple(moment.decision for moment in call_moments),
             story=_summarize_latest_incarnation(call_moments),
         )
-    if within.until_ms is None:
+    if rollbacks and within.until_ms is None:
         # A rollback is logged under another call_id, so the call's own decisions do not show it.
         summaries = [timeline.story for timeline in timelines.values() if timeline.story]
         try:

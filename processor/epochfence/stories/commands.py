@@ -45,9 +45,10 @@ def first_command(view: CallView) -> str | None:
     return next((suggestion.command for suggestion in suggest_commands(view)), None)
 
 
-def format_resolve_by_cause(tool: str, cause_key: str, log_options: str) -> str:
+def format_resolve_by_cause(tool: str, cause_key: str, log_options: str, tenant: str | None = None) -> str:
     """Return a dry-run `resolve` command for the escalated calls with this tool and cause."""
-    return f"epochfence resolve {format_tool_option(tool)} --cause {shell_quote(cause_key)} {log_options}".rstrip()
+    options = format_tool_option(tool), f"--cause {shell_quote(cause_key)}", format_tenant_option(tenant), log_options
+    return " ".join(filter(None, ("epochfence resolve", *options)))
 
 
 def format_command(subcommand: str, argument: str, *options: str) -> str:

@@ -6,7 +6,6 @@ from functools import partial
 import pytest
 from pydantic import TypeAdapter
 
-from epochfence.audit.console.groups import merge_other_problems
 from epochfence.audit.render.messages import explain_decision, format_alert
 from epochfence.audit.report_builder import make_report
 from epochfence.audit.search import find_calls
@@ -116,7 +115,7 @@ def test_the_overview_tells_an_operator_from_an_undo(archive):
         signed = build_event_id(why, "0" * 32, "operator ann")
         archive.say(compensation(2, event_id=signed, execution_id=why.value, **escalate(archive, why.name)))
 
-    groups = merge_other_problems(make_report(archive).groups)
+    groups = [group for group in make_report(archive).groups if group.state != "needs a person"]
     assert {group.example for group in groups if group.reason.endswith("closed by an operator")} == {
         "UNDONE_BY_HAND",
         "KEPT",

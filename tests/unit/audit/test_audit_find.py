@@ -45,6 +45,8 @@ def ids(found):
     ("text", "call_ids"),
     [
         ("4711", {shop.RESERVE, shop.CHARGE, shop.KEYED}),
+        ("#4711", {shop.RESERVE, shop.CHARGE, shop.KEYED}),
+        ("order #4711", {shop.RESERVE, shop.CHARGE}),
         ("order 4711", {shop.RESERVE, shop.CHARGE}),
         ('{"order": 4711}', {shop.RESERVE, shop.CHARGE}),
         ("order=14711", {for_step(f"{shop.CONVERSATION}b", 0, "call")}),

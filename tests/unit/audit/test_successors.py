@@ -234,10 +234,10 @@ def test_the_commands_show_it(retried, monkeypatch, capfd, words):
 def test_the_console_links_to_it(retried):
     with LogFollower(lambda: retried, 60_000) as follower:
         follower.start_counting()
-        until(lambda: follower.get_snapshot().escalated[0].successor, "the successor")
+        until(lambda: follower.with_successors(follower.work.escalated)[0].successor, "the successor")
         pages = PageRenderer(follower, "")
         assert "A later equal call succeeded for 1 of them." in pages.render_dashboard({})
-        for page in (pages.render_escalated({}), pages.render_call(retried, {"id": FIRST})):
+        for page in (pages.render_escalated({}), pages.render_call(lambda: retried, {"id": FIRST})):
             assert SENTENCE in page
             assert f'href="call?id={SECOND.replace("/", "%2F")}"' in page
 

@@ -1,20 +1,20 @@
-"""Stacked bar charts of call outcomes over time, for the console's dashboard.
+"""Bar charts over time for the console's dashboard. They show when an incident began and whether it is over.
 
-They show when an incident began and whether it is over. The input, `buckets`, maps the start of each time bucket to its
-call counts by state. DONE means succeeded, and NEEDS_A_PERSON means escalated to an operator.
+The inputs map the start of each time bucket to its counts. DONE means succeeded, and NEEDS_A_PERSON means escalated.
 """
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from itertools import count
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
-from epochfence.audit.render.report_charts import Chart, build_outcome_chart
+from epochfence.audit.console.filters import Happening
+from epochfence.audit.render.report_charts import Chart, build_chart
 from epochfence.audit.report import BUCKET_WIDTHS_MS
 from epochfence.stories import State
 
-_MAX_BARS = 150
+_MAX_BARS = 100
 _MAX_TICKS = 6
 _TICK_MARGIN_PERCENT = 7
 _MIN_WIDTH_MS = 1_000
@@ -22,6 +22,11 @@ _DAY_MS = 86_400_000
 _MARGIN_BARS = 5
 _NOT_DONE = [state for state in reversed(State) if state is not State.DONE]
 """Reversed, so that escalated calls are at the bottom of each bar."""
+_SERIES_BY_HAPPENING = {
+    Happening.UNDO_FAILED: ("Failed undos", "attempts", State.BEING_UNDONE),
+    Happening.ESCALATED: ("Escalations", "escalated", State.NEEDS_A_PERSON),
+}
+"""A chart's title, the name of its series, and the state whose colour that has."""
 
 
 class Tick(NamedTuple):
@@ -32,11 +37,18 @@ class Tick(NamedTuple):
 
 
 class TimeChart(NamedTuple):
-    """A chart in which each bar counts the calls that started within a period of `bar_ms`."""
+    """Each bar covers `bar_ms`. A search with `parameters` and the bar's times finds its calls."""
 
     chart: Chart
     bar_ms: int
     ticks: list[Tick]
+    parameters: dict[str, str]
+
+
+class _Series(NamedTuple):
+    key: State | Happening
+    name: str
+    colour: State
 
 
 def choose_interval_ms(span_ms: int, max_intervals: int, min_ms: int = _MIN_WIDTH_MS) -> int:
@@ -46,43 +58,58 @@ def choose_interval_ms(span_ms: int, max_intervals: int, min_ms: int = _MIN_WIDT
 
 
 def build_time_charts(
-    buckets: Mapping[int, Counter[State]], bucket_ms: int, since_ms: int, now_ms: int
+    buckets: Mapping[int, Counter[State]],
+    happenings: Mapping[int, Counter[Happening]],
+    bucket_ms: int,
+    since_ms: int,
+    until_ms: int,
 ) -> list[TimeChart]:
-    """Return a chart of all calls, and one without the successful calls, which would dwarf the rest.
+    """Chart all calls, those that are not done, the failed undos and the escalations. Empty charts are left out.
 
-    If any calls are escalated, the second chart zooms in on the period in which they started.
+    Done calls would dwarf the rest, hence the second chart. It zooms in on when the escalated calls started.
     """
-    if not buckets:
+    starts_ms = [*buckets, *happenings]
+    if not starts_ms:
         return []
-    first_ms, last_ms = max(min(buckets), since_ms), max(*buckets, now_ms)
+    first_ms, last_ms = max(min(starts_ms), since_ms), max(*starts_ms, until_ms)
     full_range = zoom_range = first_ms, last_ms
     escalated = [start_ms for start_ms, counts in buckets.items() if counts[State.NEEDS_A_PERSON]]
     if escalated:
         margin_ms = max((max(escalated) - min(escalated)) // 2, _MARGIN_BARS * bucket_ms)
         zoom_range = max(min(escalated) - margin_ms, first_ms), min(max(escalated) + margin_ms, last_ms)
     title = "Without the done calls" if zoom_range == full_range else "Around the escalations, without the done calls"
-    charts = (
-        _build_time_chart("Calls by outcome", [*_NOT_DONE, State.DONE], buckets, bucket_ms, *full_range),
-        _build_time_chart(title, _NOT_DONE, buckets, bucket_ms, *zoom_range),
-    )
+    *not_done, done = (_Series(state, state, state) for state in (*_NOT_DONE, State.DONE))
+    began = {"at": str(Happening.BEGAN)}
+    charts = [
+        _build_time_chart("Calls by outcome", [*not_done, done], began, buckets, bucket_ms, full_range),
+        _build_time_chart(title, not_done, began | {"outcome": "not-done"}, buckets, bucket_ms, zoom_range),
+    ]
+    for happening, (title, name, colour) in _SERIES_BY_HAPPENING.items():
+        series = [_Series(happening, name, colour)]
+        charts.append(_build_time_chart(title, series, {"at": str(happening)}, happenings, bucket_ms, full_range))
     return [chart for chart in charts if chart is not None]
 
 
 def _build_time_chart(
     title: str,
-    states: Sequence[State],
-    buckets: Mapping[int, Counter[State]],
+    series: Sequence[_Series],
+    parameters: dict[str, str],
+    buckets: Mapping[int, Counter[Any]],
     bucket_ms: int,
-    first_ms: int,
-    last_ms: int,
+    range_ms: tuple[int, int],
 ) -> TimeChart | None:
+    first_ms, last_ms = range_ms
     bar_ms = choose_interval_ms(last_ms - first_ms, _MAX_BARS, bucket_ms)
-    bars: dict[int, Counter[State]] = defaultdict(Counter)
+    bars: dict[int, Counter[Any]] = defaultdict(Counter)
     for start_ms, counts in buckets.items():
         bars[start_ms - start_ms % bar_ms].update(counts)
     starts_ms = range(first_ms - first_ms % bar_ms, last_ms + 1, bar_ms)
-    chart = build_outcome_chart(title, states, bars, starts_ms)
-    return None if chart is None else TimeChart(chart, bar_ms, _build_ticks(starts_ms[0], len(starts_ms) * bar_ms))
+    counts_by_start = {start_ms: [bars[start_ms][one.key] for one in series] for start_ms in starts_ms}
+    styles = [f"of-state {one.colour.replace(' ', '-')}" for one in series]
+    chart = build_chart(title, [str(one.name) for one in series], counts_by_start, styles)
+    if chart is None:
+        return None
+    return TimeChart(chart, bar_ms, _build_ticks(starts_ms[0], len(starts_ms) * bar_ms), parameters)
 
 
 def _build_ticks(first_ms: int, span_ms: int) -> list[Tick]:

@@ -3,13 +3,11 @@
 An escalated call is one that needs an operator. The *variants* of a cause are the different forms of its error message.
 """
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from epochfence.audit.outcome_counts import Group
-from epochfence.stories import State
-from epochfence.stories.causes import cause_key, mask_ids, narrow_cause_key
+from epochfence.stories.causes import cause_key, narrow_cause_key
 from epochfence.stories.story import CallSummary
 
 _MAX_VARIANTS = 8
@@ -21,9 +19,16 @@ class EscalatedGroup(NamedTuple):
 
     tool: str
     key: str
-    call_count: int
-    oldest: CallSummary
+    calls: list[CallSummary]
     variant_count: int
+
+    @property
+    def call_count(self) -> int:
+        return len(self.calls)
+
+    @property
+    def oldest(self) -> CallSummary:
+        return self.calls[0]
 
 
 def group_escalated(summaries: Sequence[CallSummary]) -> list[EscalatedGroup]:
@@ -37,20 +42,25 @@ def group_escalated(summaries: Sequence[CallSummary]) -> list[EscalatedGroup]:
         for summary in cause_summaries:
             by_variant[narrow_cause_key(summary)].append(summary)
         if 1 < len(by_variant) <= _MAX_VARIANTS:
-            groups += [EscalatedGroup(tool, subkey, len(calls), calls[0], 1) for subkey, calls in by_variant.items()]
+            groups += [EscalatedGroup(tool, subkey, calls, 1) for subkey, calls in by_variant.items()]
         else:
-            groups.append(EscalatedGroup(tool, key, len(cause_summaries), cause_summaries[0], len(by_variant)))
+            groups.append(EscalatedGroup(tool, key, cause_summaries, len(by_variant)))
     return sorted(groups, key=lambda group: -group.call_count)
 
 
-def merge_other_problems(groups: Iterable[Group]) -> list[Group]:
-    """Return the groups that are not escalated, merging those whose reasons differ only in ids."""
-    merged: dict[tuple[str, State, str], Group] = {}
-    for group in groups:
-        if group.state is State.NEEDS_A_PERSON:
-            continue
-        reason = mask_ids(group.reason)
-        key = group.tool, group.state, reason
-        total = merged.get(key)
-        merged[key] = group if total is None else total._replace(reason=reason, calls=total.calls + group.calls)
-    return sorted(merged.values(), key=lambda group: (-list(State).index(group.state), -group.calls))
+class OverdueGroup(NamedTuple):
+    """A tool's overdue calls, the longest overdue first."""
+
+    tool: str
+    calls: list[CallSummary]
+
+
+def group_overdue(summaries: Sequence[CallSummary]) -> list[OverdueGroup]:
+    by_tool: dict[str, list[CallSummary]] = defaultdict(list)
+    for summary in summaries:
+        by_tool[summary.tool].append(summary)
+    return list(map(OverdueGroup._make, by_tool.items()))
+
+
+def count_tenants(summaries: Iterable[CallSummary]) -> Counter[str]:
+    return Counter(summary.tenant for summary in summaries if summary.tenant is not None)

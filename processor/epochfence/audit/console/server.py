@@ -15,8 +15,13 @@ from starlette.routing import Route
 
 from epochfence.audit.archive import LogSource
 from epochfence.audit.console.access import AccessRules
-from epochfence.audit.console.pages import NotFoundError, PageRenderer, Query
+from epochfence.audit.console.dashboard import LogFollower
+from epochfence.audit.console.filters import Query
+from epochfence.audit.console.pages import NotFoundError, PageRenderer
+from epochfence.audit.export_reading import get_live_log
+from epochfence.audit.live_sources import FileSource
 from epochfence.errors import EpochfenceError, UsageError
+from epochfence.system.threads import run_in_thread
 
 _READER_THREADS = 2
 _MAX_PENDING_READS = 16
@@ -32,11 +37,18 @@ _AUTH_CHALLENGE = {"WWW-Authenticate": 'Basic realm="epochfence", charset="UTF-8
 
 
 class Console:
-    def __init__(self, pages: PageRenderer, open_log: Callable[[], LogSource], access: AccessRules) -> None:
+    def __init__(
+        self, pages: PageRenderer, follower: LogFollower, open_log: Callable[[], LogSource], access: AccessRules
+    ) -> None:
         self._pages = pages
         self._open_log = open_log
         self._access = access
-        self._memory_routes = {"/": pages.render_dashboard, "/waiting": pages.render_escalated}
+        self._follower = follower
+        self._memory_routes = {
+            "/": pages.render_dashboard,
+            "/waiting": pages.render_escalated,
+            "/overdue": pages.render_overdue,
+        }
         self._log_routes = {
             "/find": pages.render_search,
             "/conversation": pages.render_conversation,
@@ -58,13 +70,13 @@ class Console:
         try:
             return HTMLResponse(await self._render_page(path, query), headers=_SECURITY_HEADERS)
         except EpochfenceError as error:
-            page = self._pages.render_error(str(error), query, is_search=path == "/find")
+            page = self._pages.render_error(str(error), query, is_search=path in ("/", "/find"))
             return HTMLResponse(page, _to_http_status(error), _SECURITY_HEADERS)
 
     async def _render_page(self, path: str, query: Query) -> str:
-        """Return a page's HTML. Pages that read the log block, so they are rendered in the thread pool."""
+        """Return a page's HTML. Pages that read the log have their own threads, and cannot delay the others."""
         if path in self._memory_routes:
-            return self._memory_routes[path](query)
+            return await run_in_thread(self._memory_routes[path], query)
         if path not in self._log_routes:
             raise NotFoundError("there is no such page")
         if self._pending_reads >= _MAX_PENDING_READS:
@@ -76,9 +88,18 @@ class Console:
             self._pending_reads -= 1
 
     def _render_from_log(self, path: str, query: Query) -> str:
-        if not hasattr(self._thread_local, "log"):
-            self._thread_local.log = self._open_log()
-        return self._log_routes[path](self._thread_local.log, query)
+        return self._log_routes[path](self._get_log, query)
+
+    def _get_log(self) -> LogSource:
+        """A thread keeps its connection to a cluster. A file is opened for each request, since it may be replaced."""
+        replaced_at_ms = self._follower.replaced_at_ms
+        kept: tuple[LogSource, int | None] | None = getattr(self._thread_local, "log", None)
+        if kept is not None and kept[1] == replaced_at_ms:
+            return kept[0]
+        log = self._open_log()
+        if not isinstance(get_live_log(log), FileSource):
+            self._thread_local.log = log, replaced_at_ms
+        return log
 
     def serve(self, listener: socket.socket, should_stop: Callable[[], bool], on_ready: Callable[[], None]) -> None:
         """Serve until SIGINT or SIGTERM. The access log is off, because search queries may contain customer data."""

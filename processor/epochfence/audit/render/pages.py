@@ -40,7 +40,7 @@ def render_page(
     environment = _get_environment()
     environment.filters.update(filters or {})
     style = _load_asset("page.css") + _load_asset(f"{name}.css") + (_load_asset("served.css") if served else "")
-    script = _load_asset(f"{name}.js")
+    script = _load_asset(f"{name}.js") + (_load_asset("served.js") if served else "")
     inline_sources = f"style-src '{_compute_csp_hash(style)}'; script-src '{_compute_csp_hash(script)}'"
     policy = f"default-src 'none'; {inline_sources}; base-uri 'none'; "
     policy += "form-action 'self'; connect-src 'self'" if served else "form-action 'none'"
@@ -89,6 +89,7 @@ def _get_environment() -> Environment:
         rounded_duration=narrative.format_rounded_duration,
         ellipsize=truncate,
         pluralize=pluralize,
+        to_second=lambda time_ms: format_timestamp(time_ms - time_ms % 1000).replace(".000", ""),
         thousands="{:,}".format,
         timestamp=format_timestamp,
     )

@@ -38,6 +38,8 @@ class _Rectangle(NamedTuple):
 
 
 class _Bar(NamedTuple):
+    position: int
+    start_ms: int
     tooltip: str
     boxes: list[_Rectangle]
 
@@ -58,8 +60,8 @@ def build_decision_charts(report: Report, buckets: Sequence[Bucket]) -> list[Cha
     by_verdict = {bucket.start_ms: count_by_verdict(bucket.counts) for bucket in buckets}
     by_reason = {bucket.start_ms: _count_by_reason(top_reasons, bucket.counts) for bucket in buckets}
     charts = (
-        _build_chart("Decisions by verdict", list(map(str, VERDICTS)), by_verdict),
-        _build_chart("Rejections by reason", [*top_reasons, "others"], by_reason),
+        build_chart("Decisions by verdict", list(map(str, VERDICTS)), by_verdict),
+        build_chart("Rejections by reason", [*top_reasons, "others"], by_reason),
     )
     return [chart for chart in charts if chart is not None]
 
@@ -72,21 +74,21 @@ def build_outcome_charts(buckets: Mapping[int, Counter[State]], width_ms: int) -
     starts_ms = range(max(min(buckets), last_ms - _MAX_BARS * width_ms), last_ms + 1, width_ms)
     others = [state for state in State if state is not State.DONE]
     charts = (
-        build_outcome_chart("Calls by outcome", [State.DONE, *others], buckets, starts_ms),
-        build_outcome_chart("Without the done calls", others, buckets, starts_ms),
+        _build_outcome_chart("Calls by outcome", [State.DONE, *others], buckets, starts_ms),
+        _build_outcome_chart("Without the done calls", others, buckets, starts_ms),
     )
     return [chart for chart in charts if chart is not None]
 
 
-def build_outcome_chart(
+def _build_outcome_chart(
     title: str, states: Sequence[State], buckets: Mapping[int, Counter[State]], starts_ms: Sequence[int]
 ) -> Chart | None:
     counts = {start_ms: [buckets.get(start_ms, Counter())[state] for state in states] for start_ms in starts_ms}
     styles = [f"of-state {state.replace(' ', '-')}" for state in states]
-    return _build_chart(title, list(map(str, states)), counts, styles)
+    return build_chart(title, list(map(str, states)), counts, styles)
 
 
-def _build_chart(
+def build_chart(
     title: str, names: Sequence[str], counts_by_start: Mapping[int, Sequence[int]], styles: Sequence[str] = ()
 ) -> Chart | None:
     """`counts_by_start` maps each bar's start time to its counts, in the order of `names` and `styles`."""
@@ -101,7 +103,7 @@ def _build_chart(
         if any(counts):
             parts = (f"{name} {count:,}" for name, count in zip(names, counts, strict=True) if count)
             tooltip = f"{format_timestamp(start_ms)}: {', '.join(parts)}"
-            bars.append(_Bar(tooltip, list(_stack_segments(index, counts, styles, max_total))))
+            bars.append(_Bar(index, start_ms, tooltip, list(_stack_segments(index, counts, styles, max_total))))
     starts_ms = list(counts_by_start)
     axis_labels_ms = [starts_ms[0], starts_ms[-1]] if len(starts_ms) > 1 else starts_ms
     return Chart(title, max_total, legend, bars, len(starts_ms), _HEIGHT, axis_labels_ms)

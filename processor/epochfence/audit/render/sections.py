@@ -109,7 +109,14 @@ def iter_summary_fields(
         yield SummaryField("key", summary.idempotency_key)
     if uuid := summary.uuid:
         yield SummaryField("uuid", uuid)
+    if summary.state.is_open:
+        yield from _iter_open_call_fields(summary)
+
+
+def _iter_open_call_fields(summary: CallSummary) -> Iterator[SummaryField]:
     if summary.state is State.NEEDS_A_PERSON:
         yield SummaryField("cause", cause_key(summary))
-    if summary.state.is_open and summary.undo_failed_at_ms is not None:
+    if summary.due_at_ms is not None:
+        yield SummaryField("overdue", f"since {format_timestamp(summary.due_at_ms)}")
+    if summary.undo_failed_at_ms is not None:
         yield SummaryField("last undo", f"failed {format_timestamp(summary.undo_failed_at_ms)}")

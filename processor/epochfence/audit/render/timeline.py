@@ -20,7 +20,7 @@ from epochfence.wire.jsonl import to_json
 _BODY_FIELDS = ("arguments", "payload", "evidence")
 
 
-def page(timeline: Timeline, *, served: bool = False) -> str:
+def page(timeline: Timeline, *, served: bool = False, warnings: Sequence[str] = ()) -> str:
     """Render the timeline as HTML, including the call's arguments and result. `served` adds console navigation."""
     x_by_lane = _layout_lanes(timeline)
     rows = list(_layout_rows(timeline, x_by_lane))
@@ -28,6 +28,7 @@ def page(timeline: Timeline, *, served: bool = False) -> str:
         "timeline",
         {"fields": lambda value: list(_flatten_fields("", value))},
         served=served,
+        warnings=warnings,
         timeline=timeline,
         shown_range=describe_timeline_range(timeline),
         width=max(_MIN_WIDTH, _LEFT_MARGIN + _RIGHT_MARGIN + _LANE_WIDTH * len(x_by_lane)),

@@ -70,7 +70,7 @@ def find(
 
     The search is case-insensitive, and covers ids, labels, arguments, results and errors, including those of expired
     calls. Whole-word matches take precedence, so 4711 then does not find 14711. `'order 4711'`, in quotes, also
-    matches `"order": 4711`. A `this_call().uuid` finds its call, with or without dashes.
+    matches `"order": 4711`. A `this_call().uuid` finds its call, and so do its first eight digits.
 
     An escalated call shows its cause, and its successor if a later equal call succeeded.
 

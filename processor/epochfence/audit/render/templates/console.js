@@ -1,24 +1,54 @@
-// The first page replaces its changed parts, so that a selection stays while nothing happens there.
-const known = new Map([...document.querySelectorAll('[data-live]')].map(part => [part.id, part.innerHTML]));
+// The first page patches its changed nodes in place. Replacing or moving one would lose the focus and the selection.
+const identify = node => `${node.nodeName} ${node.id || node.dataset?.key || ''}`;
+const isInUse = node => node.contains(document.activeElement) || getSelection().containsNode(node, true);
+
+const patchText = (node, text) => {
+  let [start, end] = [0, 0];
+  const shortest = Math.min(node.length, text.length);
+  while (start < shortest && node.data[start] === text[start]) start++;
+  while (start + end < shortest && node.data.at(-1 - end) === text.at(-1 - end)) end++;
+  node.replaceData(start, node.length - start - end, text.slice(start, text.length - end));
+};
+
+const patchAttributes = (node, fresh) => {
+  for (const name of new Set([...node.getAttributeNames(), ...fresh.getAttributeNames()])) {
+    if (name === 'open' || node.getAttribute(name) === fresh.getAttribute(name)) continue;
+    if (fresh.hasAttribute(name)) node.setAttribute(name, fresh.getAttribute(name));
+    else node.removeAttribute(name);
+  }
+};
+
+const patch = (node, fresh) => {
+  if (node.isEqualNode(fresh)) return;
+  if (node.nodeType !== Node.ELEMENT_NODE) return patchText(node, fresh.data);
+  patchAttributes(node, fresh);
+  const unused = new Map();
+  for (const child of node.childNodes) unused.set(identify(child), [...unused.get(identify(child)) ?? [], child]);
+  const children = [...fresh.childNodes].map(freshChild => {
+    const child = unused.get(identify(freshChild))?.shift();
+    if (child) patch(child, freshChild);
+    return child ?? freshChild;
+  });
+  for (const child of [...unused.values()].flat()) child.remove();
+  let next = node.firstChild;
+  for (const child of children) {
+    if (child === next || (child.parentNode === node && isInUse(child))) next = child.nextSibling;
+    else node.insertBefore(child, next);
+  }
+};
+
 const refresh = async () => {
   try {
-    const answer = await fetch(new URL(location.pathname, location.origin), {signal: AbortSignal.timeout(10000)});
+    const address = new URL(location.pathname + location.search, location.origin);  // without the password
+    const answer = await fetch(address, {signal: AbortSignal.timeout(10000)});
     if (!answer.ok) throw new Error(answer.statusText);
     const page = new DOMParser().parseFromString(await answer.text(), 'text/html');
     document.title = page.title;
-    for (const part of page.querySelectorAll('[data-live]')) {
-      if (known.get(part.id) === part.innerHTML) continue;
-      known.set(part.id, part.innerHTML);
-      const selected = getSelection().toString().trim();
-      document.getElementById(part.id).replaceWith(part);
-      // The counts change all the time in an incident, also between a click on a command and Ctrl-C.
-      const same = selected && [...part.querySelectorAll('code')].find(code => code.textContent === selected);
-      if (same) getSelection().selectAllChildren(same);
-    }
+    for (const part of page.querySelectorAll('[data-live]')) patch(document.getElementById(part.id), part);
     document.getElementById('away').hidden = true;
   } catch {
     document.getElementById('away').hidden = false;
   }
   setTimeout(refresh, 2000);
 };
-if (known.size) setTimeout(refresh, 2000);
+setTimeout(refresh, 2000);
