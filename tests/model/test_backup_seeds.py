@@ -12,7 +12,8 @@ from epochfence.audit.backups.downloads import RECORD_SCHEMA
 from epochfence.audit.backups.points import format_point_name, iter_point_numbers
 from epochfence.audit.backups.reading import open_backup
 from epochfence.audit.backups.stores import FolderStore
-from epochfence.audit.export_files import ContainerReader, RecordDecoder
+from epochfence.audit.export_datums import RecordDecoder
+from epochfence.audit.export_files import ContainerReader
 from epochfence.audit.live_sources import FileSource
 from epochfence.errors import UsageError
 from epochfence.log.archive_marks import is_reconstructed

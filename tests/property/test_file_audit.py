@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
 from epochfence.audit.live_sources import FileSource
+from epochfence.audit.verification.findings import FindingKind
 from epochfence.audit.verification.verifier import prove
 from epochfence.engine.file.table import parse_table_row
 from epochfence.errors import LogError, UsageError
@@ -68,6 +71,14 @@ def test_a_damaged_log(topic: str, damage: str, tmp_path: Path) -> None:
         assert prove(as_file(archive, tmp_path / str(seed)), at_rest=False).to_json() == expected
         compared += 1
     assert compared
+
+
+@pytest.mark.parametrize("column", ["key", "value"])
+def test_text_that_was_written_into_a_decision_by_hand_is_a_finding(column: str, tmp_path: Path) -> None:
+    source = as_file(damages.SOUND, tmp_path / "log")
+    with closing(sqlite3.connect(source.path, isolation_level=None)) as db:
+        db.execute(f"""UPDATE "decisions-0" SET "{column}" = 'edited' WHERE "offset" = 1""")
+    assert prove(source).findings_by_kind[FindingKind.NOT_A_DECISION] == 1
 
 
 def test_a_record_cannot_be_there_twice(tmp_path: Path) -> None:

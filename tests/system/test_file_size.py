@@ -7,6 +7,7 @@ import subprocess
 import sys
 import zlib
 from contextlib import closing
+from functools import partial
 
 import pytest
 
@@ -82,11 +83,10 @@ def test_a_pack_gives_back_any_bytes(seed):
     inputs, decisions = [rows(), rows()], rows()
     data = packs.encode_pack(decisions, packs.find_backrefs(decisions, inputs))
     events = {(input, row[0]): row[3] for input, found in enumerate(inputs) for row in found}
-    assert list(packs.decode_pack(zlib.decompress(data), lambda loan: events[loan[:2]])) == decisions
+    decode = partial(packs.decode_pack, zlib.decompress(data), lambda loan: events[loan.topic_index, loan.offset])
+    assert decode() == decisions
     for row in decisions:
-        assert list(packs.decode_pack(zlib.decompress(data), lambda loan: events[loan[:2]], only_offset=row[0])) == [
-            row
-        ]
+        assert decode(only_offset=row[0]) == [row]
 
 
 @pytest.mark.parametrize("skipped", [1, 32])

@@ -19,7 +19,8 @@ from pathlib import Path
 
 from epochfence import __version__
 from epochfence.audit.archive import LogSource, create_decision_reader
-from epochfence.audit.export_files import ContainerWriter, RecordEncoder, build_record_schema
+from epochfence.audit.export_datums import RecordEncoder, build_record_schema
+from epochfence.audit.export_files import ContainerWriter
 from epochfence.audit.export_manifest import (
     ExportedFile,
     ExportedPartition,

@@ -12,7 +12,8 @@ from pathlib import Path
 from stat import S_ISREG
 from typing import NamedTuple
 
-from epochfence.audit.export_files import ContainerReader, RecordDecoder
+from epochfence.audit.export_datums import RecordDecoder
+from epochfence.audit.export_files import ContainerReader
 from epochfence.audit.export_manifest import ExportedFile
 from epochfence.errors import LogError
 from epochfence.log.interface import Bounds, LogRecord

@@ -180,8 +180,8 @@ class TableReplayer:
             expected = f"{source.topic}@{source.offset} at {source.timestamp_ms} ms"
             raise self._divergence_error(logged, f"it answers {expected}, where the log has {actual}")
         if logged.reason is Reason.UNDECODABLE:
-            return fold_input._replace(call_id=logged.call_id)
-        if fold_input.event is None:
+            fold_input.call_id = logged.call_id
+        elif fold_input.event is None:
             raise self._divergence_error(logged, "its input does not decode any more")
         return fold_input
 

@@ -6,7 +6,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from epochfence.audit.export_files import ContainerWriter, RecordEncoder, build_record_schema
+from epochfence.audit.export_datums import RecordEncoder, build_record_schema
+from epochfence.audit.export_files import ContainerWriter
 from epochfence.audit.export_source import ExportSource
 from epochfence.log.interface import LogRecord
 from epochfence.protocol.decisions import Decision

@@ -62,6 +62,7 @@ _TOOL_CALLS_INDEX = INPUT_TOPICS.index("tool-calls")
 _VACUUM_BATCH_PAGES = 2_000
 _MIN_BACKREF_BYTES = 48
 _CLOSED_AT_COLUMN = 4
+_BACKREF_COLUMN = 6
 
 
 class TableRow(NamedTuple):
@@ -489,16 +490,18 @@ class LogFile:
 
     def _restore_table_row(self, partition: int, row: tuple[Any, ...]) -> Row:
         """Resolve the row's back-reference. A broken one gives an empty value, which the decoder then reports."""
-        offset, timestamp_ms, key, value, _, _, *backref_column = row  # format 1 lacks the last column
-        if backref_column and backref_column[0] is not None:
+        if len(row) <= _BACKREF_COLUMN or row[_BACKREF_COLUMN] is None:  # format 1 lacks the column
+            return row[:4]
+        offset, timestamp_ms, key, value, _, _, backref_bytes = row
+        try:
+            backref = BackReference.from_bytes(backref_bytes)
+        except struct.error:
+            return offset, timestamp_ms, key, b""
+        event = self._records.get_cached_value("tool-calls", partition, backref.offset)
+        if event is None:
             with translate_file_errors(self.path):
-                try:
-                    backref = BackReference.from_bytes(backref_column[0])
-                    event = self._records.read_value("tool-calls", partition, backref.offset)
-                    value = b"" if event is None else backref.restore(value, event)
-                except struct.error:
-                    value = b""
-        return offset, timestamp_ms, key, value
+                event = self._records.read_value("tool-calls", partition, backref.offset)
+        return offset, timestamp_ms, key, b"" if event is None else backref.restore(value, event)
 
     def list_closed_before(self, partition: int, before_ms: int) -> list[tuple[int, bytes]]:
         """Return (closed_at_ms, key) of the calls that closed before `before_ms`, oldest first."""

@@ -1,6 +1,7 @@
 """Adapt a SQLite log to the read protocols in `log/interface.py`, for recovery, audits and clients."""
 
 from collections.abc import Collection, Iterator
+from functools import partial
 from pathlib import Path
 
 from epochfence.log.file.database import SCHEMAS, LogFile
@@ -9,6 +10,7 @@ from epochfence.wire.fingerprint import fingerprint_key, matches_schema_key
 
 REGISTRY_KEY_PREFIX = b"registry id "
 """Schemas copied from a schema registry are stored in `schemas` under this prefix plus their id."""
+_to_record = partial(tuple.__new__, LogRecord)  # like `LogRecord._make`, without a Python frame for each record
 
 
 class FileHistory:
@@ -30,26 +32,26 @@ class FileHistory:
         """Yield the records in the range. `epoch-table` ignores `end`, because updates move rows to new offsets."""
         name = self._strip_prefix(topic)
         if name == "epoch-table":
-            return map(LogRecord._make, self._log.read_table(self._partition, start))
-        return map(LogRecord._make, self._log.read_rows(name, self._partition, start, end, fail_if_archived=True))
+            return map(_to_record, self._log.read_table(self._partition, start))
+        return map(_to_record, self._log.read_rows(name, self._partition, start, end, fail_if_archived=True))
 
     def read_retained(self, topic: str, start: int, end: int) -> Iterator[LogRecord]:
         """Yield the records in an archived range that were left in the file because `epoch-table` needs them."""
-        return map(LogRecord._make, self._log.read_rows(self._strip_prefix(topic), self._partition, start, end))
+        return map(_to_record, self._log.read_rows(self._strip_prefix(topic), self._partition, start, end))
 
     def find_offset_by_time(self, topic: str, timestamp_ms: int) -> int:
         return self._log.find_offset_by_time(self._strip_prefix(topic), self._partition, timestamp_ms)
 
     def read_by_keys(self, topic: str, start: int, end: int, keys: Collection[bytes]) -> Iterator[LogRecord]:
         rows = self._log.read_by_keys(self._strip_prefix(topic), self._partition, start, end, keys)
-        return map(LogRecord._make, rows)
+        return map(_to_record, rows)
 
     def read_containing(self, topic: str, start: int, end: int, substrings: Collection[bytes]) -> Iterator[LogRecord]:
         rows = self._log.read_containing(self._strip_prefix(topic), self._partition, start, end, substrings)
-        return map(LogRecord._make, rows)
+        return map(_to_record, rows)
 
     def read_unfinished(self) -> Iterator[LogRecord]:
-        return map(LogRecord._make, self._log.read_unfinished(self._partition))
+        return map(_to_record, self._log.read_unfinished(self._partition))
 
 
 class FileSchemaLookup:

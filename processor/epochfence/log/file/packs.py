@@ -9,41 +9,44 @@ A pack is a zlib-compressed sequence of `header | optional back-reference | key 
 
 import struct
 import zlib
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from itertools import islice
-from typing import NamedTuple
+from typing import Any, Final
 
-Row = tuple[int, int, bytes, bytes]
-"""offset, timestamp_ms, key, value."""
+Row = tuple[int, int, Any, Any]
+"""offset, timestamp_ms, key, value. The last two are bytes, or None in a record that was imported from Kafka."""
 
-_RECORD_HEADER = struct.Struct("<qqii?")
+_RECORD_HEADER: Final = struct.Struct("<qqii?")
 """Offset delta, timestamp delta, key length, value length (-1 for null), and whether a back-reference follows."""
-_BACKREF = struct.Struct("<BqIII")
-_COMPRESSION_LEVEL = 1
+_RECORD_HEADER_BYTES: Final = _RECORD_HEADER.size
+_BACKREF: Final = struct.Struct("<BqIII")
+_COMPRESSION_LEVEL: Final = 1
 """Packing delays the next transaction, and level 6 takes twice as long."""
-_MIN_DEDUP_BYTES = 256
-_PROBE_BYTES = 32
-_MAX_CANDIDATES = 32
+_MIN_DEDUP_BYTES: Final = 256
+_PROBE_BYTES: Final = 32
+_MAX_CANDIDATES: Final = 32
 
 
-class BackReference(NamedTuple):
+class BackReference:
     """Stands for `event[start : start + length]`, which was removed from a value at `insert_at`.
 
     The event is the record at `offset` of INPUT_TOPICS[topic_index], in the same partition.
     """
 
-    topic_index: int
-    offset: int
-    start: int
-    length: int
-    insert_at: int
+    def __init__(self, topic_index: int, offset: int, start: int, length: int, insert_at: int) -> None:
+        self.topic_index = topic_index
+        self.offset = offset
+        self.start = start
+        self.length = length
+        self.insert_at = insert_at
 
     def to_bytes(self) -> bytes:
-        return _BACKREF.pack(*self)
+        return _BACKREF.pack(self.topic_index, self.offset, self.start, self.length, self.insert_at)
 
-    @classmethod
-    def from_bytes(cls, data: bytes, position: int = 0) -> "BackReference":
-        return cls(*_BACKREF.unpack_from(data, position))
+    @staticmethod
+    def from_bytes(data: bytes, position: int = 0) -> "BackReference":
+        topic_index, offset, start, length, insert_at = _BACKREF.unpack_from(data, position)
+        return BackReference(topic_index, offset, start, length, insert_at)
 
     def remove_from(self, value: bytes) -> bytes:
         return value[: self.insert_at] + value[self.insert_at + self.length :]
@@ -115,23 +118,25 @@ def decode_pack(
     read_event: Callable[[BackReference], bytes],
     keys: Container[bytes] | None = None,
     only_offset: int | None = None,
-) -> Iterator[Row]:
-    """Yield the records of a decompressed pack, optionally only those with one of `keys` or at `only_offset`.
+) -> list[Row]:
+    """Return the records of a decompressed pack, optionally only those with one of `keys` or at `only_offset`.
 
     `read_event` returns the value of the event that a back-reference points to.
     """
+    rows: list[Row] = []
     position = offset = timestamp_ms = 0
     while position < len(data):
-        offset_delta, time_delta_ms, key_length, value_length, has_backref = _RECORD_HEADER.unpack_from(data, position)
+        header: tuple[int, int, int, int, bool] = _RECORD_HEADER.unpack_from(data, position)
+        offset_delta, time_delta_ms, key_length, value_length, has_backref = header
         offset += offset_delta
         timestamp_ms += time_delta_ms
-        backref_start = position + _RECORD_HEADER.size
+        backref_start = position + _RECORD_HEADER_BYTES
         key_start = backref_start + _BACKREF.size if has_backref else backref_start
         value_start = key_start + key_length if key_length > 0 else key_start
         position = value_start + value_length if value_length > 0 else value_start
         if only_offset is not None and offset != only_offset:
             if offset > only_offset:
-                return
+                break
             continue
         key = data[key_start:value_start]
         if keys is not None and key not in keys:
@@ -140,7 +145,8 @@ def decode_pack(
         if has_backref:
             backref = BackReference.from_bytes(data, backref_start)
             value = backref.restore(value, read_event(backref))
-        yield offset, timestamp_ms, None if key_length < 0 else key, None if value_length < 0 else value  # type: ignore[misc]
+        rows.append((offset, timestamp_ms, None if key_length < 0 else key, None if value_length < 0 else value))
+    return rows
 
 
 def hash_keys(keys: Iterable[bytes | None]) -> set[int]:

@@ -39,7 +39,7 @@ _MAX_READ_RECORDS = 5_000
 _MAX_READ_BYTES = 4 << 20
 """Keeps read transactions short, because the WAL grows while one is open."""
 _PACK_CACHE_SIZE = 6
-_POINT_READS_BEFORE_CACHING = 3
+_POINT_READS_BEFORE_CACHING = 1
 _SKIP_BATCH_SIZE = 32
 """Packs that a search checks per transaction. One transaction per pack would cost more than the search itself."""
 # Indexes into a Row.
@@ -99,6 +99,9 @@ class RecordStore:
 
     def _is_packed(self, topic: str) -> bool:
         return self._has_packs and topic in PACKED_TOPICS
+
+    def _get_time_column(self, topic: str) -> str:
+        return "time_ms" if self._has_packs and topic != "schemas" else "timestamp_ms"  # renamed in format 2
 
     # ---- reading ----------------------------------------------------------------------------------------------------
 
@@ -169,6 +172,14 @@ class RecordStore:
         rows = loose or self.read_rows(topic, partition, offset, offset + 1)
         return next((value for _, _, _, value in rows), None)
 
+    def get_cached_value(self, topic: str, partition: int, offset: int) -> bytes | None:
+        """Return a record's value if its pack is cached, which needs no query. It may have been archived since."""
+        for (cached_topic, cached_partition, pack), rows in reversed(self._pack_cache.items()):
+            if pack.start <= offset < pack.end and cached_partition == partition and cached_topic == topic:
+                index = bisect_left(rows, offset, key=_ROW_OFFSET)
+                return rows[index][_VALUE] if index < len(rows) and rows[index][_OFFSET] == offset else None
+        return None
+
     def read_referenced_event(self, partition: int, backref: BackReference) -> bytes:
         topic = INPUT_TOPICS[backref.topic_index]
         value = self.read_value(topic, partition, backref.offset)
@@ -180,7 +191,7 @@ class RecordStore:
     def find_offset_by_time(self, topic: str, partition: int, timestamp_ms: int) -> int:
         """Return the first offset at or after this timestamp, or the end offset if there is none."""
         with self.read_transaction():
-            column = "time_ms" if self._has_packs and topic != "schemas" else "timestamp_ms"  # renamed in format 2
+            column = self._get_time_column(topic)
             sql = f'SELECT "offset" FROM "{topic}-{partition}" WHERE "offset" >= ? AND {column} >= ? ORDER BY 1 LIMIT 1'
             earliest = self.start_offset(topic, partition)
             offsets = [offset for (offset,) in self._db.execute(sql, (earliest, timestamp_ms))]
@@ -195,7 +206,10 @@ class RecordStore:
         self, topic: str, partition: int, start: int, end: int, condition: "_SearchCondition"
     ) -> tuple[list[Row], int]:
         """Return a bounded number of loose records, and the offset to continue from."""
-        sql = f'SELECT * FROM "{topic}-{partition}" WHERE "offset" >= ? AND "offset" < ? {condition.sql} ORDER BY 1'
+        # An edit by hand can store text, which an audit must report like any other change.
+        columns = f'"offset", {self._get_time_column(topic)}, CAST("key" AS BLOB), CAST(value AS BLOB)'
+        where = f'"offset" >= ? AND "offset" < ? {condition.sql}'
+        sql = f'SELECT {columns} FROM "{topic}-{partition}" WHERE {where} ORDER BY 1'
         rows = []
         size = 0
         cursor = self._db.execute(sql, (start, end, *condition.parameters))
@@ -283,7 +297,7 @@ class RecordStore:
         read_single_event = partial(self.read_referenced_event, partition)
         read_event = read_single_event if is_partial else self._make_event_reader(partition)
         try:
-            return list(packs.decode_pack(self._read_pack_data(topic, partition, pack), read_event, keys, only_offset))
+            return packs.decode_pack(self._read_pack_data(topic, partition, pack), read_event, keys, only_offset)
         except (struct.error, IndexError):
             raise _corrupt_pack_error(topic, partition, pack) from None
 

@@ -10,7 +10,7 @@ from dataclasses import replace
 from enum import Enum, auto
 from functools import cache
 from itertools import chain
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from epochfence.log.interface import Bounds, LogRecord, PartitionHistory, TopicLayout
 from epochfence.protocol.decisions import Decision
@@ -24,8 +24,8 @@ from epochfence.wire.fingerprint import fingerprint_key
 from epochfence.wire.routing import is_in_partition
 from epochfence.wire.schemas import EVENT_SCHEMAS
 
-_MAX_REPORTED_OFFSETS = 3
-_MAX_LOOKAHEADS = 100
+_MAX_REPORTED_OFFSETS: Final = 3
+_MAX_LOOKAHEADS: Final = 100
 """Limits random reads ahead of the cursors, because each opens a Kafka consumer."""
 
 
@@ -131,13 +131,17 @@ class InputStatus(Enum):
     WRONG_TOPIC_PARTITION = auto()
 
 
-class ReplayInput(NamedTuple):
-    topic_index: int
-    record: LogRecord
-    event: Event | None
-    call_id: str
-    """Taken from the event, or from the record key if the value is undecodable."""
-    is_routed_correctly: bool
+class ReplayInput:
+    """An input record. `call_id` is taken from the event, or from the record key if the value is undecodable."""
+
+    def __init__(
+        self, topic_index: int, record: LogRecord, event: Event | None, call_id: str, is_routed_correctly: bool
+    ) -> None:
+        self.topic_index = topic_index
+        self.record = record
+        self.event = event
+        self.call_id = call_id
+        self.is_routed_correctly = is_routed_correctly
 
     def replay(self, partition: Partition, logged: Decision) -> Decision:
         """Decide the record again under the logged decision's rules version."""
@@ -150,13 +154,8 @@ class ReplayInput(NamedTuple):
         )
 
 
-class InputMatch(NamedTuple):
-    """A decision's input record. `replay_input` is set only if `status` is FOUND."""
-
-    status: InputStatus
-    replay_input: ReplayInput | None = None
-    skipped: SkippedRecords | None = None
-    """Records before it that have no decision."""
+InputMatch = tuple[InputStatus, ReplayInput | None, SkippedRecords | None]
+"""The status of a decision's input, the input if it is FOUND, and the records before it that have no decision."""
 
 
 class InputMatcher:
@@ -175,7 +174,10 @@ class InputMatcher:
 
         With `recheck_undecodable` it is verified if the record uses the schema of the decision's rules version.
         """
-        self._partition_id, self._topic_metadata, self._decoders = partition_id, topic_metadata, decoders
+        self._partition_id = partition_id
+        self._partition_count = topic_metadata.partition_count
+        self._index_by_topic = {topic: index for index, topic in enumerate(topic_metadata.input_topics)}
+        self._decoders = tuple(decoders)
         self._recheck_undecodable = recheck_undecodable
         self.inputs = inputs
 
@@ -184,28 +186,26 @@ class InputMatcher:
         position, inputs = decision.input, self.inputs
         topic_index = self.find_topic_index(position)
         if topic_index is None:
-            return InputMatch(InputStatus.WRONG_TOPIC_PARTITION)
+            return InputStatus.WRONG_TOPIC_PARTITION, None, None
         if 0 <= position.offset < inputs.next_offsets[topic_index]:
-            return InputMatch(InputStatus.ALREADY_CONSUMED)
+            return InputStatus.ALREADY_CONSUMED, None, None
         if 0 <= position.offset < inputs.earliest_offsets[topic_index]:
             inputs.skip_deleted(topic_index, position.offset)
-            return InputMatch(InputStatus.DELETED)
+            return InputStatus.DELETED, None, None
         skipped = inputs.advance_to(topic_index, position.offset)
         if inputs.peek_offset(topic_index) != position.offset:
-            return InputMatch(InputStatus.MISSING, skipped=skipped)
+            return InputStatus.MISSING, None, skipped
         record = inputs.consume(topic_index)
         assert record is not None
-        return InputMatch(InputStatus.FOUND, self._decode_input(topic_index, record, decision), skipped)
+        return InputStatus.FOUND, self._decode_input(topic_index, record, decision), skipped
 
     def find_topic_index(self, position: Input) -> int | None:
         """Return the topic's index, or None if `position` is not in an input of this partition."""
-        topics = self._topic_metadata.input_topics
-        is_input = position.topic in topics and position.partition == self._partition_id
-        return topics.index(position.topic) if is_input else None
+        return self._index_by_topic.get(position.topic) if position.partition == self._partition_id else None
 
     def fetch_input(self, topic: str, offset: int) -> ReplayInput | None:
         """Read and decode one record without moving the cursors."""
-        topic_index = self._topic_metadata.input_topics.index(topic)
+        topic_index = self._index_by_topic[topic]
         record = self.inputs.fetch_record(topic_index, offset)
         return None if record is None else self._decode_input(topic_index, record, logged=None)
 
@@ -217,7 +217,7 @@ class InputMatcher:
             if not should_recheck:
                 event = None
         call_id = fallback_call_id(record.key, record.value) if event is None else event.call_id
-        is_routed_correctly = is_in_partition(self._partition_id, record.key, self._topic_metadata.partition_count)
+        is_routed_correctly = is_in_partition(self._partition_id, record.key, self._partition_count)
         return ReplayInput(topic_index, record, event, call_id, is_routed_correctly)
 
 

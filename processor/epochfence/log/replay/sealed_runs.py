@@ -6,7 +6,6 @@ argument is the checkpoint that precedes the range being read, if known.
 """
 
 from collections.abc import Callable, Iterator
-from typing import NamedTuple
 
 from epochfence.log.interface import Bounds, LogRecord, PartitionHistory
 from epochfence.protocol.decisions import Decision
@@ -15,18 +14,15 @@ from epochfence.wire.codec import OutputDecoder
 from epochfence.wire.errors import DecodeError
 
 
-class LoggedDecision(NamedTuple):
+class LoggedDecision:
     """A record from the `decisions` topic. If it is corrupt, `decision` is None and `error` gives the reason."""
 
-    offset: int
-    timestamp_ms: int
-    decision: Decision | None
-    error: str | None
-    record: LogRecord
-
-    @property
-    def value(self) -> bytes:
-        return self.record.value or b""
+    def __init__(self, record: LogRecord, decision: Decision | None, error: str | None) -> None:
+        self.record = record
+        self.offset, self.timestamp_ms, _, value = record
+        self.value = value or b""
+        self.decision = decision
+        self.error = error
 
 
 def decode_logged_decision(record: LogRecord, decoder: OutputDecoder) -> LoggedDecision:
@@ -34,25 +30,24 @@ def decode_logged_decision(record: LogRecord, decoder: OutputDecoder) -> LoggedD
     try:
         decision = decoder.decode_decision(record.value)
     except DecodeError as error:
-        return LoggedDecision(record.offset, record.timestamp_ms, None, str(error), record)
+        return LoggedDecision(record, None, str(error))
     if record.key != decision.call_id.encode():
-        reason = "its key is not the call_id that it names"
-        return LoggedDecision(record.offset, record.timestamp_ms, None, reason, record)
-    return LoggedDecision(record.offset, record.timestamp_ms, decision, None, record)
+        return LoggedDecision(record, None, "its key is not the call_id that it names")
+    return LoggedDecision(record, decision, None)
 
 
-class DecisionRun(NamedTuple):
+class DecisionRun:
     """Consecutive decisions that are either all sealed by one checkpoint or all void."""
 
-    decisions: list[LoggedDecision]
-    is_sealed: bool
-    trailing_gap_seq: int | None = None
-    """The missing seq that has made all later runs void, if any."""
+    def __init__(self, decisions: list[LoggedDecision], is_sealed: bool, trailing_gap_seq: int | None = None) -> None:
+        self.decisions = decisions
+        self.is_sealed = is_sealed
+        self.trailing_gap_seq = trailing_gap_seq
+        """The missing seq that has made all later runs void, if any."""
 
 
-class MarkedDecision(NamedTuple):
-    logged: LoggedDecision
-    seals_run: bool
+MarkedDecision = tuple[LoggedDecision, bool]
+"""A record, and whether it seals a run."""
 
 
 class DecisionReader:
@@ -86,19 +81,20 @@ class DecisionReader:
         A corrupt record is yielded as its own sealed run, so that callers see it. If `bounds` ends mid-transaction and
         `on_incomplete` is given, call it and then read the rest of that transaction.
         """
-        seal = Seal[LoggedDecision](head)
+        seal: Seal[LoggedDecision] = Seal(head)
         for logged in self.read(bounds):
-            yield from _iter_completed_runs(seal, logged)
+            if runs := _add_to_seal(seal, logged):
+                yield from runs
         if seal.unsealed and on_incomplete is not None:
             on_incomplete()
             for logged in self.read_to_checkpoint(bounds.high_watermark):
-                yield from _iter_completed_runs(seal, logged)
+                yield from _add_to_seal(seal, logged)
         if seal.unsealed:
             yield DecisionRun(seal.unsealed, is_sealed=False, trailing_gap_seq=seal.trailing_gap_seq)
 
     def read_complete_transactions(self, bounds: Bounds, head: SealHead | None) -> Iterator[MarkedDecision]:
         """Yield all records in log order, void ones too, reading past `bounds` to finish the last transaction."""
-        seal = Seal[None](head)
+        seal: Seal[None] = Seal(head)
         for logged in self.read(bounds):
             yield _mark_decision(seal, logged)
         if seal.unsealed:
@@ -108,17 +104,19 @@ class DecisionReader:
 
 def _mark_decision(seal: Seal[None], logged: LoggedDecision) -> MarkedDecision:
     if logged.decision is None:
-        return MarkedDecision(logged, seals_run=False)
+        return logged, False
     sealed = seal.add(None, logged.decision.seq, logged.decision.checkpoint)
-    return MarkedDecision(logged, seals_run=bool(sealed))
+    return logged, bool(sealed)
 
 
-def _iter_completed_runs(seal: Seal[LoggedDecision], logged: LoggedDecision) -> Iterator[DecisionRun]:
+def _add_to_seal(seal: Seal[LoggedDecision], logged: LoggedDecision) -> list[DecisionRun]:
+    """Return the runs that this record completes."""
     if logged.decision is None:
-        yield DecisionRun([logged], is_sealed=True, trailing_gap_seq=seal.trailing_gap_seq)
-        return
+        return [DecisionRun([logged], is_sealed=True, trailing_gap_seq=seal.trailing_gap_seq)]
+    runs = []
     sealed = seal.add(logged, logged.decision.seq, logged.decision.checkpoint)
     if void := seal.drain_void():
-        yield DecisionRun(void, is_sealed=False, trailing_gap_seq=seal.trailing_gap_seq)
+        runs.append(DecisionRun(void, is_sealed=False, trailing_gap_seq=seal.trailing_gap_seq))
     if sealed:
-        yield DecisionRun(sealed, is_sealed=True)
+        runs.append(DecisionRun(sealed, is_sealed=True))
+    return runs

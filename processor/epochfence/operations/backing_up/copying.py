@@ -10,7 +10,7 @@ from hashlib import sha256
 
 from epochfence.audit.archive import LogSource
 from epochfence.audit.backups.points import CopiedPartition, CopiedRange
-from epochfence.audit.export_files import encode_raw_record
+from epochfence.audit.export_datums import encode_raw_record
 from epochfence.audit.export_manifest import ManifestHead, to_manifest_head
 from epochfence.errors import UsageError
 from epochfence.log.interface import Bounds, LogRecord

@@ -10,7 +10,8 @@ from epochfence.audit.archive import LogSource
 from epochfence.audit.backups.downloads import RECORD_SCHEMA, ScratchDirectory
 from epochfence.audit.backups.points import Piece, StoredObject, create_object_name
 from epochfence.audit.backups.stores import Store, create_once
-from epochfence.audit.export_files import ContainerWriter, encode_raw_record
+from epochfence.audit.export_datums import encode_raw_record
+from epochfence.audit.export_files import ContainerWriter
 from epochfence.log.interface import Bounds, LogRecord
 from epochfence.log.topics import EPOCH_TABLE, INPUT_TOPICS
 from epochfence.logger import Logger

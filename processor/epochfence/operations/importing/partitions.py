@@ -18,7 +18,8 @@ from typing import NamedTuple
 
 from epochfence.audit.archive import LogSource
 from epochfence.audit.backups.downloads import RECORD_SCHEMA
-from epochfence.audit.export_files import ContainerReader, ContainerWriter, RecordDecoder, encode_raw_record
+from epochfence.audit.export_datums import RecordDecoder, encode_raw_record
+from epochfence.audit.export_files import ContainerReader, ContainerWriter
 from epochfence.audit.verification.on_disk import ReplayedTable
 from epochfence.engine.closed_calls_in_memory import MemoryCallStore
 from epochfence.engine.startup_recovery import Recovery
