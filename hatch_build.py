@@ -70,7 +70,6 @@ HOT = (
     "audit/verification/table.py",
     "audit/archive.py",
     "audit/export_datums.py",
-    "audit/live_sources.py",
     "audit/missing_data.py",
     "audit/unreplayable_calls.py",
     # What the publisher does to each decision.

@@ -35,8 +35,9 @@ def commands() -> Iterator[tuple[str, Any]]:
     """Every command that does something, with the words that call it, such as `topics apply`."""
     for verb in GROUP_BY_COMMAND:
         command = get_command(app).get_command(None, verb)  # type: ignore[attr-defined,arg-type]
-        yield from ((f"{verb} {name}", child) for name, child in getattr(command, "commands", {}).items())
-        if not hasattr(command, "commands"):
+        if hasattr(command, "list_commands"):
+            yield from ((f"{verb} {name}", command.get_command(None, name)) for name in command.list_commands(None))
+        else:
             yield verb, command
 
 

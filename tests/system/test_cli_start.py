@@ -14,11 +14,12 @@ import typer
 
 from epochfence.cli.main import COMMAND_GROUPS, GROUP_BY_COMMAND, app
 from epochfence.operations import resolving
+from tests.support.logs.file_clock import FastLog
 from tests.support.processes.verbs import command_line, environment
 
 pytestmark = pytest.mark.cold_start
 
-CLUSTERS = ("confluent_kafka", "fastavro", "yaml", "pydantic_settings", "asyncio")
+CLUSTERS = ("confluent_kafka", "fastavro", "yaml", "epochfence.settings", "asyncio")
 OF_A_WORKER = ("prometheus_client", "epochfence.engine.task")
 """A worker begins its imports when the parent has ended its own."""
 UNNEEDED = {
@@ -57,6 +58,21 @@ def test_a_verb_does_not_import_the_others(verb: str) -> None:
     assert f"epochfence.cli.{verb}" in modules
     found = [module for module in modules if f"{module}.".startswith(tuple(f"{name}." for name in UNNEEDED[verb]))]
     assert found == []
+
+
+def test_a_timeline_of_a_file_imports_neither_kafka_nor_the_rest_of_the_audit(tmp_path: Path) -> None:
+    with FastLog(tmp_path / "log") as log:
+        log.calls(["7"])
+    words = ["--log", f"file:{log.path}", "audit", "timeline", "7"]
+    program = f"import sys; from epochfence.cli.main import app; app({words}, standalone_mode=False)"
+    printed = said(f"{program}; print(*sys.modules)").split()
+    assert "COMMIT." in printed
+    of_audit = {f"epochfence.audit.{name}" for name in ("what_if", "export_manifest", "verification.verifier")}
+    assert {"confluent_kafka", "asyncio", "yaml", "jinja2", *of_audit} & set(printed) == set()
+
+
+def test_the_module_what_if_does_not_hide_the_function() -> None:
+    assert said("from epochfence.audit import Change, what_if; print(type(what_if).__name__)") == "function\n"
 
 
 @pytest.mark.parametrize("module", ["engine.process.acl_wait", "engine.process.status_server", "engine.file.run"])

@@ -139,6 +139,15 @@ def test_properties_of_librdkafka_with_and_without_quotes(saved: Path, monkeypat
         load_settings()
 
 
+def test_names_may_have_any_case_but_not_two(saved: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    saved.write_text('Topic_Prefix = "shop."')
+    monkeypatch.setenv("epochfence_slot", "east")
+    assert (load_settings().topic_prefix, load_settings().slot) == ("shop.", "east")
+    saved.write_text('Topic_Prefix = "shop."\ntopic_prefix = "bank."')
+    with pytest.raises(UsageError, match="Topic_Prefix"):
+        load_settings()
+
+
 def test_an_empty_variable_is_unset(saved: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in Settings.model_fields:
         monkeypatch.setenv(f"EPOCHFENCE_{name.upper()}", "")

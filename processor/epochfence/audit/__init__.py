@@ -22,18 +22,39 @@ Example:
     assert [moment.decision.verdict for moment in read_timeline(archive, "order-7").moments] == ["OPEN", "COMMIT"]
 """
 
-from epochfence.audit.archive import Archive, Decided, LogSource, Said, read_decisions, read_inputs
-from epochfence.audit.export_reading import open_cluster, open_export
-from epochfence.audit.last_writer import LastWriterWins, last_writer_wins
-from epochfence.audit.render.report import write_pages
-from epochfence.audit.render.timeline import page as timeline_page
-from epochfence.audit.report import Report
-from epochfence.audit.report_builder import make_report
-from epochfence.audit.time_ranges import TimeRange, parse_time_ms
-from epochfence.audit.timeline import Moment, Timeline, read_timeline
-from epochfence.audit.verification.findings import Finding, FindingKind, Proof
-from epochfence.audit.verification.verifier import prove
-from epochfence.audit.what_if import Change, Move, Position, WhatIf, parse_move, parse_position, what_if
+from typing import TYPE_CHECKING
+
+from epochfence.public import make_lazy_exports
+
+if TYPE_CHECKING:
+    from epochfence.audit.archive import Archive, Decided, LogSource, Said, read_decisions, read_inputs
+    from epochfence.audit.export_reading import open_cluster, open_export
+    from epochfence.audit.last_writer import LastWriterWins, last_writer_wins
+    from epochfence.audit.render.report import write_pages
+    from epochfence.audit.render.timeline import page as timeline_page
+    from epochfence.audit.report import Report
+    from epochfence.audit.report_builder import make_report
+    from epochfence.audit.time_ranges import TimeRange, parse_time_ms
+    from epochfence.audit.timeline import Moment, Timeline, read_timeline
+    from epochfence.audit.verification.findings import Finding, FindingKind, Proof
+    from epochfence.audit.verification.verifier import prove
+    from epochfence.audit.what_if import Change, Move, Position, WhatIf, parse_move, parse_position, what_if
+else:
+    _EXPORTS_BY_MODULE = {
+        "archive": "Archive Decided LogSource Said read_decisions read_inputs",
+        "export_reading": "open_cluster open_export",
+        "last_writer": "LastWriterWins last_writer_wins",
+        "render.report": "write_pages",
+        "render.timeline": "timeline_page=page",
+        "report": "Report",
+        "report_builder": "make_report",
+        "time_ranges": "TimeRange parse_time_ms",
+        "timeline": "Moment Timeline read_timeline",
+        "verification.findings": "Finding FindingKind Proof",
+        "verification.verifier": "prove",
+        "what_if": "Change Move Position WhatIf parse_move parse_position what_if",
+    }
+    __getattr__, __dir__ = make_lazy_exports(__name__, _EXPORTS_BY_MODULE)
 
 __all__ = [
     "Archive",

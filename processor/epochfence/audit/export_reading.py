@@ -1,15 +1,12 @@
-"""Opens a live log or an export for reading, including the old records that `epochfence archive` has moved out."""
+"""Opens a live log or an export for reading, including the old records that `epochfence archive` has moved out.
+
+The readers of exports, backups and archives are imported on use, because most commands only read a live log.
+"""
 
 from pathlib import Path
 
 from epochfence.audit.archive import LogSource
-from epochfence.audit.backups.reading import is_backup, open_backup
-from epochfence.audit.backups.stores import open_store
-from epochfence.audit.export_manifest import MANIFEST_FILE_NAME
-from epochfence.audit.export_source import ExportSource
 from epochfence.audit.live_sources import ClusterSource, FileSource, open_source_log
-from epochfence.audit.log_with_archive import LogWithArchive
-from epochfence.audit.segmented_archive import SegmentedArchive, list_segments
 from epochfence.errors import LogError, UsageError
 from epochfence.log.file.paths import default_log_path, to_file_address
 from epochfence.logger import Logger
@@ -25,6 +22,9 @@ def attach_archive(source: LogSource) -> LogSource:
     path = source.archive_directory if isinstance(source, FileSource | ClusterSource) else None
     if path is None:
         return source
+    from epochfence.audit.log_with_archive import LogWithArchive
+    from epochfence.audit.segmented_archive import SegmentedArchive, list_segments
+
     if not list_segments(path):
         log.warning("the archive of this log is missing, so older calls are left out", path=str(path))
         return source
@@ -36,6 +36,10 @@ def attach_archive(source: LogSource) -> LogSource:
 
 def get_live_log(source: LogSource) -> LogSource:
     """Return the log without the archived records that `attach_archive` has joined to it."""
+    if isinstance(source, FileSource | ClusterSource):
+        return source
+    from epochfence.audit.log_with_archive import LogWithArchive
+
     return source.log if isinstance(source, LogWithArchive) else source
 
 
@@ -69,6 +73,12 @@ def open_export(directory: Path | str) -> LogSource:
 
     Raises UsageError if this version cannot read the export, LogError if a file is incomplete.
     """
+    from epochfence.audit.backups.reading import is_backup, open_backup
+    from epochfence.audit.backups.stores import open_store
+    from epochfence.audit.export_manifest import MANIFEST_FILE_NAME
+    from epochfence.audit.export_source import ExportSource
+    from epochfence.audit.segmented_archive import SegmentedArchive, list_segments
+
     if is_backup(directory):
         backup = open_backup(open_store(directory))
         if backup.damage:

@@ -1,11 +1,14 @@
 """Read-only access to a live log: `LogSource` implementations for a Kafka cluster and a SQLite file.
 
 They see only the records that are still in the log. `archive_directory` says where older ones were moved.
+
+`ClusterSource` imports the Kafka client where it uses it, because that takes longer than a short read of a file.
 """
 
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from epochfence.audit.archive import Extent, LogSource, default_extents
 from epochfence.log.file.archive_commands import ARCHIVE_DIRECTORY_KEY, archived_checkpoint_key
@@ -14,16 +17,12 @@ from epochfence.log.file.history import FileHistory, FileSchemaLookup
 from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.log.file.sqlite_side_files import get_inode
 from epochfence.log.interface import LogReplacedError, PartitionHistory
-from epochfence.log.kafka.archive_location import fetch_archive_directory
-from epochfence.log.kafka.extra_partitions import StrayRecords, find_stray_records
-from epochfence.log.kafka.first_connection import open_admin
-from epochfence.log.kafka.options import reader_config
-from epochfence.log.kafka.point_lookup import PointLookup
-from epochfence.log.kafka.reader import KafkaHistory
-from epochfence.log.kafka.schemas import TopicSchemaLookup
-from epochfence.log.kafka.topic_metadata import fetch_topic_metadata
 from epochfence.settings import Settings
 from epochfence.wire.codec import OutputDecoder, SchemaLookup
+
+if TYPE_CHECKING:
+    from epochfence.log.kafka.extra_partitions import StrayRecords
+    from epochfence.log.kafka.point_lookup import PointLookup
 
 _TOPIC_CHECK_INTERVAL_S = 10.0
 
@@ -33,6 +32,11 @@ class ClusterSource:
 
     def __init__(self, settings: Settings, bootstrap: str, should_stop: Callable[[], bool] = lambda: False) -> None:
         """Raises UsageError if a topic is missing, ClusterError if the cluster is unreachable."""
+        from epochfence.log.kafka.first_connection import open_admin
+        from epochfence.log.kafka.options import reader_config
+        from epochfence.log.kafka.schemas import TopicSchemaLookup
+        from epochfence.log.kafka.topic_metadata import fetch_topic_metadata
+
         self.admin = open_admin(settings, bootstrap)
         self._reader_config = reader_config(settings, bootstrap)
         self._should_stop = should_stop
@@ -46,6 +50,8 @@ class ClusterSource:
 
     def require_same_log(self) -> None:
         """Raise LogReplacedError if the topics were created anew. Asks the cluster only every few seconds."""
+        from epochfence.log.kafka.topic_metadata import fetch_topic_metadata
+
         if time.monotonic() - self._topics_checked_at_s < _TOPIC_CHECK_INTERVAL_S:
             return
         current = fetch_topic_metadata(self.admin, self._reader_config, self.prefix)
@@ -54,19 +60,27 @@ class ClusterSource:
         self._topics_checked_at_s = time.monotonic()
 
     def partition(self, number: int) -> PartitionHistory:
+        from epochfence.log.kafka.reader import KafkaHistory
+
         return KafkaHistory(number, self.admin, self._reader_config, self._should_stop)
 
-    def open_point_lookup(self) -> PointLookup:
+    def open_point_lookup(self) -> "PointLookup":
         """Open a random-access reader for decisions. The caller must close it."""
+        from epochfence.log.kafka.point_lookup import PointLookup
+
         return PointLookup(self._settings, self._bootstrap, self.facts, self.lookup, self.admin)
 
-    def fetch_stray_records(self) -> list[StrayRecords]:
+    def fetch_stray_records(self) -> list["StrayRecords"]:
         """Return the non-empty input partitions that were added after the partition count was pinned."""
+        from epochfence.log.kafka.extra_partitions import find_stray_records
+
         return find_stray_records(self.admin, self.facts)
 
     @property
     def archive_directory(self) -> Path | None:
         """Where `epochfence archive` moved the old records, or None if no decision was archived."""
+        from epochfence.log.kafka.archive_location import fetch_archive_directory
+
         topic = self.facts.decisions_topic
         is_truncated = any(self.partition(partition).bounds(topic).earliest for partition in self.partitions)
         return fetch_archive_directory(self.admin, self._reader_config, self.facts) if is_truncated else None

@@ -8,17 +8,19 @@ before they are archived, and the topic then starts after the gap. In the `decis
 """
 
 from collections.abc import Callable, Collection, Iterator, Mapping
-from typing import Generic, TypeVar
+from typing import TYPE_CHECKING, Generic, TypeVar, cast
 
 from epochfence.audit.archive import Extent, LogSource
 from epochfence.audit.erasure import mark_erased
 from epochfence.audit.segmented_archive import ArchivedHistory, SegmentedArchive
 from epochfence.log.file.history import FileHistory
 from epochfence.log.interface import Bounds, LogRecord, PartitionHistory, TopicLayout
-from epochfence.log.kafka.reader import KafkaHistory
 from epochfence.wire.codec import OutputDecoder
 
-LiveHistoryT = TypeVar("LiveHistoryT", FileHistory, KafkaHistory)
+if TYPE_CHECKING:
+    from epochfence.log.kafka.reader import KafkaHistory
+
+LiveHistoryT = TypeVar("LiveHistoryT", FileHistory, "KafkaHistory")
 
 
 class LogWithArchive:
@@ -39,8 +41,7 @@ class LogWithArchive:
         live = self.log.partition(number)
         if isinstance(live, FileHistory):
             return _JoinedFileHistory(archived, live, self.log)
-        assert isinstance(live, KafkaHistory)
-        return _JoinedKafkaHistory(archived, live, self.facts)
+        return _JoinedKafkaHistory(archived, cast("KafkaHistory", live), self.facts)
 
 
 class _JoinedHistory(Generic[LiveHistoryT]):
@@ -90,7 +91,7 @@ class _JoinedHistory(Generic[LiveHistoryT]):
         return max(earliest, archived_offset) if archived_offset < live_bounds.earliest else live_offset
 
 
-class _JoinedKafkaHistory(_JoinedHistory[KafkaHistory]):
+class _JoinedKafkaHistory(_JoinedHistory["KafkaHistory"]):
     def fetch_stable_offset(self, topic: str) -> int:
         return self._live.fetch_stable_offset(topic)
 

@@ -4,9 +4,9 @@ There are two sources: records that the processor rejected through the sender's 
 in partitions that were added after the partition count was pinned, so they never get a decision.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from itertools import islice
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from epochfence.audit.archive import LogSource, read_checkpointed_records
 from epochfence.audit.call_history import fetch_events
@@ -14,8 +14,7 @@ from epochfence.audit.export_reading import get_live_log
 from epochfence.audit.live_sources import ClusterSource
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange, fetch_offset_bounds
 from epochfence.errors import AccessError, ClusterError
-from epochfence.log.interface import Bounds, LiveHistory, LogRecord
-from epochfence.log.kafka.extra_partitions import StrayRecords
+from epochfence.log.interface import Bounds, LiveHistory, LogRecord, SearchableHistory
 from epochfence.log.rejections import (
     EXTRA_PARTITION,
     MAX_ID_CHARS,
@@ -31,6 +30,9 @@ from epochfence.protocol.vocabulary import Verdict
 from epochfence.wire.codec import FRAME_BYTES, OutputDecoder, build_event_decoders, fallback_call_id, get_frame
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.varint import read_length, read_long
+
+if TYPE_CHECKING:
+    from epochfence.log.kafka.extra_partitions import StrayRecords
 
 MAX_EXAMPLE_CALLS = 10
 _BATCH_SIZE = 1_000
@@ -50,7 +52,7 @@ class RejectedInput(NamedTuple):
     decision: Decision | None
 
 
-def fetch_strays(log: LogSource) -> list[StrayRecords]:
+def fetch_strays(log: LogSource) -> list["StrayRecords"]:
     live_log = get_live_log(log)
     return live_log.fetch_stray_records() if isinstance(live_log, ClusterSource) else []
 
@@ -73,20 +75,32 @@ def limit_to_newest(ranges: OffsetRanges, max_offsets: int) -> OffsetRanges:
     return {key: Bounds(max(start, end - max_offsets), end) for key, (start, end) in ranges.items()}
 
 
-def read_rejected(log: LogSource, ranges: OffsetRanges) -> Iterator[RejectedInput]:
-    """Yield the rejected inputs in `ranges`. Raises ClusterError, or LogError if decisions are missing."""
+def read_rejected(
+    log: LogSource, ranges: OffsetRanges, call_ids: Collection[str] | None = None
+) -> Iterator[RejectedInput]:
+    """Yield the rejected inputs in `ranges`. With `call_ids`, those of other calls may be left out.
+
+    Raises ClusterError, or LogError if decisions are missing.
+    """
     for (topic, partition), bounds in ranges.items():
         if topic != log.facts.decisions_topic:
             yield from _read_strays(get_live_log(log), topic, partition, bounds)
             continue
-        decisions = _read_sender_faults(log, partition, bounds)
+        decisions = _read_sender_faults(log, partition, bounds, call_ids)
         while batch := list(islice(decisions, _BATCH_SIZE)):
             yield from _classify_batch(log, partition, batch)
 
 
-def _read_sender_faults(log: LogSource, partition: int, bounds: Bounds) -> Iterator[Decision]:
+def _read_sender_faults(
+    log: LogSource, partition: int, bounds: Bounds, call_ids: Collection[str] | None
+) -> Iterator[Decision]:
     decoder = OutputDecoder(log.lookup)
-    for record in read_checkpointed_records(log, partition, bounds).read_or_raise(partition):
+    history = log.partition(partition)
+    if call_ids is not None and isinstance(history, SearchableHistory):
+        records = history.read_by_keys(log.facts.decisions_topic, *bounds, {call_id.encode() for call_id in call_ids})
+    else:
+        records = read_checkpointed_records(log, partition, bounds).read_or_raise(partition)
+    for record in records:
         try:
             if _may_be_rejection(record) and is_sender_fault(decision := decoder.decode_decision(record.value)):
                 yield decision

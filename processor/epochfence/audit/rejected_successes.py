@@ -20,7 +20,7 @@ from epochfence.audit.rejected_inputs import (
     read_rejected,
 )
 from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS, read_decisions_by_key
-from epochfence.log.kafka.reader import Stopped
+from epochfence.log.interface import Stopped
 from epochfence.log.rejections import RejectionGroup, RejectionKind, format_call_ids
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Result
@@ -175,7 +175,7 @@ def read_rejections(log: LogSource, ranges: OffsetRanges, call_ids: Collection[s
     """Collect the rejections in `ranges`, optionally only for `call_ids`. Raises ClusterError or LogError."""
     rejections = Rejections()
     with suppress(Stopped):
-        for rejected in read_rejected(log, ranges):
+        for rejected in read_rejected(log, ranges, call_ids):
             if call_ids is None or rejected.call_id in call_ids:
                 add_to_groups(rejections.groups, rejected, log.facts.partition_count)
                 if success := to_rejected_success(rejected):

@@ -2,6 +2,7 @@
 
 The `open_*` functions return a `LogSource`, the read-only interface to any log: Kafka, a SQLite file or an export. The
 `format_*` functions turn the selection back into options, for the follow-up commands that subcommands suggest.
+Nearly every subcommand imports this module, so what only one function needs is imported there.
 """
 
 import logging
@@ -14,18 +15,13 @@ from typing import Annotated
 import typer
 
 from epochfence.audit.archive import LogSource
-from epochfence.audit.backups.reading import is_backup, open_backup
-from epochfence.audit.backups.stores import open_store
-from epochfence.audit.escalated_calls import find_tools_without_undo
 from epochfence.audit.export_reading import attach_archive, open_export
 from epochfence.audit.live_sources import open_source_log
-from epochfence.audit.search import read_tool_names, require_known_tool
 from epochfence.audit.time_ranges import TIME_FORMATS_HELP, TimeRange, parse_time_ms
-from epochfence.broker import find_log
 from epochfence.cli._options import blame_option
 from epochfence.cli._streams import notify
 from epochfence.errors import AccessError, EpochfenceError, UsageError
-from epochfence.log.discovery import format_log_options
+from epochfence.log.discovery import find_log, format_log_options
 from epochfence.log.file.database import LogFile
 from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.logger import configure_logs, configure_logs_lazily
@@ -102,6 +98,8 @@ def require_tool(name: str, known_tools: Collection[str], bootstrap_servers: str
     """Raise UsageError with close matches unless the tool is in `known_tools` or appears in the log."""
     if any(matches_tool_name(tool, name) for tool in known_tools):
         return
+    from epochfence.audit.search import read_tool_names, require_known_tool
+
     with suppress(AccessError):
         known_tools = {*known_tools, *read_tool_names(open_live_log(bootstrap_servers, prefix))}
     require_known_tool(name, known_tools)
@@ -118,6 +116,9 @@ def open_log(bootstrap_servers: str | None, prefix: str | None, from_dir: str | 
         return open_live_log(bootstrap_servers, prefix)
     if bootstrap_servers is not None or prefix is not None:
         raise UsageError("--from reads files: leave out --bootstrap-servers and --prefix")
+    from epochfence.audit.backups.reading import is_backup, open_backup
+    from epochfence.audit.backups.stores import open_store
+
     if not is_backup(from_dir):
         return open_export(disambiguate(expand_home(Path(from_dir))))
     backup = open_backup(open_store(from_dir))
@@ -145,6 +146,8 @@ def fetch_tools_without_undo(
     calls: list[tuple[str, str, int]], bootstrap_servers: str | None, prefix: str | None
 ) -> set[str]:
     """Each call is (tool, call_id, any timestamp in its lifetime). Returns an empty set if the log is unreadable."""
+    from epochfence.audit.escalated_calls import find_tools_without_undo
+
     try:
         return find_tools_without_undo(open_live_log(bootstrap_servers, prefix), calls)
     except EpochfenceError:

@@ -7,7 +7,6 @@ from typing import Annotated
 import typer
 
 from epochfence.errors import UsageError
-from epochfence.protocol.conventions.tenants import MAX_TENANT_BYTES, is_valid_tenant
 
 COMPLETION_VARIABLE = "_EPOCHFENCE_COMPLETE"
 """Set by the shell's completion script. Typer derives the name from the program's."""
@@ -36,7 +35,11 @@ Prefix = Annotated[
 
 
 def _check_tenant(name: str | None) -> str | None:
-    if name is not None and not is_valid_tenant(name):
+    if name is None:
+        return None
+    from epochfence.protocol.conventions.tenants import MAX_TENANT_BYTES, is_valid_tenant  # slow to import
+
+    if not is_valid_tenant(name):
         raise UsageError(f"--tenant takes a tenant's exact name, of 1 to {MAX_TENANT_BYTES} bytes")
     return name
 

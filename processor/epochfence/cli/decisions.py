@@ -12,7 +12,6 @@ from typing import Annotated
 import typer
 from rich.text import Text
 
-from epochfence.broker import find_log
 from epochfence.cli._line_printer import Cell, LinePrinter, format_body_size, format_utc_time
 from epochfence.cli._options import BootstrapServers, PartitionOption, Prefix, ToolOption
 from epochfence.cli._print_columns import BATCH_SIZE, CallRow, render_columns
@@ -22,6 +21,7 @@ from epochfence.clients.reading.listing import ReaderPosition, list_decisions
 from epochfence.engine.process.supervisor import StopFlag
 from epochfence.errors import UsageError
 from epochfence.log.committed_decision import CommittedDecision
+from epochfence.log.discovery import find_log
 from epochfence.logger import configure_logs
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Cause, EventType, Reason, Status

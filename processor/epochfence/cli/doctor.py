@@ -5,9 +5,9 @@ from typing import Annotated
 
 import typer
 
-from epochfence.broker import find_log
 from epochfence.cli._line_printer import LinePrinter
 from epochfence.cli._options import BootstrapServers, Prefix
+from epochfence.log.discovery import find_log
 from epochfence.operations.diagnostics.doctor import run_checks
 from epochfence.operations.diagnostics.findings import DiagnosisKind
 from epochfence.settings import load_settings

@@ -5,9 +5,9 @@ from typing import Annotated
 
 import typer
 
-from epochfence.broker import find_log
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.errors import LogError
+from epochfence.log.discovery import find_log
 from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.operations.repair import ClusterRepairer, RepairPlan
 from epochfence.operations.repair_file import FileRepairer

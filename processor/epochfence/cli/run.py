@@ -10,7 +10,6 @@ from typing import Annotated
 
 import typer
 
-from epochfence.broker import find_log
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._streams import WriteErrorPolicy, set_write_error_policy
 from epochfence.engine.process.preflight import run_preflight
@@ -22,6 +21,7 @@ from epochfence.engine.process.supervisor import (
     report_to_parent,
     supervise,
 )
+from epochfence.log.discovery import find_log
 from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.log.kafka.elections import retry_during_election
 from epochfence.logger import Logger, configure_logs

@@ -7,11 +7,11 @@ from typing import Annotated
 
 import typer
 
-from epochfence.broker import find_log
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._streams import WriteErrorPolicy, notify, read_stdin_lines, set_write_error_policy
 from epochfence.clients.connections.interface import Acknowledged
 from epochfence.clients.sender import JsonLinesSender
+from epochfence.log.discovery import find_log
 from epochfence.settings import load_settings
 from epochfence.text.formatting import pluralize
 

@@ -10,13 +10,13 @@ from typing import Annotated
 import typer
 
 from epochfence.audit.render.messages import format_alert
-from epochfence.broker import find_log
 from epochfence.cli._line_printer import LinePrinter
 from epochfence.cli._log_options import fetch_tools_without_undo, format_current_options
 from epochfence.cli._options import BootstrapServers, OutcomeOption, Prefix
 from epochfence.cli._print_table import STATUSES, encode_call_json, print_call, print_piped_table, print_terminal_table
 from epochfence.cli._streams import notify, print_json_line
 from epochfence.errors import EpochfenceError, UsageError, tag_not_found
+from epochfence.log.discovery import find_log
 from epochfence.logger import configure_logs
 from epochfence.operations.table_listing import TableFilter, TableListing
 from epochfence.protocol.records import CallRecord

@@ -8,10 +8,10 @@ from typing import Annotated
 import typer
 from confluent_kafka.admin import AdminClient
 
-from epochfence.broker import find_cluster
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._streams import notify
 from epochfence.errors import UsageError
+from epochfence.log.discovery import find_cluster
 from epochfence.log.kafka.acls_by_role import ROLES
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.options import reader_config, sender_config

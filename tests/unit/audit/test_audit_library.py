@@ -158,7 +158,8 @@ def test_half_a_log_in_files_is_reported_like_that_half_and_folded_as_far_as_it_
 _WRITERS = """
 import sys
 import confluent_kafka, confluent_kafka.aio
-import epochfence.audit
+from epochfence.audit import *
+import epochfence.audit.backups.reading, epochfence.audit.log_with_archive, epochfence.log.kafka.point_lookup
 producers = {confluent_kafka.Producer, confluent_kafka.SerializingProducer}
 for name, module in sorted(sys.modules.items()):
     if name.split(".")[0] == "epochfence":

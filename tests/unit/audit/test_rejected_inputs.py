@@ -1,12 +1,14 @@
 """The audit, `watch` and the processor's log name misconfigured senders, and the successes that they have lost."""
 
 import json
+from dataclasses import replace
 from itertools import product
 
 import pytest
 from structlog.testing import capture_logs
 
 from epochfence.audit.escalated_calls import EscalatedCalls
+from epochfence.audit.live_sources import FileSource
 from epochfence.audit.rejected_inputs import fetch_offset_ranges
 from epochfence.audit.rejected_successes import EffectState, read_rejections
 from epochfence.clients.alert_receivers import encode_alert_json
@@ -19,6 +21,7 @@ from epochfence.protocol.vocabulary import Action, Orphans, Outcome
 from epochfence.stories import Story
 from epochfence.system.clock import wall_clock_ms
 from tests.support.logs.builders import call, compensation, result, timeout
+from tests.support.logs.file_clock import FastLog
 from tests.support.logs.memory_archive import MemoryArchive
 from tests.support.processes.audit_verb import run_audit
 
@@ -113,6 +116,16 @@ def test_the_audit_names_a_call_that_reads_undone(words, monkeypatch, capfd):
     said = run_audit(monkeypatch, capfd, log_of(*UNDONE, LOST), *words.split())
     assert "a possible success was rejected for 7." in said.out + said.err
     assert said.code == (words == "rejected")
+
+
+def test_a_file_is_searched_for_the_rejected_successes_of_one_call(tmp_path):
+    with FastLog(tmp_path / "log") as log:
+        opened = log.send(log.tool_call("7"), log.tool_call("8"))
+        log.send(*(replace(log.result(decision), incarnation=99) for decision in opened))
+        log.calls([str(number) for number in range(10, 110)], 4_000)  # so that the rejections are packed
+    source = FileSource(log.path)
+    found = read_rejections(source, fetch_offset_ranges(source), {"7"})
+    assert [success.result.call_id for success in found.successes] == ["7"]
 
 
 def test_a_senders_name_stays_text(monkeypatch, capfd, tmp_path):

@@ -5,8 +5,6 @@ from typing import Annotated
 
 import typer
 
-from epochfence.audit.render.mermaid import render_mermaid
-from epochfence.audit.render.timeline import page
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.audit.timeline import covers_full_history, read_timeline
 from epochfence.cli import _log_options
@@ -67,11 +65,15 @@ def timeline(
     history = history.shown(live_options, bodies=not no_bodies)
     printer = LinePrinter()
     if html_file is not None:
+        from epochfence.audit.render.timeline import page
+
         write_output_file(html_file, page(history).encode())
         notify(f"wrote {html_file}")
     elif as_json:
         print_json(history.to_json())
     elif as_mermaid:
+        from epochfence.audit.render.mermaid import render_mermaid
+
         printer.print_text(render_mermaid(history).rstrip("\n"))
     else:
         printer.print_lines(render_timeline(history))

@@ -28,7 +28,6 @@ from epochfence.cli._options import BootstrapServers, PartitionOption, Prefix
 from epochfence.cli._streams import print_json
 from epochfence.cli.audit_commands.rejected import warn_of_rejected_successes, warn_of_stray_records
 from epochfence.errors import EpochfenceError, LogError, UsageError
-from epochfence.system.gc_tuning import reduce_gc_frequency
 from epochfence.text.formatting import pluralize
 from epochfence.text.printable import printable
 
@@ -74,7 +73,6 @@ def verify(
                 reopen_log = partial(JoinedPoint, log.directory)
             proof = verify_in_parallel(workers, log, reopen_log, partitions, progress)
         else:
-            reduce_gc_frequency()
             proof = prove(log, partitions, at_rest=False, progress=progress)  # processors may be running
     if proof.contradiction is None:
         warn_of_stray_records(log)  # in partitions that were added to a topic later, and are never read

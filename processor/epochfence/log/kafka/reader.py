@@ -22,6 +22,7 @@ from epochfence.log.interface import (
     iter_search_starts,
     with_snapshot,
 )
+from epochfence.log.interface import Stopped as Stopped
 from epochfence.log.kafka.admin_requests import (
     EARLIEST,
     LATEST,
@@ -199,10 +200,6 @@ def _get_offset(message: Message) -> int:
     offset = message.offset()
     assert offset is not None
     return offset
-
-
-class Stopped(Exception):  # noqa: N818 - a request to stop is not an error
-    """A read was interrupted because its `stop` callback returned True."""
 
 
 def fetch_high_watermarks(
