@@ -45,6 +45,7 @@ class LinePrinter:
     def __init__(self) -> None:
         # Disable markup so that "[red]" in a call id is printed literally.
         self._console = Console(markup=False, highlight=False, emoji=False, soft_wrap=True)
+        self._is_terminal = self._console.is_terminal
         if self._console.is_dumb_terminal:
             self._console.size = get_terminal_size()  # rich would assume 80 columns, and wrap the rows of a table
         self._id_width = _DEFAULT_ID_WIDTH
@@ -56,19 +57,22 @@ class LinePrinter:
 
     def print_row(self, cells: Iterable[Cell]) -> None:
         """Print a row with a space between its columns. On a narrow terminal it takes several lines."""
-        terminal_width = self._console.width if self._console.is_terminal else None
+        if not self._is_terminal:  # no styles, and building a `Text` would be most of a listing's time
+            self.print_text(" ".join(_pad_cell(cell, self._id_width) for cell in cells).rstrip())
+            return
+        terminal_width = self._console.width
         cells = list(cells)
         line = format_row(cells, terminal_width, self._id_width)
         # Include the declared column widths, so that rows with short values are stacked like their neighbours.
         row_width = max(line.cell_len, sum(cell.width + 1 for cell in cells) - 1)
-        if terminal_width is None or row_width <= terminal_width:
+        if row_width <= terminal_width:
             self.print_text(line)
         else:
             self.print_lines(format_stacked_row(cells, terminal_width))
 
     def print_text(self, text: Text | str) -> None:
         """Print a line, word-wrapping it on a terminal unless it was created with `no_wrap`."""
-        if not self._console.is_terminal:
+        if not self._is_terminal:
             sys.stdout.write(f"{text}\n")
             return
         line = Text(text) if isinstance(text, str) else text
@@ -85,12 +89,12 @@ class LinePrinter:
     def print_table(self, table: Table) -> None:
         """Print a rich table, or stacked "HEADER value" rows if the terminal is too narrow for it."""
         table_width = self._console.measure(table, options=self._console.options.update(width=MAX_LINE_WIDTH)).maximum
-        if self._console.is_terminal and self._console.width < min(table_width, _MIN_TABLE_WIDTH):
+        if self._is_terminal and self._console.width < min(table_width, _MIN_TABLE_WIDTH):
             for cells in zip(*(column.cells for column in table.columns), strict=True):
                 labelled_cells = zip((str(column.header) for column in table.columns), cells, strict=True)
                 self.print_row(Cell(f"{name} {cell}".strip()) for name, cell in labelled_cells)
             return
-        if self._console.is_terminal:
+        if self._is_terminal:
             self._console.print(table, width=min(MAX_LINE_WIDTH, self._console.width), soft_wrap=False)
             return
         plain_console = Console(file=io.StringIO(), width=MAX_LINE_WIDTH, color_system=None, markup=False, emoji=False)
@@ -113,8 +117,7 @@ def format_row(cells: Iterable[Cell], terminal_width: int | None, id_width: int 
     """Join padded cells into one line. `terminal_width` is None if the output is not a terminal."""
     cells = list(cells)
     id_fits = terminal_width is None or terminal_width >= sum(cell.width + 1 for cell in cells) + id_width
-    sized_cells = [cell._replace(width=max(cell.width, id_width)) if cell.is_id and id_fits else cell for cell in cells]
-    text = Text(" ").join(Text(_pad_cell(cell), cell.style) for cell in sized_cells)
+    text = Text(" ").join(Text(_pad_cell(cell, id_width if id_fits else 0), cell.style) for cell in cells)
     text.rstrip()
     return text
 
@@ -190,6 +193,7 @@ def format_utc_time(timestamp_ms: int) -> str:
     return utc_time.isoformat(sep=" ", timespec="milliseconds").replace("+00:00", " UTC")
 
 
-def _pad_cell(cell: Cell) -> str:
-    padding = " " * max(0, cell.width - cell_len(cell.text))
+def _pad_cell(cell: Cell, id_width: int) -> str:
+    width = max(cell.width, id_width) if cell.is_id else cell.width
+    padding = " " * (width - cell_len(cell.text))
     return padding + cell.text if cell.align_right else cell.text + padding
