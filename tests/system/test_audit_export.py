@@ -8,7 +8,7 @@ import json
 import shutil
 import signal
 from collections.abc import Callable, Iterator
-from dataclasses import replace
+from dataclasses import fields, replace
 from functools import cached_property, partial
 from pathlib import Path
 from typing import Any
@@ -58,7 +58,7 @@ class Registry:
     def body(self, **more: Any) -> bytes:
         """As that writer encodes a success."""
         buffer = io.BytesIO()
-        said = {name: getattr(result(1, **more), name) for name in type(result(1)).__slots__}
+        said = {field.name: getattr(result(1, **more), field.name) for field in fields(result(1))}
         fastavro.schemaless_writer(buffer, self.schema, {**said, "outcome": "SUCCESS", "more": "x"})
         return buffer.getvalue()
 
