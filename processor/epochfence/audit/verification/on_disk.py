@@ -19,12 +19,11 @@ Key = TypeVar("Key", str, bytes)
 Value = TypeVar("Value")
 
 _CACHE_SIZE = 1_000
-_PAGE_CACHE_KIB = 16_384
 
 
 def _open_temp_db(*statements: str) -> sqlite3.Connection:
     db = sqlite3.connect("", isolation_level=None)
-    for statement in ("PRAGMA journal_mode = OFF", f"PRAGMA cache_size = -{_PAGE_CACHE_KIB}", "BEGIN", *statements):
+    for statement in ("PRAGMA journal_mode = OFF", "BEGIN", *statements):
         db.execute(statement)
     return db
 
