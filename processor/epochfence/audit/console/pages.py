@@ -21,6 +21,7 @@ from epochfence.audit.console.recent_calls import RecentCalls
 from epochfence.audit.outcome_counts import OutcomeFilter
 from epochfence.audit.render import timeline
 from epochfence.audit.render.pages import render_page
+from epochfence.audit.render.sections import OVERDUE_ADVICE
 from epochfence.audit.search import find_calls, require_known_tool
 from epochfence.audit.successors import read_successors
 from epochfence.audit.summaries import read_conversation
@@ -32,6 +33,7 @@ from epochfence.stories.commands import SuggestedCommand, format_resolve_by_caus
 from epochfence.stories.sentences import format_state_counts, matches_tool_name
 from epochfence.stories.story import CallSummary
 from epochfence.system.clock import wall_clock_ms
+from epochfence.text.formatting import pluralize
 from epochfence.wire.routing import partition_for_key
 
 _DASHBOARD_MAX_CALLS = 5
@@ -45,6 +47,7 @@ _LIST_DEFAULTS: dict[str, Any] = {
     "is_expanded": False,
     "summaries": (),
     "notes": (),
+    "advice": "",
     "links": {},
     "commands": (),
     "tenants": Counter(),
@@ -91,6 +94,7 @@ class PageRenderer:
             charts=charts,
             max_calls=_DASHBOARD_MAX_CALLS,
             group_command=partial(format_resolve_by_cause, log_options=self._log_options, tenant=page_filter.tenant),
+            overdue_advice=OVERDUE_ADVICE,
             count_tenants=count_tenants,
             log_options=self._log_options,
             now_ms=now_ms,
@@ -113,7 +117,8 @@ class PageRenderer:
 
     def render_overdue(self, query: Query) -> str:
         overdue = self._follower.work.overdue
-        return self._render_waiting("overdue", "Overdue calls", _select(overdue, parse_filter(query)), overdue, query)
+        calls = _select(overdue, parse_filter(query))
+        return self._render_waiting("overdue", "Overdue calls", calls, overdue, query, advice=OVERDUE_ADVICE)
 
     def _render_waiting(
         self, path: str, title: str, calls: list[CallSummary], of_all: list[CallSummary], query: Query, **context: Any
@@ -203,6 +208,8 @@ class PageRenderer:
         if found.partial_matches:
             text = f"{found.partial_matches:,} more with the text inside a longer word or number"
             links[text] = build_address("find", without_position(query), anywhere="on")
+        if "overdue" in (page_filter.text or "").lower():  # it depends on the clock, so no index has that word
+            links[pluralize(len(self._follower.work.overdue), "overdue call")] = "overdue"
         if scope := {name: query[name] for name in _DASHBOARD_PARAMETERS if query.get(name)}:
             links["Show this tool, tenant and time in the charts"] = build_address("./", scope)
         return self._render_list(

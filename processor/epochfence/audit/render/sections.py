@@ -16,6 +16,8 @@ from epochfence.stories.sentences import format_labels
 from epochfence.stories.states import State
 from epochfence.stories.story import CallSummary
 
+OVERDUE_ADVICE = "Start the agent that has the tool, and check that its backend answers. It then goes on by itself."
+
 
 class CellKind(StrEnum):
     """A column's content type. The values are CSS classes."""
@@ -117,6 +119,6 @@ def _iter_open_call_fields(summary: CallSummary) -> Iterator[SummaryField]:
     if summary.state is State.NEEDS_A_PERSON:
         yield SummaryField("cause", cause_key(summary))
     if summary.due_at_ms is not None:
-        yield SummaryField("overdue", f"since {format_timestamp(summary.due_at_ms)}")
+        yield SummaryField("overdue", f"since {format_timestamp(summary.due_at_ms)}. {OVERDUE_ADVICE}")
     if summary.undo_failed_at_ms is not None:
         yield SummaryField("last undo", f"failed {format_timestamp(summary.undo_failed_at_ms)}")

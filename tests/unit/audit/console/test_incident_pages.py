@@ -242,6 +242,19 @@ def test_the_heading_is_not_green_while_an_undo_is_owed(ago_ms, heading):
     assert '<h1 class="done"' not in page
 
 
+def test_each_page_of_an_overdue_call_says_what_to_do():
+    archive = MemoryArchive()
+    archive.now_ms = wall_clock_ms() - HOUR_MS
+    opening = call(occurred_at_ms=archive.now_ms, timeout_ms=10 * MINUTE_MS)
+    archive.say(opening, timeout(1))
+    with LogFollower(lambda: archive, DAY_MS) as follower:
+        pages = PageRenderer(follower, "")
+        listing, own = pages.render_overdue({}), pages.render_call(lambda: archive, {"id": opening.call_id})
+        assert all("Start the agent that has" in page for page in (listing, own, pages.render_dashboard({})))
+        assert '<a href="overdue">1 overdue call' in pages.render_search(lambda: archive, {"text": "Overdue"})
+        assert "counts the whole log" in pages.render_dashboard({"tool": "another"})
+
+
 def test_a_search_says_that_it_left_older_calls_out_and_finds_them_on_request(archive):
     with LogFollower(lambda: archive, 3 * HOUR_MS) as follower:
         follower.start_counting()
