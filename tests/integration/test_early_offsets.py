@@ -25,12 +25,20 @@ class Scenario:
         self.sandbox = sandbox
         self.next_owner = next_owner
         self.is_arriving = False
+        self.unended = {(sandbox.prefix + topic, partition) for topic in INPUT_TOPICS for partition in (0, 1)}
         self.written = []
         self.commits = []
         """For each transaction with decisions: their partitions, and the offset that a next owner of 1 got."""
 
     def send(self, partition):
         self.sandbox.send(builders.call(call_id=self.sandbox.call_id_in(partition, "call"), occurred_at_ms=2**50))
+
+    def begin_after_ends(self, messages):
+        """Send the first call once the worker has seen each input's end. Until then it would hold the second back."""
+        if self.unended:
+            self.unended -= {(message.topic(), message.partition()) for message in messages if message is not None}
+            if not self.unended:
+                self.send(0)
 
     def stable_offset(self, timeout_s):
         """The offset of `tool-calls` in partition 1, as a restore asks for it. None while it must wait."""
@@ -49,7 +57,13 @@ class Scenario:
                 while scenario.is_arriving and message.error() is not None:
                     message = super().poll(30)
                 scenario.is_arriving = False
+                scenario.begin_after_ends([message])
                 return message
+
+            def consume(self, *arguments):
+                messages = super().consume(*arguments)
+                scenario.begin_after_ends(messages)
+                return messages
 
         return Punctual
 
@@ -99,7 +113,6 @@ def test_a_partition_joins_only_with_a_pending_offset(
         monkeypatch.setattr(worker, "Producer", scenario.producer_class())
         monkeypatch.setattr(worker, "_MAX_IDLE_PARTITIONS", idle_partitions)
         monkeypatch.setattr("epochfence.engine.kafka.fetching.PROCESS_FREEZE_S", 60.0)  # the scenario's waits are none
-        scenario.send(0)
         deadline = time.monotonic() + 90
 
         def has_exact_offsets():
