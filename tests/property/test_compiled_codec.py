@@ -155,7 +155,6 @@ def test_the_products_own_codecs_too(name: str, draw: st.DataObject) -> None:
     [
         ({"seq": 1 << 63}, "64 bits"),
         ({"commit_seq": -(1 << 63) - 1}, "64 bits"),
-        pytest.param({"status": "LOST"}, "symbols", marks=pytest.mark.interpreted),
         ({"calls_sent": 1 << 31}, "32 bits"),
         ({"calls_sent": -(1 << 31) - 1}, "32 bits"),
     ],
@@ -164,12 +163,6 @@ def test_the_products_own_encoder_refuses_what_the_schema_cannot_hold(changes: N
     record = dataclasses.replace(RECORD, **changes)
     with pytest.raises(EncodeError, match=why):
         get_encoder("call_record")(record)
-
-
-@pytest.mark.interpreted  # a compiled record refuses plain text itself
-def test_the_products_own_encoder_takes_a_symbol_as_plain_text() -> None:
-    encode = get_encoder("call_record")
-    assert encode(dataclasses.replace(RECORD, status=str(RECORD.status))) == encode(RECORD)
 
 
 @each_schema

@@ -27,7 +27,7 @@ COMMAND_GROUPS = {
     "Inspect calls": {
         "table": "Print the current state of each retained call.",
         "audit": "Verify the log, and find out what happened. Read-only.",
-        "console": "Serve a web dashboard: escalated calls, outcomes over time, search, conversations and timelines.",
+        "console": "Serve a web dashboard: escalated and overdue calls, charts, search, conversations and timelines.",
         "watch": "Send an alert for each escalated call, with its tool, conversation, cause and the command "
         "that resolves it.",
     },

@@ -18,6 +18,7 @@ ROOT = Path(__file__).resolve().parents[3]
 _ALL = (
     *TESTS,
     "tests/unit/protocol/conventions",
+    "tests/unit/protocol/test_overdue.py",
     "tests/unit/protocol/test_restore.py",
     "tests/unit/protocol/test_seal.py",
     "tests/unit/protocol/test_snapshot.py",
