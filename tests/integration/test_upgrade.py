@@ -1,4 +1,4 @@
-"""A running system goes from 0.1.0, 0.6.0, 0.7.1 or 0.8.0 to this version, slot by slot, while agents call tools."""
+"""A running system goes from an earlier release to this version, slot by slot, while agents call tools."""
 
 from __future__ import annotations
 
@@ -14,7 +14,14 @@ import pytest
 from epochfence.agents import Fence
 from epochfence.settings import load_settings
 from tests.releases import earlier_version, upgrade_replica
-from tests.releases.earlier_version import VERSION_0_6_0, VERSION_0_7_1, VERSION_0_8_0, environment_of, unpack_commit
+from tests.releases.earlier_version import (
+    VERSION_0_6_0,
+    VERSION_0_7_1,
+    VERSION_0_8_0,
+    VERSION_0_9_0,
+    environment_of,
+    unpack_commit,
+)
 from tests.releases.publishers import Publishers
 from tests.releases.replicas import Fleet
 from tests.releases.rolling_upgrade import SOME_CALLS, agent, restart, rules_of, slot
@@ -27,6 +34,13 @@ pytestmark = pytest.mark.rotating(one_in=4, files="other versions and languages"
 
 SLOTS = ("red", "green", "blue")
 PARTITIONS = 3
+STEPS = {
+    VERSION_0_6_0: [(program, index) for index in range(2) for program in ("replica", "processor")],
+    VERSION_0_7_1: [(program, index) for index in range(2) for program in ("replica", "processor")],
+    VERSION_0_8_0: [(program, index) for index in range(2) for program in ("replica", "processor", "publisher")],
+    VERSION_0_9_0: [(program, index) for program in ("processor", "publisher", "replica") for index in range(2)],
+}
+"""The order in which two of each program leave a release. That of 0.9.0 is the changelog's order for a fleet."""
 
 
 @pytest.fixture(scope="module")
@@ -107,12 +121,10 @@ def leave_an_undo_waiting(fleet, released):
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("release", [VERSION_0_6_0, VERSION_0_7_1, VERSION_0_8_0])
+@pytest.mark.rotating(one_in=4)
+@pytest.mark.parametrize("release", STEPS)
 def test_a_rolling_upgrade_leaves_exactly_the_confirmed_orders(release, cluster, prefix, tmp_path, monkeypatch):
-    """The steps of docs/guides/upgrade.md. They allow any order, so processors and replicas take turns.
-
-    From 0.8.0, two publishers are upgraded too, and an old replica dies while its last undo is waiting.
-    """
+    """Where there are publishers, an old replica also dies while its last undo is waiting."""
     monkeypatch.chdir(tmp_path)
     released = unpack_commit(release, tmp_path / "released")
     where = ("--bootstrap-servers", cluster.bootstrap_servers, "--prefix", prefix)
@@ -135,22 +147,22 @@ def test_a_rolling_upgrade_leaves_exactly_the_confirmed_orders(release, cluster,
         wait_for_calls()
         publishers = stack.enter_context(Publishers(sandbox))
         fleet = stack.enter_context(Fleet(tmp_path, **publishers.where))
-        has_publishers = release == VERSION_0_8_0
+        has_publishers = ("publisher", 0) in STEPS[release]
         if has_publishers:
             for index in range(2):
                 publishers.restart(index, environment_of(released))
             leave_an_undo_waiting(fleet, released)
 
-        for index, processor in enumerate(slots):
-            outcomes |= replicas[index].stop()
-            replicas[index] = start_replica(f"new{index}", environment())
-            wait_for_calls()
-            restart(processor, None)
-            if has_publishers:
+        for program, index in STEPS[release]:
+            if program == "replica":
+                outcomes |= replicas[index].stop()
+                replicas[index] = start_replica(f"new{index}", environment())
+            elif program == "processor":
+                restart(slots[index], None)
+            else:
                 publishers.restart(index, environment())
             wait_for_calls()
-        for replica in replicas:
-            outcomes |= replica.stop()
+        outcomes |= replicas[0].stop() | replicas[1].stop()
 
         assert {order.split("-")[1] for order, outcome in outcomes.items() if outcome == "not_done"} == {"late"}
         asyncio.run(check_backend(sandbox, outcomes))
@@ -158,8 +170,7 @@ def test_a_rolling_upgrade_leaves_exactly_the_confirmed_orders(release, cluster,
             fleet.start()
             until(lambda: fleet.items() == [], "the undo that was waiting", 120)
             publishers.wait_until_equal_to_the_log()
-        for processor in slots:
-            assert processor.stop() == 0
+        assert [processor.stop() for processor in slots] == [0, 0]
         verified = run_verb("audit", "verify", *where)
         assert verified.returncode == 0, verified.stdout + verified.stderr
         sandbox.check()
