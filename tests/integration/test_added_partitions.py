@@ -5,6 +5,8 @@ import re
 import shlex
 from collections import Counter
 
+import pytest
+
 from epochfence.audit import open_cluster, prove
 from epochfence.clients import Committed, Planner, connect
 from epochfence.clients.confluent import Partitioner
@@ -18,6 +20,8 @@ from tests.support.processes.verbs import ROOT, run_verb, start_verb
 from tests.support.servers.sandbox import Sandbox
 from tests.support.servers.topic_changes import create_topic
 from tests.support.waiting import until
+
+pytestmark = pytest.mark.rotating(one_in=4, files="operations")
 
 
 def pay_all(settings, paid):

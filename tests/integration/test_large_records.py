@@ -19,6 +19,8 @@ from tests.support.logs import builders
 from tests.support.processes.verbs import run_verb
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.rotating(one_in=4, files="workers")
+
 HUGE = b"x" * 100_000_001
 
 

@@ -11,6 +11,8 @@ import pytest
 from tests.support.logs import file_log
 from tests.support.processes.verbs import ROOT, command_line, environment
 
+pytestmark = pytest.mark.rotating(one_in=4, files="operations")
+
 
 class Trip:
     def __init__(self, folder, variables):

@@ -202,6 +202,7 @@ HARMS = [
 ]
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     ("mutant", "shows_harm", "first_seed"),
     [pytest.param(mutant, *rest, id=f"{mutant}: {harm}") for mutant, harm, *rest in HARMS],

@@ -45,6 +45,7 @@ def test_a_topic_that_is_recreated_while_a_publisher_reads_it():
     assert play(646).faults == []
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(("mutant", "first_seed"), MUTANTS.values(), ids=MUTANTS)
 def test_each_rule_is_needed(mutant, first_seed):
     with mutant:

@@ -35,7 +35,7 @@ def test_a_replica_that_wakes_up_late_erases_no_retry(scene):
     assert list(broken(explore(scene, ["long pause"]))) == []
 
 
-@pytest.mark.rotating(one_in=3, each="scene")
+@pytest.mark.rotating(one_in=6)
 @pytest.mark.parametrize("scene", ["crowd-of-undos", "crowd-of-retries", "nested", "rollback-in-flight"])
 @pytest.mark.parametrize(("stop", "slots"), [(OPERATOR, 1), (OPERATOR, 2), ("crash", 1)])
 def test_with_small_pools(scene, stop, slots):

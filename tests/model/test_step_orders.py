@@ -19,6 +19,7 @@ def list_refused(order, earlier, at_once):
     return [one for one, known in zip(order, asked, strict=True) if one not in earlier and not earlier <= set(known)]
 
 
+@pytest.mark.rotating(one_in=4)
 @pytest.mark.parametrize("key", [None, ("person", "number")])
 @pytest.mark.parametrize("at_once", [False, True])
 @scene

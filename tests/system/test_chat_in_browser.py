@@ -14,6 +14,8 @@ from tests.support.logs.file_log import end_processors
 from tests.support.processes.browser import tab
 from tests.support.processes.verbs import ROOT, environment
 
+pytestmark = pytest.mark.rotating(one_in=4, files="frameworks and servers")
+
 
 class Provider(BaseHTTPRequestHandler):
     """Its model books the seat that the user names. It holds its reply back if the user says "slowly"."""

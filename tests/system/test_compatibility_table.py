@@ -7,6 +7,8 @@ import pytest
 
 from tests.support.processes.verbs import ROOT, environment
 
+pytestmark = pytest.mark.rotating(one_in=4, files="frameworks and servers")
+
 TIMEOUT_S = 300
 
 

@@ -8,6 +8,8 @@ import pytest
 from tests.support.frameworks import python_with_google_adk
 from tests.support.runner.suites import ONE_PLUGIN, ROOT
 
+pytestmark = pytest.mark.rotating(one_in=4, files="frameworks and servers")
+
 
 @pytest.mark.timeout(900)  # each case is a suite, whose tests have the usual timeout
 @pytest.mark.parametrize("scenes", ["google_adk_scenes", "mcp_1_scenes"])

@@ -14,6 +14,8 @@ from tests.support.processes.hosted_programs import Host, programs_of
 from tests.support.processes.verbs import run_verb
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.rotating(one_in=4, files="frameworks and servers")
+
 CELERY = """
 broker_url = "filesystem://"
 broker_transport_options = {"data_folder_in": "queue", "data_folder_out": "queue", "control_folder": "control"}

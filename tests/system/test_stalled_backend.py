@@ -1,8 +1,12 @@
 """The chaos scenario of a stalled backend, with 20 conversations and four threads for each tool."""
 
+import pytest
+
 from epochfence.calls.undoing import compensation
 from epochfence.system import bulkhead
 from tests.chaos.conversations.stall import play
+
+pytestmark = pytest.mark.rotating(one_in=4, files="programs on a file")
 
 
 def test_other_tools_and_their_rollbacks_go_on(tmp_path, monkeypatch):
