@@ -488,9 +488,23 @@ async def test_an_unknown_owner_blocks_the_key_and_the_conversation_until_it_is_
     assert backend.payers == [None, "acme"]
 
 
-@pytest.mark.parametrize(("former", "page"), [("acme", "old"), (by_conversation, "new")])
+@pytest.mark.parametrize("former", ["acme", by_conversation])
 @scene
-async def test_a_former_overwrite_is_undone_only_under_the_locks_that_it_had(shop, backend, former, page):
+async def test_agents_share_a_tenants_locks_whoever_had_former_calls(shop, backend, former):
+    backend.pages["acme", "home"] = "old"
+    first, second = backend.write_page(shared=False), backend.write_page(shared=False)
+    support = await shop.open(first, name="support", tenant=customer.get, former_tenant=former)
+    billing = await shop.open(second, name="billing", tenant=customer.get)
+    await ask(shop, support, "acme", first, "home", "new")
+    await ask(shop, billing, "acme", second, "home", "new", conversation="acme/other")
+    with signed_in("acme"):
+        report = await support.rollback("acme/chat")
+    assert (backend.pages["acme", "home"], len(report.not_undone)) == ("new", 1)
+
+
+@pytest.mark.parametrize("former", ["acme", by_conversation])
+@scene
+async def test_a_former_overwrite_is_escalated_because_later_writes_have_other_locks(shop, backend, former):
     async def read(_):
         return backend.pages[None, "home"]
 
@@ -504,7 +518,7 @@ async def test_a_former_overwrite_is_undone_only_under_the_locks_that_it_had(sho
     fence = await shop.open(write_page, tenant=customer.get, former_tenant=former)
     with signed_in("acme"):
         report = await fence.rollback("acme/chat")
-    assert (backend.pages[None, "home"], len(report.not_undone)) == (page, page == "new")
+    assert (backend.pages[None, "home"], len(report.not_undone)) == ("new", 1)
 
 
 @pytest.mark.parametrize(

@@ -17,7 +17,7 @@ from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.tenants import Owner, conversation_owners
 from epochfence.system.bounded_dict import BoundedDict
 
-NAME_FORMER_TENANT = "add former_tenant= to Fence.open: a tenant, or a function of the conversation"
+NAME_FORMER_TENANT = "add former_tenant= to Fence.open: a tenant, or a function that returns this conversation's"
 _TRUST_MS = 3_600_000
 _MAX_CACHED = 10_000
 

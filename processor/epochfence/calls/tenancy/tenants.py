@@ -60,13 +60,13 @@ class Tenants:
                 self.is_checked = True
 
     def get_namespace(self, tenant: str | None) -> str:
-        """Return what the ids and locks of a tenant's own data have of it."""
+        """Return what the ids and targets of a tenant's own data have of it."""
         keeps_names = self._tenancy.keeps_names and tenant == self._tenancy.former_tenant
         return "" if tenant is None or keeps_names else tenant
 
     @property
     def has_renamed_calls(self) -> bool:
-        """Whether a tenant may own former calls, whose ids and locks are outside its namespace."""
+        """Whether a tenant may own former calls, whose ids and targets are outside its namespace."""
         return self._tenancy.may_have_former_calls and not self._tenancy.keeps_names
 
     # ---- admission ---------------------------------------------------------------------------------------------------
@@ -124,7 +124,10 @@ class Tenants:
         try:
             owner = await run_in_empty_context(call_function(self._former, conversation))
         except Exception as error:
-            raise UsageError(f"former_tenant= raised {type(error).__name__}. Let it return None if in doubt") from error
+            raise UsageError(
+                f"former_tenant= raised {type(error).__name__}. It gets None for a call outside any conversation. "
+                "Let it return None if in doubt"
+            ) from error
         if owner is not None and not is_valid_tenant(owner):
             raise UsageError("former_tenant= must return a tenant's name, or None if the owner is unknown")
         return owner

@@ -53,7 +53,7 @@ class Tenancy(MappedEntry):
     has_former_function: Annotated[bool, JsonKey("by_conversation")] = False
     """Whether the application tells a former call's owner from its conversation."""
     keeps_names: bool = False
-    """Whether `former_tenant` was named from the start. It then keeps the ids and the locks of its former calls."""
+    """Whether `former_tenant` was named from the start. It then keeps the ids of its former calls."""
 
 
 def tenancy(agent: str) -> Ledger[Tenancy]:
