@@ -45,10 +45,10 @@ _NOTE_BY_ALERT = {
 _ID_SAMPLE_SIZE = 100  # call ids that are measured to size the id column
 
 
-def encode_call_json(call: LocatedCall, undos: UndoStates | None = None) -> bytes:
+def encode_call_json(call: LocatedCall, undos: UndoStates | None = None, **more: str | None) -> bytes:
     values = {"type": "call_record", "partition": call.partition, **to_json(call.record)}
     values["outcome"] = get_outcome(call.record, undos)
-    return json.dumps(values, ensure_ascii=False).encode() + b"\n"
+    return json.dumps(values | more, ensure_ascii=False).encode() + b"\n"
 
 
 def print_piped_table(

@@ -23,6 +23,7 @@ from epochfence.cli._log_options import format_current_options, open_live_log, r
 from epochfence.cli._print_table import build_call_row, build_header, encode_call_json, render_calls
 from epochfence.cli._progress import rate_limited
 from epochfence.cli._streams import notify, print_json_line
+from epochfence.clients.connections.interface import Connection
 from epochfence.clients.connections.opening import connect
 from epochfence.clients.operator import Operator
 from epochfence.clients.reading.epoch_table import LocatedCall
@@ -100,7 +101,7 @@ async def resolve_many(
                 require_one_tool(call_filter.tool, records)
             for line in _explain_omissions(selection):
                 notify(line)
-            resolved = await _apply_resolution(operator, request, records, tools_without_undo, dry_run_command)
+            resolved = await _apply_resolution(connection, request, records, tools_without_undo, dry_run_command)
             _warn_of_unknown_ids(unknown_ids)
             _report_totals(resolved, request.resolution.final_state, tools_without_undo)
     if not (selection.calls or request.as_json or call_filter.ids or review_token):
@@ -125,7 +126,7 @@ async def _fetch_selection(
 
 
 async def _apply_resolution(
-    operator: Operator,
+    connection: Connection,
     request: ResolveRequest,
     records: Sequence[CallRecord],
     tools_without_undo: set[str],
@@ -148,7 +149,7 @@ async def _apply_resolution(
     def print_progress(handled: int) -> None:  # not a spinner, which would collide with the outcomes
         notify(f"{handled:,} of {total} handled")
 
-    resolver = Resolver(operator, request.resolution, request.note, print_outcome)
+    resolver = Resolver(connection, request.resolution, request.note, print_outcome)
     on_progress = rate_limited(print_progress, _PROGRESS_INTERVAL_S)
     try:
         return await resolver.resolve_all(records, tools_without_undo, on_progress)
@@ -274,7 +275,7 @@ def _print_dry_run(
     calls = selection.calls
     if request.as_json:
         for call in calls:
-            print_json_line(encode_call_json(LocatedCall(call.partition, call.record)))
+            print_json_line(encode_call_json(LocatedCall(call.partition, call.record), uuid=call.summary.uuid))
     elif calls:
         _print_calls(printer, calls, request.resolution, tools_without_undo)
     elif call_filter.tenant is not None and not call_filter.ids:

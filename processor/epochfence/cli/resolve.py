@@ -160,7 +160,7 @@ async def _resolve_one(settings: Settings, request: ResolveRequest, id_or_uuid: 
     is_retry = request.resolution is ResolveAction.UNDO_AGAIN
     async with connect(settings) as connection:
         operator = Operator(connection, f"operator {get_user_name()}")
-        call_id, decision = await _submit_resolution(operator, connection, request, id_or_uuid)
+        call_id, decision = await _submit_resolution(connection, request, id_or_uuid)
         tools_without_undo = set[str]()
         if is_retry:
             call = decision.tool or "", decision.call_id, decision.decided_at_ms
@@ -179,9 +179,7 @@ async def _resolve_one(settings: Settings, request: ResolveRequest, id_or_uuid: 
         _warn_of_pending_undo(call_id, tools_without_undo, log_options)
 
 
-async def _submit_resolution(
-    operator: Operator, connection: Connection, request: ResolveRequest, id_or_uuid: str
-) -> tuple[str, Decision]:
+async def _submit_resolution(connection: Connection, request: ResolveRequest, id_or_uuid: str) -> tuple[str, Decision]:
     """Resolve the call, printing the processor's decisions. Raise if it ends up otherwise than requested."""
     printed_seqs: list[int] = []
 
@@ -194,7 +192,7 @@ async def _submit_resolution(
             line = f"partition {committed.partition} seq {decision.seq}: {explain_decision(decision)}"
             LinePrinter().print_text(printable(line))
 
-    resolver = Resolver(operator, request.resolution, request.note, on_decision, force=request.force)
+    resolver = Resolver(connection, request.resolution, request.note, on_decision, force=request.force)
     try:
         call_id, decision = await _resolve_by_id_or_uuid(resolver, connection, id_or_uuid)
     except NoSuchCallError as error:

@@ -113,7 +113,7 @@ class Operator:
     def __init__(self, connection: Connection, name: str, *, answer_timeout_ms: int = 30_000) -> None:
         require_text(name=name)
         self._connection = connection
-        self._requests = _OperatorRequests(connection, name, answer_timeout_ms)
+        self._requests = OperatorRequests(connection, name, answer_timeout_ms)
 
     async def standing(
         self, *, tool: str | None = None, since_ms: int | None = None, until_ms: int | None = None
@@ -289,7 +289,7 @@ class Operator:
         return state_response
 
 
-class _OperatorRequests:
+class OperatorRequests:
     """Sends an operator's events, and returns their decisions. `state` is the caller's latest decision about the call.
 
     The protocol has no special events for operators, so two ordinary ones are reused:

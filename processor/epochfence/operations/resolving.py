@@ -12,6 +12,9 @@ from collections.abc import AsyncIterator, Callable, Container, Iterable, Sequen
 from enum import Enum
 from typing import NamedTuple
 
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.rollback.undone_by_hand import close_inner_calls
+from epochfence.clients.connections.interface import Connection
 from epochfence.clients.operator import NothingToResolveError, Operator, Resolved, has_restarted_undo
 from epochfence.clients.round_trip import NoSuchCallError, cancel_and_wait
 from epochfence.errors import EpochfenceError, UsageError
@@ -24,6 +27,7 @@ from epochfence.stories.resolutions import describe_resolution
 from epochfence.stories.states import State, state_after
 
 _MAX_TOOLS_SHOWN = 8
+_ANSWER_TIMEOUT_MS = 30_000
 _CLOSE_BATCH_SIZE = 100
 _MIN_IDLE_TIMEOUT_MS = 10_000
 _MAX_IDLE_TIMEOUT_MS = 60_000
@@ -104,10 +108,11 @@ class Resolver:
     """
 
     def __init__(
-        self, operator: Operator, action: ResolveAction, note: str, on_decision: OnDecision, *, force: bool = False
+        self, connection: Connection, action: ResolveAction, note: str, on_decision: OnDecision, *, force: bool = False
     ) -> None:
         self._force = force
-        self._operator = operator
+        self._call_log = CallLog(connection, f"operator {get_user_name()}", _ANSWER_TIMEOUT_MS)
+        self._operator = Operator(connection, self._call_log.source)
         self._action = action
         self._note = note
         self._on_decision = on_decision
@@ -176,8 +181,13 @@ class Resolver:
         if self._action is ResolveAction.KEEP:
             return self._operator.keep(call_id, self._note, reviewed=reviewed)
         if self._action is ResolveAction.DONE:
-            return self._operator.done(call_id, self._note, reviewed=reviewed)
+            return self._send_done(call_id, reviewed)
         return self._operator.compensate_again(call_id, force=self._force)
+
+    async def _send_done(self, call_id: str, reviewed: CallRecord | None) -> AsyncIterator[CommittedDecision]:
+        await close_inner_calls(self._call_log, call_id, self._note, None if reviewed is None else reviewed.live_epoch)
+        async for committed in self._operator.done(call_id, self._note, reviewed=reviewed):
+            yield committed
 
     def _resolve_many(self, records: Sequence[CallRecord]) -> AsyncIterator[Resolved]:
         if self._action is ResolveAction.UNDO_AGAIN:

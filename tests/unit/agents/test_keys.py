@@ -11,7 +11,6 @@ from pydantic import BaseModel, SecretStr
 from epochfence.agents import Fence, KeyConflictError, NotDone, ToolChangedError, fenced, this_call
 from epochfence.agents.loop import ToolLoop
 from epochfence.calls.tools import PersonNeeded
-from epochfence.clients.operator import Operator
 from epochfence.errors import UsageError
 from epochfence.operations.resolving import ResolveAction, Resolver
 from epochfence.testing import MemoryCluster
@@ -263,7 +262,7 @@ async def test_an_operators_word_outlasts_the_call(shop, action, is_rollback):
         await fence.rollback("trip")
     await asyncio.sleep(600)
     async with shop.cluster.connect() as connection:
-        await Resolver(Operator(connection, "operator ada"), action, "", lambda _: None).resolve(alerts[0].call_id)
+        await Resolver(connection, action, "", lambda _: None).resolve(alerts[0].call_id)
     await shop.pass_hours(48)
     with pytest.raises(KeyConflictError) if action is ResolveAction.KEEP else nullcontext():
         assert await send(7, "bob@") == "sent to bob@"

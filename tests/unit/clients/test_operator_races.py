@@ -33,28 +33,29 @@ async def bring_into(state, connection, call_id):
 
 @asynccontextmanager
 async def overtaken(stage, state):
-    """Gives an operator, a call and the log. The operator's second event is held until the call has the state."""
+    """Gives an operator's connection, a call and the log. Its first request is held until the call has the state."""
     cluster, sent = MemoryCluster(), []
     async with cluster.connect() as fast, cluster.connect() as slow, planning(fast) as planner:
         call_id = (await stage(fast, planner)).call_id
         append = slow.append
 
         async def append_late(event):
-            sent.append(event)
-            if len(sent) == 2:
+            is_question = event.incarnation == -1
+            if not is_question and not sent:
+                sent.append(event)
                 await bring_into(state, fast, call_id)
             return await append(event)
 
         with patch.object(slow, "append", append_late):
-            yield Operator(slow, "the slower one"), call_id, fast
+            yield slow, call_id, fast
 
 
 @pytest.mark.parametrize("stage", [reported, escalated])
 @pytest.mark.parametrize("state", [State.UNDONE, State.KEPT, State.NEEDS_A_PERSON])
 def test_a_retry_of_the_undo_reports_the_state_at_once(stage, state):
     async def scene():
-        async with overtaken(stage, state) as (operator, call_id, _), asyncio.timeout(5):
-            (resolved,) = [one async for one in operator.compensate_all_again([call_id])]
+        async with overtaken(stage, state) as (slow, call_id, _), asyncio.timeout(5):
+            (resolved,) = [one async for one in Operator(slow, "the slower one").compensate_all_again([call_id])]
         assert state_after(resolved.newest.decision) is state
 
     run(scene())
@@ -65,9 +66,9 @@ def test_a_retry_of_the_undo_reports_the_state_at_once(stage, state):
 @pytest.mark.parametrize("resolution", [ResolveAction.DONE, ResolveAction.KEEP])
 def test_closing_by_hand_agrees_with_the_timeline(stage, state, resolution):
     async def scene():
-        async with overtaken(stage, state) as (operator, call_id, log):
+        async with overtaken(stage, state) as (slow, call_id, log):
             shown = []
-            last = await Resolver(operator, resolution, "", shown.append).resolve(call_id)
+            last = await Resolver(slow, resolution, "", shown.append).resolve(call_id)
             decisions = await decisions_of(log, call_id, lambda found: all(one.decision in found for one in shown))
         assert resolution.is_fulfilled_by(last) == (CallView.of(call_id, decisions).state is resolution.final_state)
         assert state_after(last) is state

@@ -9,4 +9,5 @@ request is stored in the log first, so any replica can complete it after a crash
 - Reference counting for calls that are shared through a key: `holding`.
 - Calls that expire during a rollback: `retention`, `pointers`, `undo_markers`, `expiry_reports`.
 - `epochfence undo`: `operator_rollback`, `undo_forecast`, `undo_watcher`, `status_lines`.
+- `epochfence resolve --done` on a call with nested calls: `undone_by_hand`.
 """
