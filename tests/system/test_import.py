@@ -2,13 +2,14 @@
 
 import pytest
 
+from epochfence.agents import Fence
 from epochfence.audit.export import export
 from epochfence.audit.export_manifest import RequestedRange
 from epochfence.audit.live_sources import FileSource
 from epochfence.errors import LogError, UsageError
 from epochfence.log.file.database import LogFile
 from epochfence.operations.importing.source import ImportSource
-from epochfence.operations.importing.to_file import import_to_file
+from epochfence.operations.importing.to_file import import_to_file, reserve_path
 from tests.support.logs.file_clock import PREFIX, FastLog
 from tests.support.logs.file_log import end_processors, proof_of
 from tests.support.logs.imported_log import go_on, used_log
@@ -63,10 +64,30 @@ def test_a_stopped_import_leaves_no_log_and_can_be_repeated(backup, tmp_path):
     with pytest.raises(KeyboardInterrupt):
         import_to_file(ImportSource(backup[0] / "export", PREFIX, stop), tmp_path / "new")
     assert not (tmp_path / "new").exists()
-    LogFile(tmp_path / "new", writable=True, prefix=PREFIX).close()
+    with (
+        pytest.raises(UsageError, match="run `epochfence import` again"),
+        Fence.start([], connection=f"file:{tmp_path}/new"),
+    ):
+        pass
     restore(backup[0] / "export", tmp_path / "new")
     assert [path.name for path in tmp_path.iterdir()] == ["new"]
     assert proof_of(tmp_path / "new").counts["calls"] == 33
+
+
+def test_an_empty_log_is_replaced(backup, tmp_path):
+    LogFile(tmp_path / "new", writable=True, prefix=PREFIX).close()
+    restore(backup[0] / "export", tmp_path / "new")
+    assert proof_of(tmp_path / "new").counts["calls"] == 33
+
+
+def test_no_log_is_created_while_the_source_is_verified(tmp_path):
+    with reserve_path(tmp_path / "new"), pytest.raises(UsageError, match="has not completed"):
+        LogFile(tmp_path / "new", writable=True)
+
+
+def test_a_refused_import_leaves_nothing_behind(tmp_path):
+    assert run_verb("import", str(tmp_path / "missing"), "--log", f"file:{tmp_path / 'new'}").returncode == 2
+    assert not list(tmp_path.iterdir())
 
 
 @pytest.mark.parametrize(

@@ -1,5 +1,6 @@
 """`epochfence import`: restores a backup or an export into an empty log."""  # noqa: N999 - named after the subcommand
 
+from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from typing import Annotated
 
@@ -17,7 +18,7 @@ from epochfence.log.file.options import ProcessorOptions
 from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.operations.importing.source import ImportSource
 from epochfence.operations.importing.to_cluster import ClusterImport
-from epochfence.operations.importing.to_file import import_to_file, require_empty_log, require_unpruned
+from epochfence.operations.importing.to_file import import_to_file, require_empty_log, require_unpruned, reserve_path
 from epochfence.protocol.admission import Parameters
 from epochfence.settings import load_settings
 from epochfence.system.gc_tuning import reduce_gc_frequency
@@ -68,11 +69,13 @@ def import_command(
     address = find_log(settings)
     cluster_import = None if is_file_address(address) else ClusterImport(settings, address)
     parameters = Parameters(settings.retention_ms, settings.max_body_bytes, settings.rules_version)
+    reservation: AbstractContextManager[None] = nullcontext()
     if cluster_import is None:
         require_empty_log(resolve_log_path(address))
+        reservation = reserve_path(resolve_log_path(address))
         parameters = ProcessorOptions.from_settings(settings).parameters
     reduce_gc_frequency()
-    with show_progress() as progress:
+    with reservation, show_progress() as progress:
         backup = None if store is None else _open_restorable(store, cluster_import, point, accept_loss=accept_loss)
         source = ImportSource(backup or directory, settings.topic_prefix, progress, parameters)
         if cluster_import is None:

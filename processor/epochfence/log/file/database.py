@@ -30,6 +30,7 @@ from typing import Any, NamedTuple
 
 from epochfence.errors import ClusterError, EpochfenceError, LogError, UsageError, tag_not_found
 from epochfence.log.file.packs import BackReference, Row
+from epochfence.log.file.paths import require_no_unfinished_import
 from epochfence.log.file.processor_lock import LOCK_SUFFIX
 from epochfence.log.file.records import MAX_OFFSET, PACKED_TOPICS, PACKS_FORMAT, InputOffsetsParser, RecordStore
 from epochfence.log.file.sqlite_fork_lock import sqlite_fork_guard
@@ -96,6 +97,7 @@ class LogFile:
         self.path = path
         with sqlite_fork_guard, translate_file_errors(path):  # the guard delays fork() while SQLite is in use
             if writable:
+                require_no_unfinished_import(path)
                 if create_private(path):
                     sync_to_disk(path.parent)
                 _wait_for_deleted_wal(path)

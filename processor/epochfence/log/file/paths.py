@@ -54,6 +54,20 @@ def resolve_log_path(address: str) -> Path:
     return path
 
 
+def to_import_path(path: Path) -> Path:
+    """Return the file in which `epochfence import` builds a log. It exists from the start of that command."""
+    return path.with_name(f"{path.name}-importing")
+
+
+def require_no_unfinished_import(path: Path) -> None:
+    """A new, empty log in the place of a restored one would let every old call run again."""
+    if not path.exists() and to_import_path(path).exists():
+        raise UsageError(
+            f"an import into {path} has not completed: wait for it, or run `epochfence import` again. To begin with an "
+            f"empty log instead, delete {to_import_path(path).name}"
+        )
+
+
 def get_data_directory() -> Path:
     data_home = read_path_variable("XDG_DATA_HOME", "~/.local/share")
     return expand_home(data_home) / "epochfence"

@@ -1,6 +1,7 @@
 """`epochfence import` for SQLite. The log is built under a temporary name and renamed, so the import is atomic."""
 
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
@@ -8,10 +9,12 @@ from pathlib import Path
 from typing import cast
 
 from epochfence.engine.file.table import parse_input_ends, parse_table_row
-from epochfence.errors import UsageError
+from epochfence.errors import LogError, UsageError
 from epochfence.log.file.database import SCHEMAS, TOPICS, LogFile, translate_file_errors
+from epochfence.log.file.file_system_checks import validate_log_path
 from epochfence.log.file.history import REGISTRY_KEY_PREFIX
 from epochfence.log.file.packs import Row
+from epochfence.log.file.paths import to_import_path
 from epochfence.log.file.records import MAX_OFFSET
 from epochfence.log.interface import LogRecord
 from epochfence.log.topics import DECISIONS, EPOCH_TABLE, INPUT_TOPICS
@@ -19,7 +22,7 @@ from epochfence.operations.compaction import exclusive_access
 from epochfence.operations.importing.source import ImportSource
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.system.clock import wall_clock_ms
-from epochfence.system.files import sync_to_disk
+from epochfence.system.files import create_private, sync_to_disk
 
 _BATCH_RECORDS = 5_000
 _BATCH_BYTES = 8 << 20
@@ -45,16 +48,33 @@ def require_unpruned(cuts: Mapping[int, Checkpoint]) -> None:
         )
 
 
+@contextmanager
+def reserve_path(path: Path) -> Iterator[None]:
+    """Keep programs from creating a log at `path`, also after a kill. A refusal that wrote nothing frees the path."""
+    validate_log_path(path)
+    temp_path = to_import_path(path)
+    with translate_file_errors(path):
+        is_first_attempt = create_private(temp_path)
+    try:
+        yield
+    except (UsageError, LogError):
+        if is_first_attempt and temp_path.exists() and not temp_path.stat().st_size:
+            temp_path.unlink()
+        raise
+
+
 def import_to_file(source: ImportSource, path: Path) -> None:
     """Write the export to `path`. Raises UsageError if that log is in use or not empty, and LogFile's errors."""
     require_unpruned(source.cuts)
-    temp_path = path.with_name(f"{path.name}-importing")
+    temp_path = to_import_path(path)
     with exclusive_access(path), translate_file_errors(path):
         require_empty_log(path)
         _require_no_wal(path)
         # Remove the leftovers of an interrupted import.
-        for suffix in ("", *_SIDECAR_SUFFIXES):
+        for suffix in _SIDECAR_SUFFIXES:
             temp_path.with_name(temp_path.name + suffix).unlink(missing_ok=True)
+        if not create_private(temp_path):
+            temp_path.write_bytes(b"")
         partition_count = source.topic_metadata.partition_count
         with LogFile(temp_path, writable=True, prefix=source.manifest.prefix, partitions=partition_count) as log:
             _write_schemas(source, log)
