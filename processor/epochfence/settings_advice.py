@@ -8,7 +8,7 @@ import json
 import os
 import re
 import tomllib
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from difflib import get_close_matches
 from typing import Any, Literal
 
@@ -83,6 +83,13 @@ def refuse_missing_protocol(properties: Mapping[str, Any]) -> None:
                 f"[kafka] has {family}.* but no security.protocol, so clients would connect without a login or TLS: "
                 f'add "security.protocol" = "{protocol}", or the protocol of your brokers\' listener'
             )
+
+
+def refuse_misplaced_settings(properties: Mapping[str, Any], settings: Collection[str]) -> None:
+    """In TOML, every line below `[kafka]` belongs to that table. A program on a file log never reads the table."""
+    for name in properties:
+        if name in settings:
+            raise UsageError(f"{name} is under [kafka], but is a setting of epochfence: move it above [kafka]")
 
 
 def refuse_units(properties: Mapping[str, Any]) -> None:

@@ -243,6 +243,11 @@ def test_a_value_without_its_name_is_refused() -> None:
         Settings("kafka:9092")
 
 
+def test_a_setting_that_slipped_under_the_kafka_table_is_refused() -> None:
+    with pytest.raises(UsageError, match=r"log is under \[kafka].*move it above"):
+        load_settings(kafka={"client.id": "shop", "log": "file:restored.epochfence"})
+
+
 def test_a_unit_that_librdkafka_would_ignore_is_refused() -> None:
     load_settings(kafka={"linger.ms": "5ms", "fetch.wait.max.ms": 5})
     with pytest.raises(UsageError, match=r"linger\.ms under \[kafka] takes no unit"):
