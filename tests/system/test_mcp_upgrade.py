@@ -1,6 +1,8 @@
 """A daemon of 0.2.0 or 0.6.0 is killed, and one of this version takes over its log and its state directory."""
 
 import asyncio
+import os
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -9,7 +11,7 @@ import pytest
 import epochfence
 from epochfence.clients import connect
 from epochfence.settings import load_settings
-from tests.releases.earlier_version import VERSION_0_2_0, VERSION_0_6_0, VERSION_0_7_1, unpack_commit
+from tests.releases.earlier_version import VERSION_0_2_0, VERSION_0_6_0, VERSION_0_7_1, VERSION_0_9_0, unpack_commit
 from tests.support.logs.file_log import end_processors
 from tests.support.mcp_peers.mcp_client import Fence, log_in_file, words
 from tests.support.waiting import until
@@ -135,3 +137,20 @@ def test_the_undos_that_the_released_version_owes_are_paid(fence: Fence, release
     with fence.client(**released.upgrade(fence)):
         until(lambda: fence.held() == ["wanted"], "the seats to be free", 60)
         until(lambda: "open calls: 0" in fence.verb("status").stdout, "the calls to be over", 60)
+
+
+@pytest.mark.cold_start
+def test_a_client_refuses_the_daemon_of_another_release(fence: Fence, tmp_path: Path) -> None:
+    """That daemon would make the client's calls by the old rules."""
+    released = Installation(VERSION_0_9_0, tmp_path / "released")
+    with fence.client(**released.variables) as old:
+        old.call("book", seat="before")
+        variables, daemon = released.upgrade(fence), fence.daemon()
+        refused = fence.client(**variables)
+        assert refused.leave() == 2
+        assert f"run `kill {daemon}`".encode() in refused.errors
+    os.kill(daemon, signal.SIGTERM)
+    until(lambda: fence.daemon() is None, "the daemon to be gone")
+    with fence.client(**variables) as new:
+        new.call("book", seat="after")
+    assert sorted(fence.held()) == ["after", "before"]
