@@ -48,7 +48,7 @@ SECTIONS = {
     "file": Section(file_log.section, 2),
     "durable": Section(compare.section, 2),
     "release": Section(release.section, 2),
-    "wide": Section(wide.section, 1),
+    "wide": Section(wide.section, 3),
     "large": Section(partial(throughput.section, LARGE), 1),
     "huge": Section(partial(throughput.section, HUGE), 1),
     "scale": Section(scale.section, 1),

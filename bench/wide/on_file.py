@@ -6,8 +6,9 @@ import shutil
 import statistics
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
@@ -17,6 +18,17 @@ from bench.harness.processes import ROOT, Running, cpu_s_of_children, running
 
 _ROUNDS_OF_A_START = 5
 _COUNTED_TURNS = 9
+_WORK_PER_TURN = 10
+
+Packages = dict[str, Path]
+"""By the name of a version."""
+Ask = Callable[[str, int], float]
+"""Gives an agent some work of a kind, and returns the CPU seconds of agent and processor."""
+
+
+class Cost(NamedTuple):
+    cpu_ms: float
+    elapsed_ms: float
 
 
 class Measured(NamedTuple):
@@ -57,11 +69,15 @@ COMMANDS = {
     "watch": Command("watch --once"),
 }
 AGENT_ROWS = {
-    "call": ("a fenced call", 300),
-    "turn": ("a turn with one call", 100),
+    "call": ("a fenced call", 600),
+    "turn": ("a turn with one call", 200),
     "langchain": ("a LangChain turn", 50),
 }
 """The name of each row, and how many are timed after the first."""
+
+
+def using_package(package: Path) -> AbstractContextManager[object]:
+    return patch.dict(os.environ, PYTHONPATH=str(package), PYTHONDONTWRITEBYTECODE="", LANGSMITH_TRACING_V2="false")
 
 
 @contextmanager
@@ -71,9 +87,9 @@ def _using_log(folder: Path) -> Iterator[None]:
 
 
 @contextmanager
-def _copy_of(original: Path) -> Iterator[Path]:
-    """Each copy has the same path, which the commands print."""
-    folder = shutil.copytree(original, original.with_name("copy"))
+def _copy_of(original: Path, name: str = "copy") -> Iterator[Path]:
+    """The commands print the path, so their copies have the same name."""
+    folder = shutil.copytree(original, original.with_name(name))
     try:
         with _using_log(folder):
             yield folder
@@ -95,8 +111,7 @@ def _run(words: str, folder: Path, module: str = "epochfence") -> list[str]:
 
 
 @contextmanager
-def start_agent(processor: Running, folder: Path) -> Iterator[Callable[[str, int], float]]:
-    """Yield a function that gives the agent some work, and returns the CPU seconds of agent and processor."""
+def start_agent(processor: Running, folder: Path) -> Iterator[Ask]:
     command, pipe, errors = [sys.executable, "-m", "bench.wide.agent"], subprocess.PIPE, folder / "agent.err"
     with errors.open("w") as err, subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=err, cwd=ROOT) as agent:
 
@@ -141,19 +156,38 @@ def _cpu_s_so_far(processor: Running | None) -> float:
     return cpu_s_of_children() + ((processor and processor.cpu_s()) or 0)
 
 
-def measure_agent(kind: str, original: Path) -> Measured:
-    """Sequential work of a new agent, which itself checks that each tool ran once."""
+def measure_agents(kind: str, original: Path, packages: Packages) -> dict[str, Measured]:
+    """Sequential work of a new agent of each version. An agent itself checks that each tool ran once."""
     name, count = AGENT_ROWS[kind]
-    with _copy_of(original) as folder, _processor(folder) as processor, start_agent(processor, folder) as ask:
-        ask(kind, 1)
-        figures = {f"{name}, ms": 1000 * ask(kind, count) / count}
-        if kind == "turn":
-            commit_counts = [_read_commit_count(folder)]
-            for _ in range(_COUNTED_TURNS):
-                ask(kind, 1)
-                commit_counts.append(_read_commit_count(folder))
-            figures[f"{name}, commits"] = statistics.median(after - before for before, after in pairwise(commit_counts))
-    return Measured(figures)
+    agents, folders = {}, {}
+    with ExitStack() as stack:
+        for version, package in packages.items():
+            with using_package(package):
+                folder = folders[version] = stack.enter_context(_copy_of(original, f"copy of {version}"))
+                agents[version] = stack.enter_context(start_agent(stack.enter_context(_processor(folder)), folder))
+            agents[version](kind, 1)
+        figures = {version: {f"{name}, ms": cost.cpu_ms} for version, cost in take_turns(agents, kind, count).items()}
+        for version in packages if kind == "turn" else ():
+            figures[version][f"{name}, commits"] = _count_commits(agents[version], folders[version])
+    return {version: Measured(own) for version, own in figures.items()}
+
+
+def take_turns(agents: dict[str, Ask], kind: str, count: int) -> dict[str, Cost]:
+    """Return the cost of one piece of work. A machine's speed can double within seconds, so the turns are short."""
+    cpu_s, elapsed_s = dict.fromkeys(agents, 0.0), dict.fromkeys(agents, 0.0)
+    for version, ask in [*agents.items()] * (count // _WORK_PER_TURN):
+        began_s = time.monotonic()
+        cpu_s[version] += ask(kind, _WORK_PER_TURN)
+        elapsed_s[version] += time.monotonic() - began_s
+    return {version: Cost(1000 * cpu_s[version] / count, 1000 * elapsed_s[version] / count) for version in agents}
+
+
+def _count_commits(ask: Ask, folder: Path) -> float:
+    commit_counts = [_read_commit_count(folder)]
+    for _ in range(_COUNTED_TURNS):
+        ask("turn", 1)
+        commit_counts.append(_read_commit_count(folder))
+    return statistics.median(after - before for before, after in pairwise(commit_counts))
 
 
 def _read_commit_count(folder: Path) -> int:

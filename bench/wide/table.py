@@ -9,10 +9,9 @@ The release writes each log, and both versions work on copies of it, in turns. T
 import argparse
 import os
 import tempfile
-import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import AbstractContextManager
+from contextlib import ExitStack
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -29,7 +28,18 @@ from bench.harness.stage import broker, new_stage
 from bench.harness.workload import SMALL
 from bench.processor import outcomes, throughput
 from bench.processor.release import Figures, row
-from bench.wide.on_file import AGENT_ROWS, COMMANDS, Measured, make_log, measure_agent, measure_command, start_agent
+from bench.wide.on_file import (
+    AGENT_ROWS,
+    COMMANDS,
+    Measured,
+    Packages,
+    make_log,
+    measure_agents,
+    measure_command,
+    start_agent,
+    take_turns,
+    using_package,
+)
 
 KAFKA_ROWS = ("outcomes", "kafka-turn")
 ROWS = (*COMMANDS, *AGENT_ROWS, *KAFKA_ROWS)
@@ -40,22 +50,18 @@ _MIN_BACKLOG_EVENTS = 20_000  # with fewer, the publisher's start hides its work
 _WARM_WORKER_EVENTS = 200_000
 _KAFKA_TURNS = 100
 
-Job = tuple[int, Callable[[], Measured]]
-"""The calls in a file log or 0 for Kafka, and a measurement on that log."""
-
-
-def _using(package: Path) -> AbstractContextManager[object]:
-    return patch.dict(os.environ, PYTHONPATH=str(package), PYTHONDONTWRITEBYTECODE="", LANGSMITH_TRACING_V2="false")
+Job = tuple[int, Callable[[Packages], dict[str, Measured]]]
+"""The calls in a file log or 0 for Kafka, and a measurement of each version on that log."""
 
 
 def _iter_file_jobs(rows: Collection[str], sizes: Sequence[int]) -> Iterator[Job]:
-    measures = [partial(measure_command, name) for name in COMMANDS if name in rows]
-    measures += [partial(measure_agent, name) for name in AGENT_ROWS if name in rows]
-    for calls in sizes if measures else ():
+    commands, kinds = ([name for name in names if name in rows] for names in (COMMANDS, AGENT_ROWS))
+    for calls in sizes if commands or kinds else ():
         with tempfile.TemporaryDirectory(prefix="epochfence-bench-") as folder:
-            with _using(compiled_package()):
+            with using_package(compiled_package()):
                 log = make_log(Path(folder, "original"), calls)
-            yield from ((calls, partial(measure, log)) for measure in measures)
+            yield from ((calls, partial(_one_after_another, partial(measure_command, name, log))) for name in commands)
+            yield from ((calls, partial(measure_agents, kind, log)) for kind in kinds)
 
 
 def _iter_kafka_jobs(rows: Collection[str], sizes: Sequence[int]) -> Iterator[Job]:
@@ -66,9 +72,9 @@ def _iter_kafka_jobs(rows: Collection[str], sizes: Sequence[int]) -> Iterator[Jo
             events = max(_MIN_BACKLOG_EVENTS, calls * _BACKLOG_EVENTS_PER_CALL)
             backlog = fill(new_stage("wide", bootstrap), SMALL, events)
             worker_us = throughput.measure(backlog, released(1), directory).cpu_us_per_event
-            yield 0, partial(_measure_outcomes, backlog, worker_us or 0, directory)
+            yield 0, partial(_one_after_another, partial(_measure_outcomes, backlog, worker_us or 0, directory))
         if "kafka-turn" in rows:
-            yield 0, partial(_measure_kafka_turn, bootstrap, directory)
+            yield 0, partial(_measure_kafka_turns, bootstrap, directory)
 
 
 def _measure_outcomes(backlog: Backlog, worker_us: float, directory: Path) -> Measured:
@@ -81,18 +87,29 @@ def _measure_outcomes(backlog: Backlog, worker_us: float, directory: Path) -> Me
     return Measured(figures)
 
 
-def _measure_kafka_turn(bootstrap: str, directory: Path) -> Measured:
-    stage = new_stage("wide", bootstrap)
-    with (
-        patch.dict(os.environ, EPOCHFENCE_BOOTSTRAP_SERVERS=bootstrap, EPOCHFENCE_TOPIC_PREFIX=stage.prefix),
-        running("processor", ours(1).command(stage, directory), directory) as processor,
-        start_agent(processor, directory) as ask,
-    ):
-        ask("turn", _KAFKA_TURNS)  # warms the broker
-        began_s = time.monotonic()
-        cpu_s = ask("turn", _KAFKA_TURNS)
-        took_s = {"ms": cpu_s, "elapsed ms": time.monotonic() - began_s}
-    return Measured({f"a turn on Kafka, {unit}": 1000 * own / _KAFKA_TURNS for unit, own in took_s.items()})
+def _measure_kafka_turns(bootstrap: str, directory: Path, packages: Packages) -> dict[str, Measured]:
+    agents = {}
+    with ExitStack() as stack:
+        for version, package in packages.items():
+            stage, folder = new_stage("wide", bootstrap), Path(tempfile.mkdtemp(dir=directory))
+            where = {"EPOCHFENCE_BOOTSTRAP_SERVERS": bootstrap, "EPOCHFENCE_TOPIC_PREFIX": stage.prefix}
+            with using_package(package), patch.dict(os.environ, where):
+                processor = stack.enter_context(running("processor", ours(1).command(stage, folder), folder))
+                agents[version] = stack.enter_context(start_agent(processor, folder))
+        take_turns(agents, "turn", _KAFKA_TURNS)  # warms the broker
+        costs = take_turns(agents, "turn", _KAFKA_TURNS)
+    return {
+        version: Measured({"a turn on Kafka, ms": cost.cpu_ms, "a turn on Kafka, elapsed ms": cost.elapsed_ms})
+        for version, cost in costs.items()
+    }
+
+
+def _one_after_another(measure: Callable[[], Measured], packages: Packages) -> dict[str, Measured]:
+    measured = {}
+    for version, package in packages.items():
+        with using_package(package):
+            measured[version] = measure()
+    return measured
 
 
 def compare(rows: Collection[str], sizes: Sequence[int], rounds: int) -> str:
@@ -104,9 +121,7 @@ def compare(rows: Collection[str], sizes: Sequence[int], rounds: int) -> str:
     busy = [machine.busy_share()]
     for calls, measure in chain(_iter_file_jobs(rows, sizes), _iter_kafka_jobs(rows, sizes)):
         results = []
-        for version, package in [*packages.items()] * rounds:
-            with _using(package):
-                measured = measure()
+        for version, measured in chain.from_iterable(measure(packages).items() for _ in range(rounds)):
             results.append(measured.result)
             for name, figure in measured.figures.items():
                 figures[name][calls][version].append(figure)
