@@ -150,7 +150,7 @@ compatibility: setup ## Judge imperfect tools under backend faults: half a minut
 bench: compiled ## Measure throughput, latency and scale, and write docs/reference/performance.md: 90 minutes (SECTIONS='file mcp': only these)
 	@PYTHONPATH=$(COMPILED) $(BIN)/python -m bench --write $(SECTIONS)
 
-bench-check: compiled ## Check for performance regressions against bench/expected.json: a few minutes
+bench-check: compiled ## Check for performance regressions against bench/expected.json: ten minutes
 	@PYTHONPATH=$(COMPILED) $(BIN)/python -m bench.check
 
 kills: setup ## Crash-test gateways, compensators and the file processor at every line: half an hour

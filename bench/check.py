@@ -4,10 +4,10 @@ with a worker, and the stall of a failover to a standby with that on a tenth of 
 
 It compares ratios of one run and the bytes of a closed call, never times. They are much the same on another machine,
 but the largest bodies have a second baseline for a CPU without SHA instructions. Rates and latencies feel every other
-program, so on a busy machine only CPU time and memory count. Noise comes and goes, and a regression stays: the guard
-fails only if a ratio is worse than its tolerance in every attempt. The counts of a turn are measured once.
+program, so on a busy machine only CPU time and memory count. The machine's own speed is divided out (see gauge.py), and
+a ratio is the median of a fixed number of rounds. Nothing is tried again. The counts of a turn are measured once.
 
-    python -m bench.check            # `make bench-check`: some minutes
+    python -m bench.check            # `make bench-check`: ten minutes
     python -m bench.check --write    # expect the medians of this run from now on
     python -m bench.check --counts   # only the counts of a turn, which need no quiet machine; also with --write
     python -m bench.check --few      # few events, to see that it works: it compares nothing
@@ -16,8 +16,13 @@ fails only if a ratio is worse than its tolerance in every attempt. The counts o
 import argparse
 import asyncio
 import json
+import os
 import statistics
+import time
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
@@ -25,12 +30,14 @@ from bench.calls import agent_latency
 from bench.calls.client_latency import quantiles
 from bench.harness import machine, made_table, registry
 from bench.harness.backlog import Backlog, fill
-from bench.harness.contestants import ours, pass_through, with_registry
+from bench.harness.contestants import Contestant, ours, pass_through, with_registry
+from bench.harness.gauge import Gauge, gauged
 from bench.harness.processes import ROOT, running
 from bench.harness.stage import Stage, broker, new_stage
+from bench.harness.watching import Look
 from bench.harness.workload import HUGE, LARGE, REGISTERED, SMALL, Mix
 from bench.processor import latency, outcomes, rebalance
-from bench.processor.throughput import Run, measure
+from bench.processor.throughput import work_off
 from bench.turns import counts
 
 EXPECTED = ROOT / "bench" / "expected.json"
@@ -38,7 +45,9 @@ _EVENTS = {SMALL: 300_000, LARGE: 80_000, HUGE: 20_000}
 _CLOSED_CALLS = 500_000
 _FENCED_CALLS = 200
 _HANDOVERS = 5
-_ATTEMPTS = 3
+_ROUNDS = 5
+_LATENCY_ROUNDS = 3
+_REQUIREMENTS = ("framing rate", "stall growth")  # not baselines
 _LATENCY_S = 4.0
 _WARM_UP_S = 8.0
 _FAST_SHA_BYTES_PER_S = 800e6
@@ -67,37 +76,50 @@ TOLERANCES = {
 }
 
 
-def attempts(bootstrap: str, directory: Path, *, few: bool = False) -> Iterator[Ratios]:
-    """Each attempt is measured when it is asked for."""
-    share = 0.05 if few else 1.0
+class Cost(NamedTuple):
+    """Of an event, in tasks of the gauge."""
+
+    cpu: float
+    elapsed: float
+
+
+def iter_rounds(bootstrap: str, directory: Path, gauge: Gauge, *, few: bool = False) -> Iterator[Ratios]:
+    """Yield some ratios at a time, most of them several times."""
+    share, rounds = (0.05, 1) if few else (1.0, _ROUNDS)
     backlogs = [fill(new_stage("check", bootstrap), mix, int(share * events)) for mix, events in _EVENTS.items()]
-    registered = fill(new_stage("check", bootstrap), REGISTERED, backlogs[0].events)
     tables = {calls: new_stage("check", bootstrap) for calls in (0, int(share * _CLOSED_CALLS))}
     for calls, stage in tables.items():
         made_table.write(stage, calls, closed=True, body_bytes=SMALL.body_bytes)
     if not few:
         latency.warm_broker(bootstrap, directory)
+    yield _framing_ratios(backlogs[0], fill(new_stage("check", bootstrap), REGISTERED, backlogs[0].events), directory)
     sha_bytes_per_s = machine.sha256_bytes_per_s()
-    for _ in range(_ATTEMPTS):
-        busy: list[float] = []
-        found = _start_ratios(tables, directory)
+    is_quiet = few or machine.was_quiet([machine.busy_share() for _ in range(rounds)])
+    for _ in range(rounds):
+        yield _start_ratios(tables, directory, gauge)
         for backlog in backlogs:
-            peer, mine = (measure(backlog, who, directory) for who in (pass_through(), ours(1)))
-            busy += [peer.busy_share, mine.busy_share]
+            peer, mine = (_measure_cost(backlog, who, directory, gauge) for who in (pass_through(), ours(1)))
             subject = name_baseline(backlog.mix, sha_bytes_per_s)
-            found |= _throughput_ratios(mine, peer, f"rate {subject}", f"cpu {subject}")
+            yield {f"cpu {subject}": mine.cpu / peer.cpu}
+            if is_quiet:
+                yield {f"rate {subject}": peer.elapsed / mine.elapsed}
             if backlog.mix is SMALL:
-                if mine.cpu_us_per_event:
-                    found["cpu outcomes"] = outcomes.measure(backlog, directory).cpu_us / mine.cpu_us_per_event
-                found |= _framing_ratios(registered, mine, directory)
-        if few or machine.was_quiet(busy):
-            found |= _latency_ratios(bootstrap, directory, share)
-            found |= _stall_ratios(bootstrap, directory, share)
-        else:
-            found = {name: value for name, value in found.items() if "rate" not in name.split()}
-        ratios = ", ".join(f"{name} {value:.2f}" for name, value in found.items())
-        print(f"{ratios}; other load {statistics.mean(busy):.0%}", flush=True)
-        yield found
+                run = outcomes.measure(backlog, directory)
+                yield {"cpu outcomes": run.cpu_us / 1e6 / gauge.task_s(run.began_s, run.ended_s) / mine.cpu}
+    if is_quiet:
+        for _ in range(min(rounds, _LATENCY_ROUNDS)):
+            yield _latency_ratios(bootstrap, directory, share)
+        yield _stall_ratios(bootstrap, directory, share)
+
+
+def take_medians(rounds: Iterable[Ratios]) -> Ratios:
+    values = defaultdict(list)
+    for found in rounds:
+        for name, value in found.items():
+            values[name].append(value)
+    for name, own in values.items():
+        print(f"{name}: {statistics.median(own):.2f} ({' '.join(f'{value:.2f}' for value in own)})", flush=True)
+    return {name: statistics.median(own) for name, own in values.items()}
 
 
 def name_baseline(mix: Mix, sha_bytes_per_s: float) -> str:
@@ -105,30 +127,38 @@ def name_baseline(mix: Mix, sha_bytes_per_s: float) -> str:
     return f"{mix.name}, slow SHA-256" if mix is HUGE and sha_bytes_per_s < _FAST_SHA_BYTES_PER_S else mix.name
 
 
-def _framing_ratios(registered: Backlog, default: Run, directory: Path) -> Ratios:
-    """Events with Confluent's framing beside the same events with the default framing."""
-    with registry.serving() as url:
-        framed = measure(registered, with_registry(ours(1), url), directory)
-    return _throughput_ratios(framed, default, "framing rate", f"cpu {framed.mix}")
+def _measure_cost(backlog: Backlog, who: Contestant, directory: Path, gauge: Gauge) -> Cost:
+    backlog.stage.clear_outputs()
+    looks = work_off(backlog, who, directory)
+    unit_s = backlog.events * gauge.task_s(looks[0].at_s, looks[-1].at_s)
+    return Cost(_cpu_s(looks) / unit_s, (looks[-1].at_s - looks[0].at_s) / unit_s)
 
 
-def _throughput_ratios(mine: Run, peer: Run, rate_name: str, cpu_name: str) -> Ratios:
-    found = {rate_name: mine.events_per_s / peer.events_per_s}
-    if mine.cpu_us_per_event and peer.cpu_us_per_event:
-        found[cpu_name] = mine.cpu_us_per_event / peer.cpu_us_per_event
-    return found
+def _cpu_s(looks: list[Look]) -> float:
+    return (looks[-1].cpu_s or 0) - (looks[0].cpu_s or 0)
 
 
-def _start_ratios(tables: dict[int, Stage], directory: Path) -> Ratios:
+def _framing_ratios(default: Backlog, registered: Backlog, directory: Path) -> Ratios:
+    """The rate per CPU second with Confluent's framing. Its tolerance is so narrow that both runs share one core."""
+    plain = ours(1)
+    pinning = ["taskset", "--cpu-list", str(max(os.sched_getaffinity(0)))]
+    pinned = replace(plain, command=lambda stage, folder: [*pinning, *plain.command(stage, folder)])
+    with registry.serving() as url, ThreadPoolExecutor() as threads:
+        runs = threads.map(work_off, (default, registered), (pinned, with_registry(pinned, url)), [directory] * 2)
+        default_s, registered_s = map(_cpu_s, runs)
+    return {"framing rate": default_s / registered_s}
+
+
+def _start_ratios(tables: dict[int, Stage], directory: Path, gauge: Gauge) -> Ratios:
     """A start with many closed calls beside a start with none. `tables` has the stage of each number of calls."""
     who, starts = ours(1), []
     for stage in tables.values():
+        began_s = time.monotonic()
         with running(who.name, who.command(stage, directory), directory, who.readies, who.environment) as process:
-            starts.append((process.cpu_s(), process.resident_bytes()))
-    (empty_s, empty_bytes), (full_s, full_bytes) = starts
-    if not (empty_s and empty_bytes and full_s and full_bytes):
-        return {}
-    return {"cpu start": full_s / empty_s, "memory closed call": (full_bytes - empty_bytes) / max(tables)}
+            tasks = (process.cpu_s() or 0) / gauge.task_s(began_s, time.monotonic())
+            starts.append((tasks, process.resident_bytes() or 0))
+    (empty_tasks, empty_bytes), (full_tasks, full_bytes) = starts
+    return {"cpu start": full_tasks / empty_tasks, "memory closed call": (full_bytes - empty_bytes) / max(tables)}
 
 
 def _latency_ratios(bootstrap: str, directory: Path, share: float) -> Ratios:
@@ -169,17 +199,6 @@ def worse(expected: Ratios, found: Ratios) -> dict[str, str]:
     return lines
 
 
-def always_worse(expected: Ratios, tried: Iterable[Ratios]) -> list[str]:
-    """The lines of the ratios that are worse in every attempt. It stops as soon as there can be none."""
-    lines: dict[str, str] = {}
-    for found in tried:
-        lines = worse(expected, found)
-        expected = {name: expected[name] for name in lines}
-        if not lines:
-            break
-    return sorted(lines.values())
-
-
 def _counts(bootstrap: str, directory: Path, *, few: bool) -> Ratios:
     measured = counts.measure(bootstrap, directory, few)
     return {f"{name}, {variant}": value for variant, own in measured.items() for name, value in own.items()}
@@ -189,12 +208,9 @@ def _expected() -> Ratios:
     return dict(json.loads(EXPECTED.read_text()))
 
 
-def _write(tried: list[Ratios]) -> None:
-    names = sorted(set.intersection(*map(set, tried)))
-    medians = {name: round(statistics.median(found[name] for found in tried), 2) for name in names}
-    for requirement in ("framing rate", "stall growth"):  # not baselines
-        medians.pop(requirement, None)
-    EXPECTED.write_text(json.dumps(_expected() | medians, indent=2, sort_keys=True) + "\n")
+def _write(found: Ratios) -> None:
+    baselines = {name: round(value, 2) for name, value in found.items() if name not in _REQUIREMENTS}
+    EXPECTED.write_text(json.dumps(_expected() | baselines, indent=2, sort_keys=True) + "\n")
 
 
 def main() -> None:
@@ -205,14 +221,14 @@ def main() -> None:
     parser.add_argument("--counts", action="store_true")
     given = parser.parse_args()
     with broker() as (bootstrap, directory):
-        counted = _counts(bootstrap, directory, few=given.few)
-        tried = iter([{}]) if given.counts else attempts(bootstrap, directory, few=given.few)
-        if given.few:
-            next(tried)
-        elif given.write:
-            _write([counted | found for found in tried])
-        elif lines := always_worse(_expected(), [counted]) + always_worse(_expected(), tried):
-            raise SystemExit("\n".join(f"worse: {line}" for line in lines))
+        found = take_medians([_counts(bootstrap, directory, few=given.few)])
+        if not given.counts:
+            with gauged() as gauge:
+                found |= take_medians(iter_rounds(bootstrap, directory, gauge, few=given.few))
+    if given.write:
+        _write(found)
+    elif not given.few and (lines := worse(_expected(), found)):
+        raise SystemExit("\n".join(f"worse: {line}" for line in sorted(lines.values())))
 
 
 if __name__ == "__main__":

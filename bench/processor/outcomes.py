@@ -24,6 +24,8 @@ class Run(NamedTuple):
     per_s: float
     cpu_us: float
     peak_mb: float
+    began_s: float
+    ended_s: float
 
 
 class _Usage(NamedTuple):
@@ -36,6 +38,7 @@ def measure(backlog: Backlog, directory: Path) -> Run:
     """Publish to a new topic, which is deleted afterwards. Raises SystemExit if its outcomes are wrong."""
     stage, state = backlog.stage, directory / "outcomes.db"
     state.unlink(missing_ok=True)
+    began_s = time.monotonic()
     full = _publish(backlog, state)
     idle = _publish(backlog, state)
     newest = {message.key(): json.loads(message.value() or b"")["outcome"] for message in stage.committed(OUTCOMES)}
@@ -46,7 +49,7 @@ def measure(backlog: Backlog, directory: Path) -> Run:
     stage.admin.delete_topics([topic])[topic].result()
     wait_until_propagated(lambda: topic not in stage.admin.list_topics(timeout=10).topics)
     per_s = backlog.events / (full.wall_s - idle.wall_s)
-    return Run(per_s, (full.cpu_s - idle.cpu_s) / backlog.events * 1e6, full.peak_mb)
+    return Run(per_s, (full.cpu_s - idle.cpu_s) / backlog.events * 1e6, full.peak_mb, began_s, began_s + full.wall_s)
 
 
 def _publish(backlog: Backlog, state: Path) -> _Usage:

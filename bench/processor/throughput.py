@@ -29,7 +29,7 @@ from bench.harness.contestants import (
 from bench.harness.processes import running
 from bench.harness.report import Cell, cell, count, figure, full_range, positive, table
 from bench.harness.stage import broker, new_stage
-from bench.harness.watching import second_half, wait_until_decided
+from bench.harness.watching import Look, second_half, wait_until_decided
 from bench.harness.workload import FENCED, HUGE, LARGE, REGISTERED, SMALL, Mix
 from bench.processor import agreement
 
@@ -58,15 +58,18 @@ class Run:
     """Of the cores, with other work, just before the run."""
 
 
-def measure(backlog: Backlog, who: Contestant, directory: Path) -> Run:
-    """Let it work off the backlog. Raises SystemExit if it does not, or if its outputs are wrong."""
-    stage = backlog.stage
-    stage.clear_outputs()
-    busy = machine.busy_share()
-    with running(who.name, who.command(stage, directory), directory, 1, who.environment) as process:
-        looks = wait_until_decided(stage, process, backlog.events)
+def work_off(backlog: Backlog, who: Contestant, directory: Path) -> list[Look]:
+    """The stage's outputs must be empty. Raises SystemExit if it does not get through, or if its outputs are wrong."""
+    with running(who.name, who.command(backlog.stage, directory), directory, 1, who.environment) as process:
+        looks = wait_until_decided(backlog.stage, process, backlog.events)
     backlog.check(who.name, who.decides)
-    first, last = second_half(looks)
+    return looks
+
+
+def measure(backlog: Backlog, who: Contestant, directory: Path) -> Run:
+    backlog.stage.clear_outputs()
+    busy = machine.busy_share()
+    first, last = second_half(work_off(backlog, who, directory))
     counted = (last.offset - first.offset) * backlog.events / last.offset  # markers of transactions are offsets too
     cpu_us = None if first.cpu_s is None or last.cpu_s is None else (last.cpu_s - first.cpu_s) / counted * 1e6
     return Run(who.name, backlog.mix.name, backlog.events, counted / (last.at_s - first.at_s), cpu_us, busy)

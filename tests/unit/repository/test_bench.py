@@ -6,7 +6,6 @@ import asyncio
 import json
 import random
 from collections import Counter
-from collections.abc import Iterator
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
@@ -239,10 +238,7 @@ def test_registry_framing_is_compared_with_the_default_framing_and_is_not_the_be
 def test_the_guard_demands_nine_tenths_of_the_default_framings_rate() -> None:
     expected = json.loads(check.EXPECTED.read_text())
     assert check.worse(expected, {"framing rate": 0.91}) == {}
-    assert check.worse(expected, {"framing rate": 0.89, "cpu registry framing": 1.3}).keys() == {
-        "framing rate",
-        "cpu registry framing",
-    }
+    assert check.worse(expected, {"framing rate": 0.89}).keys() == {"framing rate"}
 
 
 def test_the_guard_has_a_baseline_of_the_largest_bodies_for_each_kind_of_cpu() -> None:
@@ -316,19 +312,10 @@ def test_the_guard_notices_what_is_worse_and_nothing_else(name: str, good: float
     assert len(check.worse({name: 10.0}, {name: bad})) == 1
 
 
-def test_the_guard_fails_only_for_a_ratio_that_is_worse_in_every_attempt() -> None:
-    expected = {"cpu small": 1.0, "cpu 2 KB": 1.0}
-    by_turns = [{"cpu small": 2.0, "cpu 2 KB": 1.0}, {"cpu small": 1.0, "cpu 2 KB": 2.0}]
-    assert check.always_worse(expected, by_turns) == []
-    assert len(check.always_worse(expected, [by_turns[0]] * 3)) == 1
-
-
-def test_the_guard_measures_no_more_after_a_good_attempt() -> None:
-    def attempts() -> Iterator[dict[str, float]]:
-        yield {"cpu small": 1.0}
-        pytest.fail("a second attempt")
-
-    assert check.always_worse({"cpu small": 1.0}, attempts()) == []
+@pytest.mark.parametrize(("values", "fails"), [([1.0, 2.0, 1.1], False), ([2.0, 1.0, 1.3], True)])
+def test_one_round_neither_fails_nor_passes_the_guard(values: list[float], fails: bool) -> None:
+    found = check.take_medians({"cpu small": value} for value in values)
+    assert bool(check.worse({"cpu small": 1.0}, found)) is fails
 
 
 @pytest.mark.parametrize(("took_s", "is_within"), [([1.2], True), ([1.3], False), ([], False)])
