@@ -18,6 +18,8 @@ import typer
 
 from epochfence.audit.console.groups import group_escalated
 from epochfence.audit.render.messages import format_manual_undo_advice, format_outstanding_effects
+from epochfence.calls.call_log import CallLog
+from epochfence.calls.rollback.undone_by_hand import close_inner_calls
 from epochfence.cli._line_printer import LinePrinter, no_wrap
 from epochfence.cli._log_options import format_current_options, open_live_log, require_tool
 from epochfence.cli._print_table import build_call_row, build_header, encode_call_json, render_calls
@@ -39,6 +41,7 @@ from epochfence.operations.call_selection import (
 )
 from epochfence.operations.resolving import (
     BulkResolveResult,
+    OnDecision,
     ResolveAction,
     Resolver,
     describe_ambiguous_tool,
@@ -58,6 +61,7 @@ from epochfence.text.formatting import pluralize
 from epochfence.text.printable import printable, shell_quote
 from epochfence.wire.jsonl import encode_decision_line
 
+_ANSWER_TIMEOUT_MS = 30_000
 _MAX_SHOWN_ROWS = 50
 _MAX_SHOWN_IDS = 20
 _PROGRESS_INTERVAL_S = 2.0
@@ -77,6 +81,14 @@ class ResolveRequest(NamedTuple):
     prefix: str | None
     ids_file: Path | None
     force: bool = False
+
+
+def build_resolver(
+    connection: Connection, action: ResolveAction, note: str, on_decision: OnDecision, *, force: bool = False
+) -> Resolver:
+    call_log = CallLog(connection, f"operator {get_user_name()}", _ANSWER_TIMEOUT_MS)
+    operator = Operator(connection, call_log.source)
+    return Resolver(operator, partial(close_inner_calls, call_log), action, note, on_decision, force=force)
 
 
 async def resolve_many(
@@ -149,7 +161,7 @@ async def _apply_resolution(
     def print_progress(handled: int) -> None:  # not a spinner, which would collide with the outcomes
         notify(f"{handled:,} of {total} handled")
 
-    resolver = Resolver(connection, request.resolution, request.note, print_outcome)
+    resolver = build_resolver(connection, request.resolution, request.note, print_outcome)
     on_progress = rate_limited(print_progress, _PROGRESS_INTERVAL_S)
     try:
         return await resolver.resolve_all(records, tools_without_undo, on_progress)

@@ -22,7 +22,7 @@ from epochfence.cli._log_options import (
     require_existing_log,
 )
 from epochfence.cli._options import BootstrapServers, Prefix, TenantOption, ToolOption
-from epochfence.cli._resolve_many import ResolveRequest, resolve_many
+from epochfence.cli._resolve_many import ResolveRequest, build_resolver, resolve_many
 from epochfence.cli._streams import notify, print_json_line
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.connections.opening import connect
@@ -192,7 +192,7 @@ async def _submit_resolution(connection: Connection, request: ResolveRequest, id
             line = f"partition {committed.partition} seq {decision.seq}: {explain_decision(decision)}"
             LinePrinter().print_text(printable(line))
 
-    resolver = Resolver(connection, request.resolution, request.note, on_decision, force=request.force)
+    resolver = build_resolver(connection, request.resolution, request.note, on_decision, force=request.force)
     try:
         call_id, decision = await _resolve_by_id_or_uuid(resolver, connection, id_or_uuid)
     except NoSuchCallError as error:

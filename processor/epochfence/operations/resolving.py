@@ -8,13 +8,10 @@ is undone or kept.
 import asyncio
 import getpass
 import os
-from collections.abc import AsyncIterator, Callable, Container, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Container, Iterable, Sequence
 from enum import Enum
 from typing import NamedTuple
 
-from epochfence.calls.call_log import CallLog
-from epochfence.calls.rollback.undone_by_hand import close_inner_calls
-from epochfence.clients.connections.interface import Connection
 from epochfence.clients.operator import NothingToResolveError, Operator, Resolved, has_restarted_undo
 from epochfence.clients.round_trip import NoSuchCallError, cancel_and_wait
 from epochfence.errors import EpochfenceError, UsageError
@@ -27,7 +24,6 @@ from epochfence.stories.resolutions import describe_resolution
 from epochfence.stories.states import State, state_after
 
 _MAX_TOOLS_SHOWN = 8
-_ANSWER_TIMEOUT_MS = 30_000
 _CLOSE_BATCH_SIZE = 100
 _MIN_IDLE_TIMEOUT_MS = 10_000
 _MAX_IDLE_TIMEOUT_MS = 60_000
@@ -35,6 +31,8 @@ _IDLE_TIMEOUT_PER_CALL_MS = 100
 """An agent prepares retried undos concurrently, so a larger batch delays even the first result."""
 
 OnDecision = Callable[[CommittedDecision], None]
+CloseInnerCalls = Callable[[str, str, int | None], Awaitable[None]]
+"""Gets a call that is about to be closed as DONE, the note and the reviewed epoch. It may refuse by raising."""
 
 
 class ResolveAction(Enum):
@@ -108,11 +106,18 @@ class Resolver:
     """
 
     def __init__(
-        self, connection: Connection, action: ResolveAction, note: str, on_decision: OnDecision, *, force: bool = False
+        self,
+        operator: Operator,
+        close_inner_calls: CloseInnerCalls,
+        action: ResolveAction,
+        note: str,
+        on_decision: OnDecision,
+        *,
+        force: bool = False,
     ) -> None:
         self._force = force
-        self._call_log = CallLog(connection, f"operator {get_user_name()}", _ANSWER_TIMEOUT_MS)
-        self._operator = Operator(connection, self._call_log.source)
+        self._operator = operator
+        self._close_inner_calls = close_inner_calls
         self._action = action
         self._note = note
         self._on_decision = on_decision
@@ -185,7 +190,7 @@ class Resolver:
         return self._operator.compensate_again(call_id, force=self._force)
 
     async def _send_done(self, call_id: str, reviewed: CallRecord | None) -> AsyncIterator[CommittedDecision]:
-        await close_inner_calls(self._call_log, call_id, self._note, None if reviewed is None else reviewed.live_epoch)
+        await self._close_inner_calls(call_id, self._note, None if reviewed is None else reviewed.live_epoch)
         async for committed in self._operator.done(call_id, self._note, reviewed=reviewed):
             yield committed
 

@@ -11,8 +11,9 @@ from pydantic import BaseModel, SecretStr
 from epochfence.agents import Fence, KeyConflictError, NotDone, ToolChangedError, fenced, this_call
 from epochfence.agents.loop import ToolLoop
 from epochfence.calls.tools import PersonNeeded
+from epochfence.cli._resolve_many import build_resolver
 from epochfence.errors import UsageError
-from epochfence.operations.resolving import ResolveAction, Resolver
+from epochfence.operations.resolving import ResolveAction
 from epochfence.testing import MemoryCluster
 from tests.support.logs.shop import scene
 
@@ -262,7 +263,7 @@ async def test_an_operators_word_outlasts_the_call(shop, action, is_rollback):
         await fence.rollback("trip")
     await asyncio.sleep(600)
     async with shop.cluster.connect() as connection:
-        await Resolver(connection, action, "", lambda _: None).resolve(alerts[0].call_id)
+        await build_resolver(connection, action, "", lambda _: None).resolve(alerts[0].call_id)
     await shop.pass_hours(48)
     with pytest.raises(KeyConflictError) if action is ResolveAction.KEEP else nullcontext():
         assert await send(7, "bob@") == "sent to bob@"

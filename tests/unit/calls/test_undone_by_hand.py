@@ -6,8 +6,9 @@ from contextlib import suppress
 import pytest
 
 from epochfence.agents import fenced, fenced_create, fenced_irreversible, this_call
+from epochfence.cli._resolve_many import build_resolver
 from epochfence.clients.operator import Operator
-from epochfence.operations.resolving import ResolveAction, Resolver
+from epochfence.operations.resolving import ResolveAction
 from tests.support.logs.shop import scene
 
 
@@ -42,7 +43,7 @@ async def resolve_all(shop, action):
     async with shop.cluster.connect() as connection:
         calls = await Operator(connection, "reader").standing()
         assert calls
-        result = await Resolver(connection, action, "", lambda _: None).resolve_all(calls)
+        result = await build_resolver(connection, action, "", lambda _: None).resolve_all(calls)
         await asyncio.sleep(600)
         return result, await Operator(connection, "reader").standing()
 

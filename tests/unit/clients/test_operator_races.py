@@ -6,8 +6,9 @@ from unittest.mock import patch
 
 import pytest
 
+from epochfence.cli._resolve_many import build_resolver
 from epochfence.clients.operator import Operator
-from epochfence.operations.resolving import ResolveAction, Resolver
+from epochfence.operations.resolving import ResolveAction
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories import State, state_after
 from epochfence.stories.call_view import CallView
@@ -68,7 +69,7 @@ def test_closing_by_hand_agrees_with_the_timeline(stage, state, resolution):
     async def scene():
         async with overtaken(stage, state) as (slow, call_id, log):
             shown = []
-            last = await Resolver(slow, resolution, "", shown.append).resolve(call_id)
+            last = await build_resolver(slow, resolution, "", shown.append).resolve(call_id)
             decisions = await decisions_of(log, call_id, lambda found: all(one.decision in found for one in shown))
         assert resolution.is_fulfilled_by(last) == (CallView.of(call_id, decisions).state is resolution.final_state)
         assert state_after(last) is state
