@@ -7,11 +7,14 @@ alone is not enough. Here, a rollback to the end of turn A must undo 3 but keep 
 
 `TurnOrder` replays the entries to assign each request to a turn, and the rollback then calls `find_requests_after`. An
 application can *declare* a turn's id and predecessor (`turn="B", after="A"`). Otherwise the agent framework supplies
-the id. Turns that no chain of predecessors connects are ordered by where they start.
+the id. Turns that no chain of predecessors connects are ordered by where they start, with one exception. If B starts
+while A runs, both end, and the next turn names A as its predecessor, then the application has not stored B after A. So
+B comes before A.
 """
 
 from collections.abc import Iterable, Iterator
 from hashlib import sha256
+from itertools import takewhile
 from typing import NamedTuple, TypeAlias
 from uuid import UUID
 
@@ -56,11 +59,14 @@ class TurnOrder:
     def __init__(self, records: Iterable[LedgerRecord[ConversationEntry]], agent: str) -> None:
         self._start_by_turn: dict[str, int] = {}
         self._predecessor_by_turn: dict[str, str] = {}
+        self._overtakers_by_turn: dict[str, set[str]] = {}
+        """The turns that started while this one ran, and yet come before it."""
         self._requests: list[_TurnRequest] = []
         self._rollback_position_by_id: dict[str, int] = {}
         # The state of the replay.
         self._current_turn: str | None = None
         self._has_current_ended = False
+        self._end_by_turn: dict[str, int] = {}  # oldest first, without the turns that have started again
         self._first_declared_start: int | None = None
         self._first_model_call_position: int | None = None
         self._has_model_call_before_any_turn = False
@@ -90,6 +96,8 @@ class TurnOrder:
             self._start_by_turn.setdefault(mark.previous_turn, position - 1)
             if is_new_turn or self._can_change_predecessor(mark):
                 self._predecessor_by_turn[mark.turn] = mark.previous_turn
+            if not mark.is_end and mark.previous_turn in self._end_by_turn:
+                self._overtakers_by_turn[mark.previous_turn] = self._find_overtakers(mark.previous_turn)
         if mark.is_end:
             self._end_turn(position, mark)
         else:
@@ -111,6 +119,7 @@ class TurnOrder:
         if is_declared and self._first_declared_start is None:
             self._first_declared_start = position
         self._start_by_turn[turn] = position
+        self._end_by_turn.pop(turn, None)
         self._current_turn = turn
         self._has_current_ended = False
 
@@ -124,6 +133,13 @@ class TurnOrder:
             self._start_declared_turn_if_new(position, mark.turn)
         if mark.turn == self._current_turn:
             self._has_current_ended = True
+        self._end_by_turn.setdefault(mark.turn, position)
+
+    def _find_overtakers(self, newest_stored: str) -> set[str]:
+        """Return the ended turns that started while this one ran."""
+        start, end = self._start_by_turn[newest_stored], self._end_by_turn[newest_stored]
+        ended_since = takewhile(lambda turn: self._end_by_turn[turn] > start, reversed(self._end_by_turn))
+        return {turn for turn in ended_since if start < self._start_by_turn.get(turn, 0) < end}
 
     def _add_request(self, position: int, request: CallRequested) -> None:
         if request.turn_id is None:
@@ -144,6 +160,14 @@ class TurnOrder:
             yield turn
             turn = self._predecessor_by_turn.get(turn)
 
+    def _iter_earlier_turns(self, newest: str) -> Iterator[str]:
+        """Like `_iter_chain`, with the overtakers that come before its turns. A declared order takes precedence."""
+        for turn in self._iter_chain(newest):
+            yield turn
+            for overtaker in self._overtakers_by_turn.get(turn, ()):
+                if turn not in self._iter_chain(overtaker):
+                    yield overtaker
+
     def find_requests_after(self, kept_turn: str | None) -> set[int] | None:
         """Return the positions to roll back, or None if the turn is unknown. Pass None to keep no turn."""
         if kept_turn is None:
@@ -155,10 +179,10 @@ class TurnOrder:
         return {request.position for request in self._requests if request.turn or request.position > first_start}
 
     def _find_in_later_turns(self, kept_turn: str) -> set[int]:
-        kept_turns = set(self._iter_chain(kept_turn))
+        kept_turns = set(self._iter_earlier_turns(kept_turn))
         kept_start = self._start_by_turn[kept_turn]
-        other_turns = self._predecessor_by_turn.keys() - kept_turns
-        successors = {turn for turn in other_turns if kept_turn in self._iter_chain(turn)}
+        other_turns = self._start_by_turn.keys() - kept_turns
+        successors = {turn for turn in other_turns if kept_turn in self._iter_earlier_turns(turn)}
         positions = set()
         kept_call_ids = set()
         # Newest first: if a kept turn requested the same call again afterwards, it relies on that call.
