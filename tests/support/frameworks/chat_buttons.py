@@ -32,10 +32,12 @@ class UserTurn:
 
 
 class Application:
-    def __init__(self, shop, chat, seed):
+    def __init__(self, shop, chat, seed, resends_late):
         self.shop, self.chat = shop, chat
         self.chance = chance = random.Random(seed)
         self.history_kind = HISTORIES[seed % len(HISTORIES)]
+        self.resends_late = resends_late
+        """Whether another message is answered between a crash and the resend."""
         self.rewrites = chance.random() < 0.5
         self.sends_photos = chance.random() < 0.5
         self.numbers = count(100)
@@ -85,9 +87,11 @@ class Application:
         self.present, self.in_tool, turn.response = turn, asyncio.Event(), []
         text = f"It is {next(self.numbers)} o'clock. " * self.rewrites + turn.request.text
         sent = [*self.history(), turn.request._replace(text=text)]
-        owed = self.unknown & self.references()
+        owed = (self.unknown & self.references()) | self.references(turn)
         # OpenAI Agents keeps what the fence has added, and shows it again to the same history.
-        is_healthy = not owed and not (isinstance(self.chat, OpenAIAgents) and self.has_had_a_fault)
+        # And a turn in between has heard of the lost calls, so their undo needs a note.
+        remembers_faults = isinstance(self.chat, OpenAIAgents) or self.resends_late
+        is_healthy = not owed and not (remembers_faults and self.has_had_a_fault)
 
         def model(request):
             if turn.response:
@@ -127,7 +131,12 @@ class Application:
     async def talk(self, turn):
         while self.chance.random() < 0.3:
             await self.send(turn, self.chance.choice(_CRASHES))
-        await self.send(turn, self.chance.choice(["stored", "stored", "stopped"]))
+            if self.resends_late:
+                await self.finish(UserTurn(next(self.numbers), Said("user", "Hello?"), wanted=0), "stored")
+        await self.finish(turn, self.chance.choice(["stored", "stored", "stopped"]))
+
+    async def finish(self, turn, fate):
+        await self.send(turn, fate)
         last = turn.response[-1]
         if last.role == "call":
             turn.response += [Said("answer", "Stopped.", last.extra), Said("assistant", "Stopped.")]
@@ -150,10 +159,10 @@ class Application:
         return again
 
 
-def play(chat, seed):
+def play(chat, seed, *, resends_late=False):
     @scene
     async def talk(shop):
-        app = Application(shop, chat, seed)
+        app = Application(shop, chat, seed, resends_late)
         await app.start()
         for _ in range(2):
             for _ in range(app.chance.randint(1, 3)):

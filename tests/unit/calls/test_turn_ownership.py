@@ -115,7 +115,7 @@ async def test_a_run_writes_its_end_only_while_it_is_current(fleet, between, is_
     await run.begin(log, "trip", A)
     await ledger.append(between)
     assert await run.begin(log, "trip", A) is None
-    (end,) = await asyncio.gather(run.append_if_current(END_OF_A), return_exceptions=True)
+    (end,) = await asyncio.gather(run.append_if_current(lambda _: asyncio.sleep(0, END_OF_A)), return_exceptions=True)
     assert isinstance(end, SupersededError) == is_superseded
     assert await ledger.fetch_newest_entry() == (between if is_superseded else END_OF_A)
 

@@ -14,6 +14,7 @@ from epochfence.agents.history.missed_calls import MissedCall
 from epochfence.agents.history.missed_reader import MissedCallsReader
 from epochfence.calls.call_log import CallLog, LedgerRecord
 from epochfence.calls.conversation.listing import attach_parent_undo, fetch_calls
+from epochfence.calls.conversation.pending_rollbacks import PendingRollbacks
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Committed
 from epochfence.protocol.conventions import ledgers
@@ -29,7 +30,7 @@ class EarlierAttempts:
 
 
 async def fetch_earlier_attempt_successes(
-    reader: MissedCallsReader, conversation: str, call_ids: Collection[str]
+    reader: MissedCallsReader, conversation: str, call_ids: Collection[str], head: LedgerHead
 ) -> list[MissedCall]:
     """Return those of the calls that succeeded and are still in effect, except the ones that other tools made."""
     call_log = reader.runtime.log
@@ -38,8 +39,9 @@ async def fetch_earlier_attempt_successes(
     calls = await fetch_calls(
         call_log, reader.agent, conversation, lambda entry: entry.call_id in call_ids and not entry.tool_depth
     )
-    # A call also counts as undone if its parent call is being undone.
-    calls = [await attach_parent_undo(call_log, logged) for logged in calls]
+    # A call also counts as undone if its parent call is being undone, or if a rollback has yet to reach it.
+    pending_rollbacks = PendingRollbacks(call_log, reader.agent, conversation, head)
+    calls = [await pending_rollbacks.attach(await attach_parent_undo(call_log, logged)) for logged in calls]
     in_effect = [logged for logged in calls if isinstance(logged.state, Committed) and logged.undo is None]
     return [to_missed_call(logged, depth=0, tool=reader.tools.get(logged.call.tool)) for logged in in_effect]
 
@@ -47,11 +49,12 @@ async def fetch_earlier_attempt_successes(
 async def fetch_earlier_attempts(
     call_log: CallLog, conversation: str, turn_start: TurnMark, head: LedgerHead
 ) -> EarlierAttempts:
-    """Search backwards from `head`, as far as the last turn that the application has saved."""
+    """Search backwards from `head`, as far as the last saved turn, and further if the turn may be older than that."""
     current_turn = turn_start.turn
     saved_turn = turn_start.previous_turn
     attempts = EarlierAttempts()
     is_before_other_named_turn = False
+    has_reached_saved_turn = False
     records: Any = call_log.ledger(ledgers.conversation(conversation)).iter_newest_first(head)
     async with aclosing(records):
         async for record in records:
@@ -62,9 +65,12 @@ async def fetch_earlier_attempts(
                 if entry.turn == current_turn:
                     attempts.call_ids.update(entry.adopted_call_ids)
                 elif entry.turn == saved_turn:
-                    break
+                    is_before_other_named_turn = has_reached_saved_turn = True
                 elif entry.is_declared:
                     is_before_other_named_turn = True
+                unstored = entry.unstored_turns
+                if has_reached_saved_turn and unstored is not None and current_turn not in unstored:
+                    break
             elif isinstance(entry, CallRequested):
                 if entry.turn_id == current_turn:
                     attempts.call_ids.add(entry.call_id)

@@ -11,7 +11,7 @@ newer exclusive run of any turn. The order of entries in the conversation's *led
 """
 
 import asyncio
-from collections.abc import Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import aclosing
 from dataclasses import replace
 from typing import Any, Final
@@ -252,11 +252,15 @@ class ExclusiveRun:
         assert self._checked_head is not None
         return await self.check(await self._call_log.renew_head(self._checked_head))
 
-    async def append_if_current(self, mark: TurnMark) -> LedgerHead:
-        """Append `mark` atomically, or raise SupersededError. A late mark would misrepresent the newer run's turn."""
+    async def append_if_current(self, build_mark: Callable[[LedgerHead], Awaitable[TurnMark]]) -> LedgerHead:
+        """Append a mark directly after the head for which it was built, or raise SupersededError.
+
+        A late mark would misrepresent the newer run's turn.
+        """
         assert self._checked_head is not None, "the run has begun"
         while True:
             # The append is rejected if there are unchecked entries. `check` reads them, for the next attempt.
-            head = await self.check(await self._ledger.append(mark, expect=self._checked_head.count))
+            head = self._checked_head
+            head = await self.check(await self._ledger.append(await build_mark(head), expect=head.count))
             if head.accepted or head.closed:  # appended, or the ledger takes no more entries
                 return head

@@ -39,6 +39,7 @@ def test_a_heartbeat_with_and_without_a_pause(beat, fields):
     ("mark", "fields"),
     [
         (TurnMark("b", "", "a", is_declared=True), {"begins": "b", "agent": "", "after": "a", "declared": True}),
+        (TurnMark("b", "", is_end=True, unstored_turns=()), {"ends": "b", "agent": "", "unstored": ()}),
         (TurnMark("b", "", is_end=True, bookmark="x/1"), {"ends": "b", "agent": "", "bookmark": "x/1"}),
     ],
 )
