@@ -112,18 +112,29 @@ def _draft_rollback(logged: LoggedCall, audience: Audience, retried_ids: set[str
 
 
 async def _fetch_paths(call_log: CallLog, conversation: str, call_ids: set[str]) -> dict[str, CallPath]:
-    """Return the path of each call's latest request."""
+    """Return the path of each call's latest request, preferring one that did not go on to a rerun.
+
+    A repeat of an undone key first requests the old call, but its answer is that of the next run.
+    """
     paths: dict[str, CallPath] = {}
     if not call_ids:
         return paths
     ledger = call_log.ledger(ledgers.conversation(conversation))
     entries: Any = ledger.iter_newest_first(await ledger.fetch_head())
+    wanted_ids = set(call_ids)
+    reruns: list[tuple[str, CallPath]] = []  # the first run's call_id, and the path of the request
     async with aclosing(entries):
         async for record in entries:
             entry = record.entry
-            if isinstance(entry, ledgers.CallRequested) and entry.call_id in call_ids:
-                paths.setdefault(entry.call_id, entry.path)
-            if len(paths) == len(call_ids):
+            if not isinstance(entry, ledgers.CallRequested):
+                continue
+            if entry.call_id in wanted_ids:
+                paths[entry.call_id] = entry.path
+                if (entry.rerun_of or entry.call_id, entry.path) not in reruns:
+                    wanted_ids.remove(entry.call_id)
+            if entry.rerun_of is not None:
+                reruns.append((entry.rerun_of, entry.path))
+            if not wanted_ids:
                 break
     return paths
 

@@ -23,7 +23,7 @@ class LoggedCall(NamedTuple):
     call: ToolCall
     state: OpenedState
     undo: OpenedState | None
-    """For a rolled-back success: the state of its undo call, or of an aborted parent whose undo will reach it."""
+    """For an undone success: the state of its undo call, or of the aborted parent or rollback that will reach it."""
     number: int = 0
     """The position of `entry` in the conversation ledger."""
     facts: AdviceInputs = AdviceInputs()

@@ -13,7 +13,7 @@ This is step 1 of `fetch_updates`, whose later steps use the returned `LostCalls
 """
 
 import asyncio
-from collections.abc import Callable, Container
+from collections.abc import Awaitable, Callable, Container
 from contextlib import aclosing
 from typing import NamedTuple
 
@@ -37,6 +37,9 @@ from epochfence.protocol.conventions.ledgers import CallRequested, InterimReport
 
 _IsResultMissing = Callable[[CallRequested], bool | None]
 """Returns whether the history lacks the request's result, or None while a caller is still waiting for that result."""
+
+LeaseWaiter = Callable[[str], Awaitable[UnderWay | None]]
+"""Takes a call_id. See `finishing/expired_leases.py`."""
 
 _REQUERY_INTERVAL_S = 30
 
@@ -64,8 +67,14 @@ class LostCallCollector:
     """
 
     def __init__(
-        self, scan: ConversationScan, parent_ids: Container[str], deadline_s: float, exclusive_run: ExclusiveRun | None
+        self,
+        scan: ConversationScan,
+        parent_ids: Container[str],
+        deadline_s: float,
+        exclusive_run: ExclusiveRun | None,
+        wait_for_expired_lease: LeaseWaiter,
     ) -> None:
+        self._wait_for_expired_lease = wait_for_expired_lease
         self._scan = scan
         self._parent_ids = parent_ids
         self._deadline_s = deadline_s
@@ -99,17 +108,14 @@ class LostCallCollector:
     async def _report_or_defer(self, request: RequestRecord) -> None:
         call_log = self._scan.call_log
         call_id = request.entry.call_id
+        under_way = None
         if self._exclusive_run is not None and self._exclusive_run.has_superseded(request.entry):
-            await self._wait_for_superseded_call(request)
+            under_way = await self._wait_for_superseded_call(request)
         parent = await find_unfinished_ancestor(call_log, request.entry.parent_id, self._parent_ids, self._deadline_s)
         if isinstance(parent, Permit):  # the enclosing call may still fail, which would undo this one
             self._defer(request)
             return
-        state: CallState | None = await wait_while_running(call_log, call_id, self._deadline_s)
-        # An aborted call may have an effect while its undo runs (Compensating) or needs an operator (Escalated), and
-        # even after that undo (Compensated) while another attempt's effect is still being undone.
-        if isinstance(state, Compensating | Compensated | Escalated) and not has_no_effect(state):
-            state = await self._resolve_aborted_state(state)
+        state = under_way or await self._wait_for_outcome(call_id)
         if isinstance(state, Permit) or (state is None and self._scan.may_still_appear(request.at_ms)):
             self._defer(request)
             return
@@ -117,6 +123,7 @@ class LostCallCollector:
         if lost is None:  # it never opened, has expired, or was opened by another conversation with the same key
             return
         self._handled_or_deferred_ids.add(call_id)
+        lost = await self._scan.pending_rollbacks.attach(lost)
         if lost.undo is not None:
             self._undo_by_id[call_id] = lost.undo
         if await call_log.awaits_only_last_undo(lost.undo):  # its rollback has returned, so it is not restored
@@ -126,10 +133,19 @@ class LostCallCollector:
         # reported as being undone too, since the parent's undo will reach it.
         self._scan.updates.add_lost(lost, parent)
 
-    async def _wait_for_superseded_call(self, request: RequestRecord) -> None:
+    async def _wait_for_outcome(self, call_id: str) -> CallState | None:
+        state = await wait_while_running(self._scan.call_log, call_id, self._deadline_s)
+        # An aborted call may have an effect while its undo runs (Compensating) or needs an operator (Escalated), and
+        # even after that undo (Compensated) while another attempt's effect is still being undone.
+        if isinstance(state, Compensating | Compensated | Escalated) and not has_no_effect(state):
+            return await self._resolve_aborted_state(state)
+        return state
+
+    async def _wait_for_superseded_call(self, request: RequestRecord) -> UnderWay | None:
         """Wait for a call of the agent run that this one has taken over from, so that the model does not repeat it.
 
-        Only the call's own deadline bounds the wait. The periodic query detects a log outage.
+        Only the call's own deadline bounds the wait. The periodic query detects a log outage. Return a state only if
+        the wait has ended early, because the call needs the model to repeat it.
         """
         call_log = self._scan.call_log
         entry = request.entry
@@ -138,12 +154,14 @@ class LostCallCollector:
         # The ledger entry can precede its call, so first wait for the call to appear.
         open_deadline_s = now_s() + CALL_OPEN_TIMEOUT_S - age_s
         await call_log.wait_for_state(entry.call_id, lambda state: state is not None, open_deadline_s)
+        if entry.parent_id is None and (under_way := await self._wait_for_expired_lease(entry.call_id)):
+            return under_way
         while True:
             deadline_s = now_s() + _REQUERY_INTERVAL_S
             state = await wait_while_running(call_log, entry.call_id, deadline_s)
             parent_state = await find_unfinished_ancestor(call_log, entry.parent_id, self._parent_ids, deadline_s)
             if not isinstance(state, Permit) and not isinstance(parent_state, Permit):
-                return
+                return None
 
     async def _resolve_aborted_state(self, aborted: Compensating | Compensated | Escalated) -> CallState | None:
         """Return the state with its abort reason.

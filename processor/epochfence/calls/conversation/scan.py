@@ -13,6 +13,7 @@ from typing import Any
 from epochfence.calls.call_log import CallLog, LedgerRecord
 from epochfence.calls.conversation.bookmarks import Bookmark
 from epochfence.calls.conversation.logged_calls import ConversationUpdates
+from epochfence.calls.conversation.pending_rollbacks import PendingRollbacks
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry
 
@@ -33,6 +34,7 @@ class ConversationScan:
     old_bookmark: Bookmark
     new_bookmark: Bookmark
     updates: ConversationUpdates
+    pending_rollbacks: PendingRollbacks
 
     def revisit_next_time(self, record: LedgerRecord[Any], *, is_progress_reported: bool = False) -> None:
         """Have the next scan read this entry again."""

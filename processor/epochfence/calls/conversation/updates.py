@@ -25,7 +25,8 @@ from epochfence.calls.conversation.interim_results import (
     report_outcomes,
 )
 from epochfence.calls.conversation.logged_calls import ConversationUpdates, LoggedCall
-from epochfence.calls.conversation.lost_calls import LostCallCollector, LostCalls
+from epochfence.calls.conversation.lost_calls import LeaseWaiter, LostCallCollector, LostCalls
+from epochfence.calls.conversation.pending_rollbacks import PendingRollbacks
 from epochfence.calls.conversation.scan import ConversationRecord, ConversationScan, IsMissing, RequestRecord
 from epochfence.calls.keys.repeats import find_lost_repeat
 from epochfence.calls.rollback.ranges import find_first_requests
@@ -33,7 +34,7 @@ from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Committed
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRequested, CallRolledBack, InterimReported, OutcomeReported
-from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
+from epochfence.protocol.conventions.relations import CONVERSATION_LABEL, KEY_LABEL
 
 
 class _Rollback(NamedTuple):
@@ -49,6 +50,7 @@ async def fetch_updates(
     is_missing_from_history: IsMissing,
     parent_ids: Container[str],
     wait_timeout_ms: int,
+    wait_for_expired_lease: LeaseWaiter,
     head: LedgerHead | None = None,
     exclusive_run: ExclusiveRun | None = None,
 ) -> ConversationUpdates:
@@ -58,6 +60,7 @@ async def fetch_updates(
         is_missing_from_history: Given a request's fields, whether the history lacks its result. None: ask next time.
         parent_ids: The calls that this agent runs inside. Waiting for them would deadlock.
         wait_timeout_ms: How long to wait for lost calls that are still running, before leaving them to the next scan.
+        wait_for_expired_lease: Ends the wait for a call that the model can finish by repeating it.
         head: The ledger's length and clock, if just fetched.
         exclusive_run: The current agent run, which may have superseded earlier ones.
     """
@@ -70,7 +73,8 @@ async def fetch_updates(
     # Each step adds its reports to `updates`, and the records to revisit to `new_bookmark`.
     updates = ConversationUpdates(bookmark=None)
     new_bookmark = Bookmark(seen_count=head.count)
-    scan = ConversationScan(call_log, conversation, head, old_bookmark, new_bookmark, updates)
+    pending_rollbacks = PendingRollbacks(call_log, agent, conversation, head)
+    scan = ConversationScan(call_log, conversation, head, old_bookmark, new_bookmark, updates, pending_rollbacks)
     # A model that repeated a request and got the result that way needs no report from step 1 or 2.
     delivered_ids = find_results_delivered_on_repeat([record.entry for record in records], is_missing_from_history)
     requests = find_first_requests(records, agent)
@@ -80,7 +84,7 @@ async def fetch_updates(
     def is_result_missing(request: CallRequested) -> bool | None:
         return is_missing_from_history(request.to_request_dict(has_interim_result=request.call_id in interim_ids))
 
-    collector = LostCallCollector(scan, parent_ids, deadline_s, exclusive_run)
+    collector = LostCallCollector(scan, parent_ids, deadline_s, exclusive_run, wait_for_expired_lease)
     lost_calls = await collector.collect(requests, delivered_ids, is_result_missing)
 
     # 2. Outcomes. Conversations with the same deduplication key share a call, so this step can find a success that
@@ -181,7 +185,11 @@ async def _report_rollback(
             undone = LoggedCall(record.entry.to_fields(), call, state, undo)
             scan.updates.taken_back.append(undone)
             # An equal call waits for the undo, so this news can arrive together with that call's result.
-            if scan.was_progress_reported(record) and await has_been_made_again(scan, undone, requests):
+            # Unless the undo was reported before, only a new run of the call's key is sure to have followed it.
+            is_follow_up = scan.was_progress_reported(record)
+            first_run_id = call.labels.get(KEY_LABEL, call_id)
+            later = [request for request in requests if is_follow_up or request.entry.rerun_of == first_run_id]
+            if await has_been_made_again(scan, undone, later):
                 scan.updates.made_again.add(call_id)
     if undo is not None and not is_settled(undo):
         scan.revisit_next_time(record, is_progress_reported=True)

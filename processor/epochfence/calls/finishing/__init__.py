@@ -11,5 +11,6 @@ charge is undone. This package completes it instead: it waits for a late result,
 - `duplicate_calls`: gives a model that repeats a call the result of the original, using `duplicate_index`.
 - `resend_offers`: lets it send an escalated call again, with `allow_resend`.
 - `duplicate_rules`: the table for such a repeat, which the MCP proxy uses too.
+- `expired_leases`: finds a call whose process has died, and that its model should therefore repeat.
 - `remote_attempt`: reports the outcome of a tool that runs in an MCP server.
 """
