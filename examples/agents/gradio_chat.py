@@ -17,6 +17,7 @@ from epochfence.agents import Fence, SupersededError, fenced_create, this_call
 from epochfence.agents.loop import ToolLoop
 
 BOOKINGS = Path("bookings")  # the backend: one file per booking
+NO_REPLY = "(No reply yet.)"
 SEAT = {"type": "object", "properties": {"seat": {"type": "integer"}}, "required": ["seat"]}
 SCHEMAS = [{"type": "function", "function": {"name": "book", "parameters": SEAT}}]
 
@@ -45,12 +46,13 @@ async def run_turn(loop, messages):
 
 async def respond(text, history, chat):
     conversation = chat.setdefault("id", uuid4())
-    turns = [message["metadata"]["id"] for message in history if "id" in (message.get("metadata") or {})]
-    after = turns[-1] if turns else None
-    turn = str(uuid5(conversation, f"{after} {text}"))  # the same words at the same place are a retry
+    replies = {one["metadata"]["id"]: str(one["content"]) for one in history if "id" in (one.get("metadata") or {})}
+    last = next(reversed(replies), None)
+    after = next((answered for answered in reversed(replies) if NO_REPLY not in replies[answered]), None)
+    turn = str(uuid5(conversation, f"{last} {text}"))  # the same words at the same place are a retry
 
-    if chat.get("newest") not in (after, turn):
-        report = await fence.rollback(str(conversation), after_turn=after)
+    if chat.get("newest") not in (last, turn):
+        report = await fence.rollback(str(conversation), after_turn=last)
         gr.Info(f"Bookings cancelled: {len(report.undone)}. Could not be cancelled: {len(report.not_undone)}.")
     chat["newest"] = turn
 
@@ -59,7 +61,7 @@ async def respond(text, history, chat):
     loop = ToolLoop(fence, str(conversation), messages, [book], turn=turn, after=after, exclusive=True)
     try:
         await loop.restore()
-        yield gr.ChatMessage("(No reply yet.)", metadata={"id": turn})  # so a stopped turn keeps its id
+        yield gr.ChatMessage(NO_REPLY, metadata={"id": turn})  # so a stopped turn keeps its id
         yield gr.ChatMessage(await run_turn(loop, messages), metadata={"id": turn})
     except SupersededError:
         # Any further output, or a normal end, would put this run's history back on the page.

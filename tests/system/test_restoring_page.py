@@ -81,6 +81,55 @@ async def test_a_button_while_the_turn_runs(shop, button):
     assert len(seats.taken) == 1
 
 
+class KilledError(Exception):
+    """The process has died."""
+
+
+@scene
+async def test_a_reply_that_is_lost_after_the_end_of_its_turn_hides_no_call(shop, monkeypatch):
+    page, client, seats, provider = await opened(shop, "## The three buttons")
+    chat, end_turn = page["Chat"](page["fence"], client, "trip"), page["ToolLoop"].end_turn
+
+    async def end_and_die(loop):
+        await end_turn(loop)
+        raise KilledError
+
+    with monkeypatch.context() as patch, pytest.raises(KilledError):  # noqa: PT012
+        patch.setattr(page["ToolLoop"], "end_turn", end_and_die)
+        await chat.send("a", "1")
+    await chat.send("b", "2")
+    assert "seat 1 is yours" in str(provider.read)
+    await chat.edit("b", "c", "3")
+    assert seats.taken == [1, 3]
+
+
+@pytest.mark.parametrize(("edited", "left"), [("a", [2, 4]), ("b", [4])])
+@scene
+async def test_a_stopped_turn_that_is_resent_late_moves_to_the_end(shop, edited, left):
+    page, client, seats, _ = await opened(shop, "## The three buttons")
+    chat = page["Chat"](page["fence"], client, "trip")
+    await stop_in_the_tool(chat.send("a", "1"), seats)
+    await chat.send("b", "2")
+    await chat.send("a", "1")
+    assert (seats.starts, list(chat.turns)) == ([1, 2], ["b", "a"])
+    await chat.edit(edited, "c", "4")
+    assert seats.taken == left
+
+
+@pytest.mark.parametrize("earlier", [[], [1]])
+@scene
+async def test_an_edit_after_turns_that_never_reached_the_fence(shop, earlier):
+    page, client, seats, _ = await opened(shop, "## The three buttons")
+    chat = page["Chat"](page["fence"], client, "trip")
+    for seat in earlier:
+        await chat.send("a", str(seat))
+    for turn in "bc":
+        chat.turns[turn] = [{"role": "user", "content": "9"}, page["STOPPED"]]
+    await chat.send("d", "2")
+    await chat.edit("d", "e", "3")
+    assert seats.taken == [*earlier, 3]
+
+
 @scene
 async def test_a_history_that_the_provider_keeps(shop):
     page, client, seats, provider = await opened(shop, "## A history that the provider keeps")

@@ -47,7 +47,7 @@ class SavedTurnSearch:
         if not self._has_found_saved_turn and self._has_turn_with_other_predecessor:
             log.warning(
                 "`after` names no turn of this conversation, so the model is told all calls that its history lacks",
-                what_to_do="set `after` to the `turn` id of the last turn in your stored history",
+                what_to_do="set `after` to the `turn` id of the last turn whose reply you have stored",
             )
         return None
 

@@ -1,8 +1,8 @@
 """Identify the current chat *turn*: a user message and everything up to the model's final reply.
 
 Each call is logged with its turn, to tell whether a later request is a retry ("Book seat 12" again) or a new request.
-Only the application knows that, so it names its turns, with the options `turn` (the id) and `after` (the id of the last
-stored turn). A framework's message id would not do, because a resent message gets a new one.
+Only the application knows that, so it names its turns, with the options `turn` (the id) and `after` (the last turn
+whose reply it has stored). A framework's message id would not do, because a resent message gets a new one.
 
 Each agent run of a named turn has an `ExclusiveRun`, which stops it once it is superseded.
 """
@@ -40,7 +40,7 @@ def create_run_from_options(options: Mapping[str, Any] | None) -> ExclusiveRun |
 class TurnIds:
     turn: str
     after: str | None = None
-    """The id of the last turn that the application has stored, if there is one."""
+    """The id of the last turn whose reply the application has stored, if there is one."""
     has_after: bool = True
     """False if the application has left `after` out, so that any earlier turn may be stored or lost."""
     run: ExclusiveRun | None = None
