@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import suppress
+from contextvars import Context
 
 import pytest
 
@@ -67,6 +68,31 @@ async def test_a_retried_transaction_has_each_effect_once(shop, action):
         await shop.ask(fence, bank.charge, 7)
         await shop.ask(fence, bank.wire, 7)
     assert bank.held == ["charge", "wire"]
+
+
+@pytest.mark.parametrize("other_commits", [True, False])
+@scene
+async def test_an_inner_call_stays_for_a_transaction_that_relies_on_it(shop, other_commits):
+    bank = Bank()
+    fence = await shop.open(bank.charge, bank.wire)
+
+    async def share():
+        with suppress(RuntimeError):
+            async with fence.transaction("other"):
+                await bank.wire(7)
+                if not other_commits:
+                    raise RuntimeError
+
+    with suppress(RuntimeError):
+        async with fence.transaction("first"):
+            await bank.wire(7)
+            await asyncio.create_task(share(), context=Context())
+            raise RuntimeError
+    if not other_commits:
+        bank.entries.clear()
+    await resolve_all(shop, ResolveAction.DONE)
+    await shop.ask(fence, bank.wire, 7)
+    assert bank.held == ["wire"]
 
 
 async def nothing(undo): ...

@@ -7,7 +7,8 @@ would be paid. So each inner call that the log has as done, and whose undo has n
     it has an undo    the outer call is not closed. A retry of its undo runs that one
     it has none       it is recorded as undone by hand, which frees its key
 
-An inner call in any other state has an undo under way or an escalation of its own, and is left to that.
+An inner call in any other state has an undo under way or an escalation of its own, and is left to that. One that
+another transaction or tool still relies on stays, as it does in a rollback.
 """
 
 from contextlib import suppress
@@ -28,6 +29,7 @@ from epochfence.clients.outcomes import Committed, Escalated, Kept, Permit
 from epochfence.clients.round_trip import new_id
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.protocol.conventions.failed_undos import is_from_agent_library
+from epochfence.protocol.conventions.holds import ORIGINAL_CALLER
 from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.conventions.relations import PARENT_LABEL, Order, is_undo
 
@@ -55,7 +57,7 @@ async def _read_outer_call(call_log: CallLog, state: Escalated) -> LoadedCall | 
 
 
 async def _list_calls_without_undo(call_log: CallLog, outer: LoadedCall) -> list[SuccessfulCall]:
-    """Return the inner calls to record, at any depth. A call that another holder still shares is not among them."""
+    """Return the inner calls to record, at any depth."""
     scope = RollbackScope(ScopeKind.NESTED_CALLS, outer.nested_ledger_id)
     found = []
     for step in await PlanLoader(call_log, scope, is_preview=True).load_steps():
@@ -69,10 +71,19 @@ async def _list_calls_without_undo(call_log: CallLog, outer: LoadedCall) -> list
                 f"call {outer.call.call_id!r} is not closed, because the undo of its inner call {step.call_id!r} has "
                 "not run. Resolve it without --done, which runs that undo, or with --keep if the effects stay"
             )
-        if step.blocker.reason is NotUndoneReason.NO_UNDO:
+        if step.blocker.reason is NotUndoneReason.NO_UNDO and not await _has_other_holder(call_log, inner):
             found += await _list_calls_without_undo(call_log, inner)
             found.append(SuccessfulCall(inner.state, inner.call))
     return found
+
+
+async def _has_other_holder(call_log: CallLog, inner: LoadedCall) -> bool:
+    """A call without an undo keeps all its holds, so ask whether a holder still has an effect."""
+    holds = await HoldsLedger(call_log, inner, is_preview=True).update()
+    for holder in holds.holders - {ORIGINAL_CALLER}:
+        if await call_log.may_have_effect(holder.call_id) is not False:
+            return True
+    return False
 
 
 async def _record_undone(call_log: CallLog, success: SuccessfulCall, note: str) -> None:
