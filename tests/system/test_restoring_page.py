@@ -103,6 +103,39 @@ async def test_a_reply_that_is_lost_after_the_end_of_its_turn_hides_no_call(shop
     assert seats.taken == [1, 3]
 
 
+@pytest.mark.parametrize("has_ended", [False, True])
+@scene
+async def test_an_edit_finds_a_resent_turn_behind_a_stopped_one(shop, has_ended):
+    page, client, seats, _ = await opened(shop, "## The three buttons")
+    chat = page["Chat"](page["fence"], client, "trip")
+    if has_ended:
+        await chat.send("a", "1")
+        chat.turns["a"][1] = page["STOPPED"]
+    else:
+        await stop_in_the_tool(chat.send("a", "1"), seats)
+    chat.turns["b"] = [{"role": "user", "content": "9"}, page["STOPPED"]]
+    await page["ToolLoop"](page["fence"], "trip", chat.turns["b"][:1], page["TOOLS"], turn="b", after=None).restore()
+    await chat.send("a", "1")
+    await chat.edit("a", "c", "3")
+    assert seats.taken == [3]
+
+
+@scene
+async def test_a_turn_that_is_sent_during_a_rollback_stays_in_the_chat(shop, monkeypatch):
+    page, client, seats, _ = await opened(shop, "## The three buttons")
+    chat, rollback = page["Chat"](page["fence"], client, "trip"), page["fence"].rollback
+
+    async def roll_back_slowly(*arguments, **named):
+        report = await rollback(*arguments, **named)
+        await chat.send("c", "3")
+        return report
+
+    await chat.send("a", "1")
+    monkeypatch.setattr(page["fence"], "rollback", roll_back_slowly)
+    await chat.edit("a", "b", "2")
+    assert (seats.taken, list(chat.turns)) == ([2, 3], ["c", "b"])
+
+
 @pytest.mark.parametrize(("edited", "left"), [("a", [2, 4]), ("b", [4])])
 @scene
 async def test_a_stopped_turn_that_is_resent_late_moves_to_the_end(shop, edited, left):

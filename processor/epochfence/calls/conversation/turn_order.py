@@ -67,6 +67,8 @@ class TurnOrder:
         self._current_turn: str | None = None
         self._has_current_ended = False
         self._end_by_turn: dict[str, int] = {}  # oldest first, without the turns that have started again
+        self._possibly_stored: set[str] = set()
+        """The ended turns that a later one has named, or whose application does not say what it stores."""
         self._first_declared_start: int | None = None
         self._first_model_call_position: int | None = None
         self._has_model_call_before_any_turn = False
@@ -97,6 +99,7 @@ class TurnOrder:
             if is_new_turn or self._can_change_predecessor(mark):
                 self._predecessor_by_turn[mark.turn] = mark.previous_turn
             if not mark.is_end and mark.previous_turn in self._end_by_turn:
+                self._possibly_stored.add(mark.previous_turn)
                 self._overtakers_by_turn[mark.previous_turn] = self._find_overtakers(mark.previous_turn)
         if mark.is_end:
             self._end_turn(position, mark)
@@ -118,10 +121,18 @@ class TurnOrder:
     def _start_turn(self, position: int, turn: str, *, is_declared: bool) -> None:
         if is_declared and self._first_declared_start is None:
             self._first_declared_start = position
+        if is_declared and turn in self._start_by_turn and turn not in self._possibly_stored:
+            self._continue_lost_try(position, turn)
         self._start_by_turn[turn] = position
         self._end_by_turn.pop(turn, None)
         self._current_turn = turn
         self._has_current_ended = False
+
+    def _continue_lost_try(self, position: int, turn: str) -> None:
+        """A lost turn is resent. Its calls are restored to the new try, so they take its place in the order."""
+        for index, request in enumerate(self._requests):
+            if request.turn == turn and request.turn_start == self._start_by_turn[turn]:
+                self._requests[index] = request._replace(turn_start=position)
 
     def _start_declared_turn_if_new(self, position: int, turn: str) -> None:
         """Make up for a missing start mark."""
@@ -134,6 +145,8 @@ class TurnOrder:
         if mark.turn == self._current_turn:
             self._has_current_ended = True
         self._end_by_turn.setdefault(mark.turn, position)
+        if mark.unstored_turns is None:
+            self._possibly_stored.add(mark.turn)
 
     def _find_overtakers(self, newest_stored: str) -> set[str]:
         """Return the ended turns that started while this one ran."""
