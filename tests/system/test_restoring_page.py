@@ -81,6 +81,15 @@ async def test_a_button_while_the_turn_runs(shop, button):
     assert len(seats.taken) == 1
 
 
+@scene
+async def test_a_second_click_during_the_rollback_books_nothing(shop):
+    page, client, seats, _ = await opened(shop, "## The three buttons")
+    chat = page["Chat"](page["fence"], client, "trip")
+    await chat.send("a", "1")
+    replies = await asyncio.gather(chat.regenerate("a", "b"), chat.regenerate("a", "c"))
+    assert (seats.taken, list(chat.turns), replies) == ([1], ["b"], ["Done.", None])
+
+
 class KilledError(Exception):
     """The process has died."""
 
