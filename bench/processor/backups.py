@@ -36,6 +36,7 @@ HISTORY_EVENTS = 20_000
 MINUTE_EVENTS = 6_000
 POINTS = 1_440
 POINT_EVENTS = 70
+LARGE_POINT_EVENTS = 5_000
 _LAG_CALLS = 500
 _HEAD = ["time, s", "CPU, s", "peak MB", "requests"]
 
@@ -109,9 +110,10 @@ def _empty_topics(stage: Stage) -> None:
     stage.make_topics()
 
 
-def _restore(stage: Stage, location: str, events: int) -> Cost:
+def _restore(stage: Stage, location: str, events: int, open_calls: int) -> Cost:
+    """The import adds a decision for each call that it escalates."""
     cost = measure("import", location, *stage.where)
-    if (restored := stage.ends("decisions")) != events:
+    if not events <= (restored := stage.ends("decisions")) <= events + open_calls:
         raise SystemExit(f"the import has restored {restored:,} of {events:,} decisions")
     return cost
 
@@ -126,9 +128,9 @@ def section(rounds: int, few: bool) -> str:
         stage, url = new_stage("restore", bootstrap), server.create_url()
         write_points(directory / "log", stage.prefix, url, points, POINT_EVENTS)
         export(FileSource(directory / "log"), directory / "export")
-        from_export = _restore(stage, str(directory / "export"), events)
+        from_export = _restore(stage, str(directory / "export"), events, POINT_EVENTS)
         _empty_topics(stage)
-        from_points = _restore(stage, url, events)
+        from_points = _restore(stage, url, events, POINT_EVENTS)
     rows.append([f"`import` of {events:,} events from one export", *_summarize([from_export])])
     rows.append([f"the same from {points:,} points", *_summarize([from_points])])
     notes = [
@@ -144,8 +146,9 @@ def million_section(rounds: int, few: bool) -> str:
     points, busy = 2 if few else 200, [machine.busy_share()]
     with _servers() as (bootstrap, directory, server):
         stage, url = new_stage("restore", bootstrap), server.create_url()
-        write_points(directory / "log", stage.prefix, url, points, 5_000)
-        row = [f"`import` of {points * 5_000:,} events", *_summarize([_restore(stage, url, points * 5_000)])]
+        write_points(directory / "log", stage.prefix, url, points, LARGE_POINT_EVENTS)
+        events = points * LARGE_POINT_EVENTS
+        row = [f"`import` of {events:,} events", *_summarize([_restore(stage, url, events, LARGE_POINT_EVENTS)])]
     conditions = machine.conditions(busy, if_busy="so the time is too long")
     return f"{table(['command', *_HEAD], [row])}\n{count(points, 'point')}. {conditions}"
 
