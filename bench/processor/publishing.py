@@ -94,7 +94,7 @@ def section(rounds: int, few: bool) -> str:
                 published[name].append(measure(backlog, options, directory))
             summarized.append(outcomes.measure(backlog, directory))
     rates = [run.events_per_s for run in decided]
-    per_s, cpu_us, peak_mb = zip(*summarized, strict=True)
+    per_s, cpu_us, peak_mb, *_ = zip(*summarized, strict=True)
     rows: list[list[Cell]] = [
         ["processor, 1 worker", figure(rates), figure(run.cpu_us_per_event for run in decided), None, None],
         *([name, *map(figure, zip(*runs, strict=True))] for name, runs in published.items()),
