@@ -18,9 +18,15 @@ async def undo(call: object) -> None:
 _FINISHES = sys.argv[2:] == ["finish"]
 
 
-@fenced(undo=undo, timeout=lanes.STEP_TIMEOUT_S, in_doubt="finish" if _FINISHES else "undo", idempotent=_FINISHES)
+@fenced(
+    undo=undo,
+    timeout=lanes.STEP_TIMEOUT_S,
+    in_doubt="finish" if _FINISHES else "undo",
+    idempotent=_FINISHES,
+    failed=None,
+)
 async def step(lane: str) -> bool:
-    """The tool."""
+    """The tool. Its False ends the lane, and is no failure."""
     return await lanes.tool(lane)
 
 
