@@ -3,11 +3,26 @@
 from collections.abc import Iterator
 
 import pytest
+from xdist.scheduler import LoadFileScheduling
 
 from tests.support.servers import postgres as postgres_server
 from tests.support.servers.cluster import Cluster, forget, provide, unique_prefix
 from tests.support.servers.fenced import Fenced, fence
 from tests.support.servers.postgres import Postgres
+
+LONG_MATRIX = "test_a_damaged_topic_ends_right"
+
+
+class FileScheduling(LoadFileScheduling):
+    """The cells of the longest matrix share nothing, and would keep one worker busy long after the others are done."""
+
+    def _split_scope(self, nodeid):
+        return nodeid if LONG_MATRIX in nodeid else super()._split_scope(nodeid)
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_make_scheduler(config, log):
+    return FileScheduling(config, log) if config.getoption("dist") == "loadfile" else None
 
 
 @pytest.fixture(scope="session")
