@@ -117,7 +117,8 @@ def _detect_result_api(message: dict[str, object]) -> str | None:
         return "chat.completions"
     if message.get("type") == "function_call_output":
         return "responses"
-    blocks = content if isinstance(content := message.get("content"), list) else []
+    if not isinstance(blocks := message.get("content"), list):
+        return None
     has_result = any(isinstance(block, dict) and block.get("type") == "tool_result" for block in blocks)
     return "anthropic" if has_result else None
 

@@ -23,7 +23,7 @@ else:
         async def __aexit__(self, exc_type, error, traceback):
             await super().__aexit__(None, None, None)  # stops the timer, and withdraws its cancellation
             is_cancelled_externally = self._task.cancelling() > self._cancellations_at_entry
-            if self.expired() and isinstance(error, asyncio.CancelledError) and not is_cancelled_externally:
+            if isinstance(error, asyncio.CancelledError) and self.expired() and not is_cancelled_externally:
                 raise TimeoutError from error
 
 

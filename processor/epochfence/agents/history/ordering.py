@@ -64,13 +64,16 @@ class _RestoredCalls(Generic[Item]):
         self._assign_to_latest_user_message()
 
     def _assign_to_latest_user_message(self) -> None:
-        self._numbered += [(self._user_message_count, message) for message in self._awaiting_user_message]
+        for message in self._awaiting_user_message:
+            self._numbered.append((self._user_message_count, message))
         self._awaiting_user_message.clear()
 
     def insert_into(
         self, body: list[Message[Item]], make_text_item: _TextItemFactory[Item] | None
     ) -> list[Message[Item]]:
         """Return `body` with the calls. Without `make_text_item` there can be no delimiters, so all calls go last."""
+        if not self._numbered and not self._awaiting_user_message:
+            return body
         self._assign_to_latest_user_message()
         if make_text_item is None:
             return [*body, *(message for _, message in self._numbered)]
@@ -237,8 +240,10 @@ def _attach_result(call_segment: _Segment[Item], result: Message[Item], current_
 
 def _attach_notes(body: list[Message[Item]], notes: list[Message[Item]]) -> list[Message[Item]]:
     """Attach notes to the last user or tool message. If there is none, keep them as separate messages."""
+    if not notes:
+        return body
     candidates = [index for index, message in enumerate(body) if message.kind in (MessageKind.USER, MessageKind.ANSWER)]
-    if not notes or not candidates:
+    if not candidates:
         return [*body, *notes]
     index = candidates[-1]
     target = replace(body[index], note="\n".join(note.note for note in notes))

@@ -207,6 +207,8 @@ def _wrap_message(item: Any, calls: list[ModelToolCall], *, is_part: bool = Fals
         return Message(MessageKind.MODEL, item, calls, is_part=is_part)
     fields = _as_mapping(item)
     kind = _KIND_BY_ROLE.get(fields.get("role", ""), MessageKind.OTHER)
-    if kind is MessageKind.MODEL or isinstance(fields.get("content"), str):
-        kind = rules.classify_text(kind, get_text(item))  # recognizes the fence's own notes and filler messages
+    if isinstance(content := fields.get("content"), str):
+        kind = rules.classify_text(kind, content)  # recognizes the fence's own notes and filler messages
+    elif kind is MessageKind.MODEL:
+        kind = rules.classify_text(kind, get_text(item))
     return Message(kind, item, is_part=is_part, note=get_text(item) if kind is MessageKind.NOTE else "")

@@ -31,7 +31,8 @@ def pair_results(messages: Iterable[Message[Any]], fallback_tool_by_id: Mapping[
         if message.calls and has_reply_ended:
             unanswered, answered, has_reply_ended = [], [], False
         unanswered += message.calls
-        tool_by_id.update((call.tool_call_id, call.name) for call in message.calls)
+        for requested in message.calls:
+            tool_by_id[requested.tool_call_id] = requested.name
         has_reply_ended |= message.answers is not None or message.kind is rules.MessageKind.USER
         if message.answers is None:
             continue
