@@ -34,10 +34,10 @@ from bench.harness.contestants import Contestant, ours, pass_through, with_regis
 from bench.harness.gauge import Gauge, gauged
 from bench.harness.processes import ROOT, running
 from bench.harness.stage import Stage, broker, new_stage
-from bench.harness.watching import Look
+from bench.harness.watching import Look, second_half
 from bench.harness.workload import HUGE, LARGE, REGISTERED, SMALL, Mix
 from bench.processor import latency, outcomes, rebalance
-from bench.processor.throughput import work_off
+from bench.processor.throughput import count_events, work_off
 from bench.turns import counts
 
 EXPECTED = ROOT / "bench" / "expected.json"
@@ -77,7 +77,7 @@ TOLERANCES = {
 
 
 class Cost(NamedTuple):
-    """Of an event, in tasks of the gauge."""
+    """Of an event in the second half of a run, in tasks of the gauge."""
 
     cpu: float
     elapsed: float
@@ -129,9 +129,9 @@ def name_baseline(mix: Mix, sha_bytes_per_s: float) -> str:
 
 def _measure_cost(backlog: Backlog, who: Contestant, directory: Path, gauge: Gauge) -> Cost:
     backlog.stage.clear_outputs()
-    looks = work_off(backlog, who, directory)
-    unit_s = backlog.events * gauge.task_s(looks[0].at_s, looks[-1].at_s)
-    return Cost(_cpu_s(looks) / unit_s, (looks[-1].at_s - looks[0].at_s) / unit_s)
+    first, last = second_half(work_off(backlog, who, directory))
+    unit_s = count_events(backlog, first, last) * gauge.task_s(first.at_s, last.at_s)
+    return Cost(_cpu_s([first, last]) / unit_s, (last.at_s - first.at_s) / unit_s)
 
 
 def _cpu_s(looks: list[Look]) -> float:

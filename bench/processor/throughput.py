@@ -66,11 +66,16 @@ def work_off(backlog: Backlog, who: Contestant, directory: Path) -> list[Look]:
     return looks
 
 
+def count_events(backlog: Backlog, first: Look, last: Look) -> float:
+    """From a look until the run's last one. Markers of transactions are offsets too."""
+    return (last.offset - first.offset) * backlog.events / last.offset
+
+
 def measure(backlog: Backlog, who: Contestant, directory: Path) -> Run:
     backlog.stage.clear_outputs()
     busy = machine.busy_share()
     first, last = second_half(work_off(backlog, who, directory))
-    counted = (last.offset - first.offset) * backlog.events / last.offset  # markers of transactions are offsets too
+    counted = count_events(backlog, first, last)
     cpu_us = None if first.cpu_s is None or last.cpu_s is None else (last.cpu_s - first.cpu_s) / counted * 1e6
     return Run(who.name, backlog.mix.name, backlog.events, counted / (last.at_s - first.at_s), cpu_us, busy)
 
