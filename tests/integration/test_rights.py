@@ -386,8 +386,9 @@ async def open_a_fence(connection: Any) -> None:
 
 
 def begin_to_publish(settings: Settings, *, decisions: bool = True) -> None:
+    """The test of the archiver's role may have removed the first decisions."""
     with TemporaryDirectory() as folder:
-        options = PublisherOptions(state_directory=Path(folder), follow=False, decisions=decisions)
+        options = PublisherOptions(state_directory=Path(folder), follow=False, decisions=decisions, skip_archived=True)
         publish_topics(settings, find_cluster(settings), options, lambda: False)
 
 
@@ -482,8 +483,9 @@ def test_outcomes_need_no_acl_on_published_decisions(topics: SecureBroker) -> No
     ids=str,
 )
 def test_a_publisher_that_cannot_be_fenced_exits(topics: SecureBroker, tmp_path: Path, right: Acl) -> None:
+    options = ["--skip-archived", "--metrics-address", "", "--state", str(tmp_path / "state")]
     with topics.without("publisher", right):
-        published = topics.verb("publisher", "publish", "--metrics-address", "", "--state", str(tmp_path / "state"))
+        published = topics.verb("publisher", "publish", *options)
     assert published.returncode == 2, published.stderr
     assert f"missing ACL for the publisher role: {str(right).rstrip('*')}" in published.stderr
 
