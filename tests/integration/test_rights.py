@@ -319,14 +319,6 @@ def test_each_role_does_its_work_with_its_rights(
     good("auditor", "audit", "verify")
     good("auditor", "audit", "export", str(tmp_path / "export"))
     good("repair", "repair", "--apply")
-    settings = topics.settings("archiver")
-    archiver = ClusterArchiver(settings, find_cluster(settings), tmp_path / "archive", 86_400_000)
-    archiver._older_than_ms = 0  # no record is a day old
-    with topics.without("archiver", on("decisions", "DELETE")), pytest.raises(AccessError, match="DELETE on the topic"):
-        archiver.run(wall_clock_ms())
-    good("backup", "backup", str(tmp_path / "backup"))
-    archiver.run(wall_clock_ms())
-    good("backup", "backup", str(tmp_path / "backup"), "--prune")
 
 
 # ---- without a right ----------------------------------------------------------------------------------------------
@@ -386,9 +378,8 @@ async def open_a_fence(connection: Any) -> None:
 
 
 def begin_to_publish(settings: Settings, *, decisions: bool = True) -> None:
-    """The test of the archiver's role may have removed the first decisions."""
     with TemporaryDirectory() as folder:
-        options = PublisherOptions(state_directory=Path(folder), follow=False, decisions=decisions, skip_archived=True)
+        options = PublisherOptions(state_directory=Path(folder), follow=False, decisions=decisions)
         publish_topics(settings, find_cluster(settings), options, lambda: False)
 
 
@@ -483,9 +474,8 @@ def test_outcomes_need_no_acl_on_published_decisions(topics: SecureBroker) -> No
     ids=str,
 )
 def test_a_publisher_that_cannot_be_fenced_exits(topics: SecureBroker, tmp_path: Path, right: Acl) -> None:
-    options = ["--skip-archived", "--metrics-address", "", "--state", str(tmp_path / "state")]
     with topics.without("publisher", right):
-        published = topics.verb("publisher", "publish", *options)
+        published = topics.verb("publisher", "publish", "--metrics-address", "", "--state", str(tmp_path / "state"))
     assert published.returncode == 2, published.stderr
     assert f"missing ACL for the publisher role: {str(right).rstrip('*')}" in published.stderr
 
@@ -655,3 +645,21 @@ def test_every_verb_says_that_a_password_is_wrong(broker: SecureBroker, tmp_path
     for act in verbs:
         with without_timeout, pytest.raises(AccessError, match="invalid credentials"):
             act(wrong)
+
+
+# ---- last, because a new publisher refuses an archived log --------------------------------------------------------
+
+
+def test_the_archiver_and_the_backup_do_their_work_with_their_rights(topics: SecureBroker, tmp_path: Path) -> None:
+    with topics.processor(tmp_path) as processor:
+        processor.wait_ready()
+        asyncio.run(planner_with_a_gateway(topics))
+        assert processor.stop() == 0
+    settings = topics.settings("archiver")
+    archiver = ClusterArchiver(settings, find_cluster(settings), tmp_path / "archive", 86_400_000)
+    archiver._older_than_ms = 0  # no record is a day old
+    with topics.without("archiver", on("decisions", "DELETE")), pytest.raises(AccessError, match="DELETE on the topic"):
+        archiver.run(wall_clock_ms())
+    verb("backup", str(tmp_path / "backup"))(topics.settings("backup"))
+    archiver.run(wall_clock_ms())
+    verb("backup", str(tmp_path / "backup"), "--prune")(topics.settings("backup"))
