@@ -1,6 +1,9 @@
 """The arguments and answers of `ToolLoop`."""
 
 import asyncio
+import gc
+import inspect
+import weakref
 from collections.abc import Iterable
 from datetime import date
 from decimal import Decimal
@@ -118,3 +121,35 @@ async def test_the_message_about_a_failed_tool_names_the_inner_calls_that_stand(
     text = await call(await shop.open(book, slow, *[tool] * is_fenced), tool, {})
     await asyncio.sleep(120)
     assert ("effects stand: book(seat=1" in text) == (seats.taken == [1]) == (not is_fenced or not has_undo)
+
+
+@scene
+async def test_a_tool_that_refers_to_its_session_is_freed_with_it(shop):
+    class Session:
+        def __init__(self):
+            async def look(query, session=self):
+                return query
+
+            self.tool = look
+
+    fence = await shop.open()
+    session = Session()
+    assert await call(fence, session.tool, {"query": "seats"}) == "seats"
+    reference = weakref.ref(session)
+    del session
+    gc.collect()
+    assert reference() is None
+
+
+@pytest.mark.parametrize("is_fenced", [False, True])
+@scene
+async def test_arguments_are_checked_against_the_signature_that_a_tool_has_now(shop, is_fenced):
+    async def search(**arguments):
+        return "found"
+
+    tool = fenced(undo=None, key=None)(search) if is_fenced else search
+    fence = await shop.open(*([tool] if is_fenced else []))
+    assert await call(fence, tool, {"old": 1}) == "found"
+    tool.__signature__ = inspect.signature(lambda new: None)
+    assert "missing a required argument: 'new'" in await call(fence, tool, {"old": 2}, "r2")
+    assert await call(fence, tool, {"new": 2}, "r3") == "found"

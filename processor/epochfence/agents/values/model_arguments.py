@@ -9,19 +9,15 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import lru_cache, partial
 from inspect import Parameter, Signature
-from types import FunctionType
 from typing import TYPE_CHECKING, Annotated, Any, Literal, get_args, get_origin
-from weakref import WeakKeyDictionary
 
 from epochfence.agents.values.codec import resolve_annotation
-from epochfence.system.annotations import get_signature
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
 
 _JSON_TYPES = (str, int, float, bool, list, dict, type(None), Any, ...)
 _MAX_ERRORS = 5
-_SIGNATURES: WeakKeyDictionary[FunctionType, Signature] = WeakKeyDictionary()
 
 
 class InvalidArgumentsError(Exception):
@@ -29,10 +25,9 @@ class InvalidArgumentsError(Exception):
 
 
 def validate_arguments(
-    function: Callable[..., Any], raw_arguments: Mapping[str, Any], *, validate: bool | None
+    function: Callable[..., Any], signature: Signature, raw_arguments: Mapping[str, Any], *, validate: bool | None
 ) -> dict[str, Any]:
     """Return the converted arguments. `validate=True` rejects every invalid value; False skips conversion."""
-    signature = _get_cached_signature(function)
     try:
         signature.bind(**raw_arguments)
     except TypeError as error:
@@ -55,14 +50,6 @@ def validate_arguments(
             converted = _convert(name, annotation, value)
             arguments[name] = value if converted == value else converted  # 5 stays 5 for a float
     return arguments
-
-
-def _get_cached_signature(function: Callable[..., Any]) -> Signature:
-    if type(function) is not FunctionType:  # other callables may be unhashable, or equal to each other
-        return get_signature(function)
-    if (signature := _SIGNATURES.get(function)) is None:
-        signature = _SIGNATURES[function] = get_signature(function)
-    return signature
 
 
 def _is_json_type(annotation: Any) -> bool:
