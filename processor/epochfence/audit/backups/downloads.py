@@ -3,24 +3,18 @@
 Every object is an Avro container with one schema and one sync marker, so pieces are joined without decoding them.
 """
 
-import os
-import shutil
 import threading
-import weakref
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from itertools import islice
 from pathlib import Path
-from tempfile import mkdtemp
 from typing import NamedTuple, TypeVar
 
 from epochfence.audit.backups.points import Piece, StoredObject
 from epochfence.audit.backups.stores import Store
 from epochfence.audit.export_files import ContainerWriter
 from epochfence.audit.export_manifest import ExportedFile, get_file_path
-from epochfence.errors import UsageError
 from epochfence.log.interface import Bounds
 
 RECORD_SCHEMA = {
@@ -49,29 +43,6 @@ def map_in_parallel(request: Callable[[_Item], _Result], items: Iterable[_Item])
     with ThreadPoolExecutor(_PARALLEL_REQUESTS) as pool:
         while batch := list(islice(remaining, _QUEUED_REQUESTS)):
             yield from pool.map(request, batch)
-
-
-class ScratchDirectory:
-    """A private temporary directory. `close` deletes it, and so do garbage collection and the program's exit."""
-
-    def __init__(self) -> None:
-        candidates = os.environ.get("TMPDIR"), "/var/tmp"  # before /tmp, which is often in memory
-        parent = next((path for path in candidates if path and os.access(path, os.W_OK)), None)
-        self.path = Path(mkdtemp(prefix="epochfence-backup-", dir=parent))
-        self._delete = weakref.finalize(self, shutil.rmtree, self.path, ignore_errors=True)
-
-    def close(self) -> None:
-        self._delete()
-
-
-@contextmanager
-def translate_scratch_errors() -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        raise UsageError(
-            f"cannot write a temporary file ({error.strerror}): set TMPDIR to a directory with free space"
-        ) from None
 
 
 class LocalPiece(NamedTuple):

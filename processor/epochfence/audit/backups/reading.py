@@ -9,7 +9,7 @@ from itertools import chain
 from pathlib import Path
 
 from epochfence.audit.archive import Extent
-from epochfence.audit.backups.downloads import Download, ScratchDirectory, map_in_parallel, translate_scratch_errors
+from epochfence.audit.backups.downloads import Download, map_in_parallel
 from epochfence.audit.backups.points import (
     BASES,
     DATA,
@@ -26,6 +26,7 @@ from epochfence.audit.backups.points import (
     read_base,
     read_point,
 )
+from epochfence.audit.backups.scratch import ScratchDirectory, translate_scratch_errors
 from epochfence.audit.backups.stores import Store
 from epochfence.audit.export_manifest import (
     ExportedPartition,

@@ -7,8 +7,9 @@ from io import BytesIO
 from tempfile import TemporaryFile
 
 from epochfence.audit.archive import LogSource
-from epochfence.audit.backups.downloads import RECORD_SCHEMA, ScratchDirectory
+from epochfence.audit.backups.downloads import RECORD_SCHEMA
 from epochfence.audit.backups.points import Piece, StoredObject, create_object_name
+from epochfence.audit.backups.scratch import ScratchDirectory
 from epochfence.audit.backups.stores import Store, create_once
 from epochfence.audit.export_datums import encode_raw_record
 from epochfence.audit.export_files import ContainerWriter

@@ -14,7 +14,7 @@ from functools import partial
 from itertools import chain, takewhile
 
 from epochfence.audit.archive import LogSource
-from epochfence.audit.backups.downloads import Download, LocalPiece, ScratchDirectory, map_in_parallel
+from epochfence.audit.backups.downloads import Download, LocalPiece, map_in_parallel
 from epochfence.audit.backups.points import (
     BASES,
     DATA,
@@ -29,6 +29,7 @@ from epochfence.audit.backups.points import (
     read_base,
     read_point,
 )
+from epochfence.audit.backups.scratch import ScratchDirectory
 from epochfence.audit.backups.stores import Store
 from epochfence.audit.export_manifest import to_manifest_head
 from epochfence.audit.export_records import ExportFileReader

@@ -10,7 +10,6 @@ from typing import NamedTuple
 from epochfence import __version__
 from epochfence.audit.archive import LogSource
 from epochfence.audit.backups import points
-from epochfence.audit.backups.downloads import translate_scratch_errors
 from epochfence.audit.backups.points import (
     Base,
     CopiedPartition,
@@ -20,6 +19,7 @@ from epochfence.audit.backups.points import (
     Point,
     StoredObject,
 )
+from epochfence.audit.backups.scratch import translate_scratch_errors
 from epochfence.audit.backups.stores import Store, create_once
 from epochfence.audit.export_manifest import to_manifest_checkpoint
 from epochfence.audit.segmented_archive import list_segments

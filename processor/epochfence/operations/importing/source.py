@@ -12,8 +12,8 @@ from itertools import chain
 from pathlib import Path
 
 from epochfence.audit.archive import read_checkpointed_records
-from epochfence.audit.backups.downloads import ScratchDirectory, translate_scratch_errors
 from epochfence.audit.backups.reading import BackupSource, JoinedPoint
+from epochfence.audit.backups.scratch import ScratchDirectory, translate_scratch_errors
 from epochfence.audit.erasure import NOT_RECOMPUTED
 from epochfence.audit.export_manifest import read_manifest
 from epochfence.audit.export_source import ExportSource
