@@ -1,5 +1,7 @@
 """An export comes into a new file: calls get their old answers, owed undos are paid, and the history verifies."""
 
+import json
+
 import pytest
 
 from epochfence.agents import Fence
@@ -45,6 +47,20 @@ def test_a_restored_file_goes_on(backup, tmp_path):
     assert (proof.findings, proof.unverified) == ([], [])
     with pytest.raises(UsageError, match="is not empty"):
         restore(folder / "export", path)
+
+
+@pytest.mark.parametrize(("action", "outcome"), [("--keep", "kept"), ("--done", "undone")])
+def test_the_table_says_how_an_operator_has_closed_a_restored_call(backup, tmp_path, action, outcome):
+    path = tmp_path / "new"
+    restore(backup[0] / "export", path)
+    log = "--log", f"file:{path}"
+    try:
+        assert run_verb("resolve", "running", action, *log).returncode == 0
+    finally:
+        end_processors(path)
+    for selection in (["running"], ["--outcome", outcome]):
+        rows = map(json.loads, run_verb("table", *selection, "--json", *log).stdout.splitlines())
+        assert [row["outcome"] for row in rows if row["call_id"] == "running"] == [outcome]
 
 
 def test_a_log_that_has_come_to_rest_moves_unchanged(tmp_path):

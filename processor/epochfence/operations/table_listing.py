@@ -7,19 +7,20 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
-from epochfence.audit.live_sources import ClusterSource
+from epochfence.audit.live_sources import ClusterSource, open_source_log
 from epochfence.clients.reading.epoch_table import LocatedCall, TablePartition, read_call, read_table
 from epochfence.errors import EpochfenceError
 from epochfence.log.file.paths import is_file_address
 from epochfence.operations.diagnostics.table_completeness import iter_table_warnings
 from epochfence.protocol.conventions.relations import is_undo, to_undo_id
+from epochfence.protocol.conventions.resolutions import was_closed_without_undo
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
 from epochfence.settings import Settings
 from epochfence.stories.states import State, state_after_rollback, state_of_record
 
 UndoStates = Mapping[str, State]
-"""The state of each undo call, keyed by the undo's own call id."""
+"""By its own call id, the state of each undo call, and of each call that `was_closed_without_undo`."""
 
 
 def may_have_effect(record: CallRecord) -> bool:
@@ -34,6 +35,8 @@ def get_outcome(record: CallRecord, undo_states: UndoStates | None) -> State:
     operator kept the call, but only the former can have an undo call.
     """
     state = state_of_record(record)
+    if undo_states and was_closed_without_undo(record):
+        return undo_states.get(record.call_id, state)
     if not undo_states or state not in (State.DONE, State.KEPT):
         return state
     undo_state = undo_states.get(to_undo_id(record.call_id), State.FAILED)  # no undo call is like a failed one
@@ -70,10 +73,21 @@ class TableListing:
 
         This needs a separate pass: only one partition is held in memory at a time, and an undo can be in any of them.
         """
-        partitions = self._read(lambda record: may_have_effect(record) or is_undo(record.call_id))
+        partitions = self._read(
+            lambda one: may_have_effect(one) or is_undo(one.call_id) or was_closed_without_undo(one)
+        )
         records = [record for partition in partitions for record in partition.calls()]
-        undo_states = {record.call_id: state_of_record(record) for record in records if is_undo(record.call_id)}
-        return list(filter(may_have_effect, records)), undo_states
+        return list(filter(may_have_effect, records)), self._read_undo_states(records)
+
+    def _read_undo_states(self, records: list[CallRecord]) -> UndoStates:
+        states = {record.call_id: state_of_record(record) for record in records if is_undo(record.call_id)}
+        if closed := {record.call_id: record.incarnation for record in records if was_closed_without_undo(record)}:
+            from epochfence.audit.summaries import read_unmerged  # slow to import, and seldom needed
+
+            for summary in read_unmerged(open_source_log(self._settings, self._address), closed, since_ms=None):
+                if closed.get(summary.call_id) == summary.incarnation:
+                    states[summary.call_id] = summary.state
+        return states
 
     def read_partitions(self, table_filter: TableFilter, undo_states: UndoStates) -> Iterator[TablePartition]:
         if table_filter == TableFilter():
@@ -83,9 +97,9 @@ class TableListing:
     def read_call_with_undo(self, call_id: str) -> tuple[LocatedCall | None, UndoStates]:
         call = read_call(self._settings, self._address, call_id, notify=self._notify)
         if call is None or state_of_record(call.record) not in (State.DONE, State.KEPT):
-            return call, {}
+            return call, self._read_undo_states([] if call is None else [call.record])
         undo = read_call(self._settings, self._address, to_undo_id(call_id), notify=self._notify)
-        return call, {} if undo is None else {undo.record.call_id: state_of_record(undo.record)}
+        return call, self._read_undo_states([] if undo is None else [undo.record])
 
     def warn_if_incomplete(self) -> None:
         """Notify of each partition on Kafka that has lost rows. The check needs more rights than the listing."""

@@ -19,7 +19,7 @@ from typing import NamedTuple
 from epochfence.protocol.conventions.reason_codes import ReasonCode, parse_event_reason
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.records import CallRecord, digest
-from epochfence.protocol.vocabulary import Cause, Reason
+from epochfence.protocol.vocabulary import Cause, CommittedBy, Reason
 
 KEPT_EXECUTION_ID = "kept"
 _KEPT_DIGEST = digest(KEPT_EXECUTION_ID)
@@ -85,3 +85,8 @@ def forces_undo(decision: Decision) -> bool:
 def was_kept(record: CallRecord) -> bool:
     """Return whether the call's first OK kept its effect."""
     return record.first_ok_execution == _KEPT_DIGEST
+
+
+def was_closed_without_undo(record: CallRecord) -> bool:
+    """Whether an OK closed the call before any undo was sent. Only its decision says if the effect was kept."""
+    return record.committed_by is CommittedBy.COMPENSATION and record.key_first_epoch is None
