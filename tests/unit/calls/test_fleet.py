@@ -2,12 +2,14 @@
 
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from unittest.mock import AsyncMock
 
 import pytest
 
 from epochfence.agents import Fence, FenceAwayError, NotDone, fenced, this_call
 from epochfence.agents.loop import ToolLoop
 from epochfence.calls.call_log import CallLog
+from epochfence.calls.conversation.forgotten_calls import ForgottenCalls
 from epochfence.calls.rollback.operator_rollback import OperatorRollback
 from epochfence.calls.rollback.status_lines import CANNOT_UNDO
 from epochfence.clients.attention import with_all_clear
@@ -293,6 +295,13 @@ def test_a_conversation_whose_first_turn_is_in_an_old_log_has_no_gap(after, gaps
     assert ([left.call_id for left in run(scene()).not_undone], shop.items) == (gaps, [1])
 
 
+@pytest.fixture
+def reruns_of_0_9_0(monkeypatch):
+    """Earlier releases ran a forgotten call again, so their logs have two calls with one id."""
+    monkeypatch.setattr(ForgottenCalls, "find_repeated", AsyncMock(return_value=None))
+
+
+@pytest.mark.usefixtures("reruns_of_0_9_0")
 @pytest.mark.parametrize(
     ("days", "after", "left", "named"),
     [
@@ -336,6 +345,7 @@ def test_two_agents_with_equal_call_ids_have_different_dedup_keys():
     assert first.dedup_key != second.dedup_key
 
 
+@pytest.mark.usefixtures("reruns_of_0_9_0")
 def test_a_call_under_a_forgotten_id_is_listed_where_it_was_made():
     cluster, shop = MemoryCluster(1), Shop()
 

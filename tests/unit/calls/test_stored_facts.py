@@ -163,7 +163,7 @@ async def test_the_inner_call_of_a_continued_run_names_the_run_that_has_asked(fl
     await replica.book("a")
     await replica.book("a", execute=execute)
     ledger = replica.calls.log.ledger(ledgers.conversation("trip"))
-    assert [one.entry for one in await ledger.read_records(await ledger.fetch_head(), 2)] == [
+    assert [one.entry for one in await ledger.read_records(await ledger.fetch_head(), 3)] == [
         CallRequested(build_run_id("a", 1), "book", "", rerun_of="a"),
         CallRequested("inner", "book", "", "a", metadata={"inside": 1}),
         InterimReported("inner", "book", "", "a", {"inside": 1}, says_not_done=True),

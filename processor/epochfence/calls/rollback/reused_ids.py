@@ -37,7 +37,7 @@ async def read_original_requests(
     opened_ms_by_id: dict[str, int | None] = {}
 
     async def load_opened_ms(call_id: str) -> None:
-        opened_ms_by_id[call_id] = await _fetch_opened_ms(call_log, call_id)
+        opened_ms_by_id[call_id] = await fetch_opened_ms(call_log, call_id)
 
     old_ids = [call_id for call_id, requests in requests_by_id.items() if now_ms - requests[0].at_ms > retention_ms]
     await run_in_batches(old_ids, load_opened_ms)
@@ -68,7 +68,7 @@ def find_original_request(
     return min(requests, key=lambda request: abs(request.at_ms - opened_ms)), True
 
 
-async def _fetch_opened_ms(call_log: CallLog, call_id: str) -> int | None:
+async def fetch_opened_ms(call_log: CallLog, call_id: str) -> int | None:
     state = await call_log.fetch_state(call_id)
     if state is None or isinstance(state, Cancelled):  # cancelled before it opened
         return None
