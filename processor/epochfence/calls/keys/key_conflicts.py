@@ -25,7 +25,7 @@ _SECOND_ONE = "Only if a separate, further one is wanted, give it the next numbe
 
 
 class KeyConflictError(EpochfenceError):
-    """An earlier call has this key or id, and its arguments differ or cannot be compared. The tool did not start.
+    """An earlier call has this key, and its arguments differ or cannot be compared. The tool did not start.
 
     The earlier call's effect exists or may exist, so this is no `NotDone`. `call_id` names that call. `parameters`
     names those that differ, and is empty if they are unknown. The message is written for a model, and has no values.
@@ -86,22 +86,10 @@ def report_expired_key(tool_name: str, call_id: str) -> KeyConflictError:
     return _report(KeyConflictError(message, call_id), tool_name, "has expired", what_to_do)
 
 
-def report_expired_call(tool_name: str, call_id: str) -> KeyConflictError:
-    """Like `report_expired_key`, for a retry that is recognized by its ids."""
-    message = (
-        "this call did not run, because it may repeat an earlier call that is too old for its answer to be known. "
-        "That call's effect may stand, so check before you ask again. Other work can go on."
-    )
-    what_to_do = "check the backend, and make what is missing under new ids. For such late retries, raise retention_ms"
-    return _report(KeyConflictError(message, call_id), tool_name, "has expired", what_to_do, "ids")
-
-
-def _report(
-    error: KeyConflictError, tool_name: str, problem: str, what_to_do: str, same: str = "key"
-) -> KeyConflictError:
+def _report(error: KeyConflictError, tool_name: str, problem: str, what_to_do: str) -> KeyConflictError:
     """Tell the developer, in the program's log and in the traceback. A model reads neither."""
     log.warning(
-        f"a call did not run, because an earlier call with the same {same} {problem}",
+        f"a call did not run, because an earlier call with the same key {problem}",
         tool=tool_name,
         call_id=error.call_id,
         parameters=", ".join(error.parameters),

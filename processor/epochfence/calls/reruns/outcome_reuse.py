@@ -175,8 +175,14 @@ class OutcomeReuse:
         ):
             return False
         # If the call was already made again, this failure is not its last outcome, so the replay must go on.
-        next_run_id = self._runs.identity.run_id(self._runs.number + 1)
-        return await self._call_log.fetch_state(next_run_id) is None
+        runs = self._runs
+        if await self._call_log.fetch_state(runs.identity.run_id(runs.number + 1)) is None:
+            return True
+        skipped = await runs.fetch_last_skipped_run()
+        conversation = self._request.conversation
+        return skipped is not None and await _has_later_call_with_effect(
+            self._call_log, skipped, runs.identity, conversation
+        )
 
     async def _load_caller_outcome(self, earlier: EarlierRun) -> RunOutcome:
         """Report an undone run as escalated if it took effect again afterwards, and a second undo was refused."""

@@ -9,7 +9,7 @@ a reused call_id sends the tool's backend the same *idempotency key* as the expi
 """
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.call_states import CallState, has_no_effect, parse_call_kind, to_call_ref
+from epochfence.calls.call_states import CallState, OpenedState, has_no_effect, parse_call_kind, to_call_ref
 from epochfence.calls.keys import used_keys
 from epochfence.calls.keys.identity import Identity, advance_newest_run, fetch_newest_run
 from epochfence.calls.keys.key_conflicts import report_expired_key
@@ -75,6 +75,29 @@ class RunSequence:
 
     async def load_newest_number(self) -> None:
         self.newest_stored_number = await fetch_newest_run(self._call_log, self.identity.first_id)
+
+    async def fetch_last_skipped_run(self) -> OpenedState | None:
+        """Return the last run that has ended, if `advance` would jump over it to an unused id.
+
+        An undo reserves the next run's number before any request has made that run.
+        """
+        if not self.has_deduplication_key:
+            return None
+        await self.load_newest_number()
+        newest = self.newest_stored_number
+        if newest <= self.number + 1 or await self._call_log.fetch_state(self.identity.run_id(newest)) is not None:
+            return None
+        state = await self._call_log.fetch_state(self.identity.run_id(newest - 1))
+        return None if isinstance(state, Cancelled) else state
+
+    async def try_skip_expired_runs(self) -> bool:
+        """Go to a key's newest run, if that is a later one."""
+        if not self.has_deduplication_key:
+            return False
+        await self.load_newest_number()
+        is_behind = self.newest_stored_number > self.number
+        self.number = max(self.number, self.newest_stored_number)
+        return is_behind
 
     async def advance(self, action: RunAction, earlier: EarlierRun) -> None:
         """Leave the `earlier` run, according to `action`.
