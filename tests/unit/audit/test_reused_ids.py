@@ -19,6 +19,8 @@ from epochfence.stories import State
 from tests.support.logs.builders import Log, timeout
 from tests.support.logs.shop import scene
 
+pytestmark = pytest.mark.usefixtures("reruns_of_0_9_0")
+
 RETENTION_MS = 60_000
 STATES = {"done": State.DONE, "refused": State.FAILED, "late": State.UNDONE, "rolled back": State.UNDONE}
 ENDINGS = [*product(STATES, repeat=2), ("done", "refused", "rolled back"), ("rolled back", "done", "rolled back")]

@@ -2,14 +2,12 @@
 
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from unittest.mock import AsyncMock
 
 import pytest
 
 from epochfence.agents import Fence, FenceAwayError, NotDone, fenced, this_call
 from epochfence.agents.loop import ToolLoop
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.conversation.forgotten_calls import ForgottenCalls
 from epochfence.calls.rollback.operator_rollback import OperatorRollback
 from epochfence.calls.rollback.status_lines import CANNOT_UNDO
 from epochfence.clients.attention import with_all_clear
@@ -293,12 +291,6 @@ def test_a_conversation_whose_first_turn_is_in_an_old_log_has_no_gap(after, gaps
             return await replica[0].rollback("trip")
 
     assert ([left.call_id for left in run(scene()).not_undone], shop.items) == (gaps, [1])
-
-
-@pytest.fixture
-def reruns_of_0_9_0(monkeypatch):
-    """Earlier releases ran a forgotten call again, so their logs have two calls with one id."""
-    monkeypatch.setattr(ForgottenCalls, "find_repeated", AsyncMock(return_value=None))
 
 
 @pytest.mark.usefixtures("reruns_of_0_9_0")

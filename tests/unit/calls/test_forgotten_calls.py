@@ -2,20 +2,22 @@
 
 import asyncio
 import random
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
+from functools import partial
 
 import pytest
 
 from epochfence.agents import KeyConflictError, NotDone, fenced, this_call
 from epochfence.agents.loop import ToolLoop
 from epochfence.calls.call_log import CallLog, LedgerRecord, TypedLedger
-from epochfence.calls.conversation.forgotten_calls import find_standing_requests
+from epochfence.calls.conversation.standing_requests import find_standing_requests
 from epochfence.errors import UsageError
 from epochfence.protocol.conventions.ledgers import CallFailed, CallRequested, CallRolledBack, InterimReported
 from tests.support.logs.shop import scene
 
 DAY_MS = 86_400_000
 REQUEST = {"role": "user", "content": "Book seat 12"}
+too_late = partial(pytest.raises, UsageError, match="comes too late")
 both_modes = pytest.mark.parametrize("in_doubt", ["undo", "finish"])
 
 
@@ -33,37 +35,49 @@ class Seats:
             self.booked[this_call().uuid] = seat
             return f"seat {seat} is yours"
 
-        self.book = book
+        @fenced(undo=release, no_effect=LookupError, key="seat", **options)
+        async def book_once(seat: int) -> str:
+            return await book.__wrapped__(seat)
+
+        self.book, self.book_once = book, book_once
 
     @property
     def numbers(self):
         return list(self.booked.values())
 
 
-async def step(fence, seats, *wishes, name=1):
+FORMS = ["plain", "key", "transaction", "nested transaction", "key in a transaction"]
+
+
+async def book_as(form, fence, seats, seat):
+    async with AsyncExitStack() as stack:
+        for _ in range(("transaction" in form) + ("nested" in form)):
+            await stack.enter_async_context(fence.transaction(f"seat {seat}"))
+        return await (seats.book_once if "key" in form else seats.book)(seat)
+
+
+async def step(fence, seats, *wishes, name=1, forms=("plain", "plain")):
     """Book the first of the wishes that is free."""
     with fence.step("trip", step=name, tool_call_id="a"):
-        for seat in wishes:
-            with suppress(LookupError):
-                return await seats.book(seat)
+        for seat, form in zip(wishes, forms, strict=False):
+            with suppress(LookupError, NotDone):
+                return await book_as(form, fence, seats, seat)
     return None
 
 
 @both_modes
 @pytest.mark.parametrize("hours", [25, 29 * 24])
 @scene(retention_ms=DAY_MS)
-async def test_a_step_is_refused_each_time(shop, in_doubt, hours, caplog):
+async def test_a_step_is_refused_each_time(shop, in_doubt, hours):
     seats = Seats(in_doubt=in_doubt)
     fence = await shop.open(seats.book)
     await step(fence, seats, 12)
     for pause in (hours, 0, 0, 25):
         await shop.pass_hours(pause)
-        with pytest.raises(KeyConflictError, match="too old") as raised:
+        with pytest.raises(UsageError, match=r"too late.*step/trip/1/a/0.*retention_ms"):
             await step(fence, seats, 12)
-        assert raised.value.call_id == "step/trip/1/a/0"
     assert await step(fence, seats, 13, name=2) == "seat 13 is yours"
     assert (seats.numbers, shop.for_a_person()) == ([12, 13], [])
-    assert "retention_ms" in caplog.text
 
 
 @scene(retention_ms=DAY_MS)
@@ -72,7 +86,7 @@ async def test_another_replica_refuses_it_too(shop):
     await step(await shop.open(seats.book), seats, 12)
     await shop.pass_hours(72)
     others = Seats()
-    with pytest.raises(KeyConflictError):
+    with too_late():
         await step(await shop.open(others.book), others, 12)
     assert others.numbers == []
 
@@ -88,7 +102,7 @@ async def test_a_call_that_has_failed_runs_again_but_only_once(shop, in_doubt):
     await shop.pass_hours(72)
     assert await step(fence, seats, 12) == await step(fence, seats, 12) == "seat 12 is yours"
     await shop.pass_hours(72)
-    with pytest.raises(KeyConflictError):
+    with too_late():
         await step(fence, seats, 12)
     assert seats.numbers == [12]
 
@@ -102,7 +116,7 @@ async def test_a_failure_is_not_repeated_once_its_next_run_or_its_fallback_has_s
     seats.sold_out.clear()
     await step(fence, seats, *wishes)
     await shop.pass_hours(72)
-    with pytest.raises(KeyConflictError):
+    with too_late():
         await step(fence, seats, *wishes)
     assert seats.numbers == booked
 
@@ -119,9 +133,84 @@ async def test_a_forgotten_failure_is_not_repeated_while_the_log_has_what_follow
     await shop.pass_hours(5)
     seats.sold_out.clear()
     for _ in range(3):
-        with suppress(KeyConflictError):
+        with suppress(UsageError):
             await step(fence, seats, 12, 13)
     assert seats.numbers == [free_seat]
+
+
+@pytest.mark.parametrize("fallback", FORMS)
+@pytest.mark.parametrize("first", FORMS)
+@scene(retention_ms=DAY_MS)
+async def test_a_step_that_has_moved_on_does_not_go_back(shop, first, fallback):
+    seats = Seats(sold_out=[12])
+    fence = await shop.open(seats.book, seats.book_once)
+    await step(fence, seats, 12, 13, forms=(first, fallback))
+    seats.sold_out.clear()
+    await shop.pass_hours(72)
+    for _ in range(3):
+        with too_late():
+            await step(fence, seats, 12, 13, forms=(first, fallback))
+    assert (seats.numbers, shop.for_a_person()) == ([13], [])
+
+
+@pytest.mark.parametrize("form", FORMS)
+@scene(retention_ms=DAY_MS)
+async def test_a_step_that_has_moved_on_in_its_second_try_does_not_go_back(shop, form):
+    seats = Seats()
+    fence = await shop.open(seats.book, seats.book_once)
+    for seats.sold_out in ({12, 13}, {12}, set()):
+        await step(fence, seats, 12, 13, forms=(form, form))
+    assert seats.numbers == [13]
+
+
+@scene(retention_ms=DAY_MS)
+async def test_a_repeated_transaction_finds_its_keyed_call_behind_a_forgotten_failure(shop):
+    seats = Seats(sold_out=[12])
+    fence = await shop.open(seats.book_once)
+    for expected in (None, "seat 12 is yours", "seat 12 is yours"):
+        assert await step(fence, seats, 12, forms=["key in a transaction"]) == expected
+        seats.sold_out.clear()
+        await shop.pass_hours(13)
+
+
+@scene(retention_ms=DAY_MS)
+async def test_a_step_runs_again_once_its_keys_are_freed(shop):
+    seats = Seats()
+    fence = await shop.open(seats.book_once)
+
+    async def job():
+        with fence.step("trip", step=1, tool_call_id="a"):
+            await seats.book_once(12)
+            await seats.book_once(13)
+
+    await job()
+    await shop.pass_hours(72)
+    with pytest.raises(KeyConflictError):
+        await job()
+    for seat in (12, 13):
+        await fence.free_key(f"key/book_once/{seat}")
+    await job()
+    assert seats.numbers == [12, 13, 12, 13]
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+@scene(retention_ms=DAY_MS)
+async def test_a_new_turn_hears_of_a_forgotten_call_that_no_stored_turn_has(shop, is_stored):
+    seats = Seats()
+    fence = await shop.open(seats.book)
+    messages = [REQUEST]
+    loop = ToolLoop(fence, "trip", messages, [seats.book], turn="m1", after=None)
+    await loop.restore()
+    messages += exchange(await loop.call("book", {"seat": 11}, response_id="r0", tool_call_id="r0"))
+    if is_stored:
+        await loop.restore()
+        await loop.end_turn()
+    await shop.pass_hours(72)
+    messages = [dict(REQUEST)]
+    loop = ToolLoop(fence, "trip", messages, [seats.book], turn="m2", after="m1" if is_stored else None)
+    for _ in range(2):
+        await loop.restore()
+    assert str(messages).count("has called book too long ago") == (not is_stored)
 
 
 @scene(retention_ms=DAY_MS)
@@ -165,8 +254,9 @@ async def test_a_transaction_runs_again_only_if_it_was_rolled_back(shop, is_abor
     if is_aborted:
         await checkout()
         await shop.pass_hours(72)
-    with pytest.raises(KeyConflictError):
-        await checkout()
+    for _ in range(3):
+        with too_late():
+            await checkout()
     assert seats.numbers == [12]
 
 
@@ -213,7 +303,7 @@ async def test_a_turn_whose_lost_call_is_forgotten_does_not_reach_the_model(shop
     await model_books(fence, seats, list(history))
     await shop.pass_hours(72)
     for _ in range(2):
-        with pytest.raises(UsageError, match="new `turn`"):
+        with too_late():
             await model_books(fence, seats, list(history), reply="r2")
     assert seats.numbers == [12]
     assert await model_books(fence, seats, [REQUEST], turn="m2", reply="r3") == "seat 12 is yours"
@@ -225,7 +315,8 @@ async def test_a_replayed_tool_call_is_refused(shop):
     fence = await shop.open(seats.book)
     await model_books(fence, seats, [REQUEST])
     await shop.pass_hours(72)
-    assert "too old" in await model_books(fence, seats, [REQUEST], is_resumed=True)
+    with too_late():
+        await model_books(fence, seats, [REQUEST], is_resumed=True)
     assert seats.numbers == [12]
 
 
@@ -292,16 +383,17 @@ async def test_young_conversations_are_not_read_and_an_old_one_only_once(shop, m
 @scene(retention_ms=DAY_MS)
 async def test_no_schedule_of_retries_books_twice_or_refuses_a_step_without_a_booking(shop, seed):
     dice, seats = random.Random(seed), Seats(in_doubt=["undo", "finish"][seed % 2])
-    fence = await shop.open(seats.book)
-    for _ in range(25):
+    fence = await shop.open(seats.book, seats.book_once)
+    forms = [dice.choices(FORMS, k=2) for _ in range(4)]
+    for _ in range(20):
         await shop.pass_hours(dice.choice([0, 0, 0, 1, 13, 23.9, 24.1, 70]))
         seats.sold_out = {seat for seat in range(8) if dice.random() < 0.7}
         number = dice.randrange(4)
         wishes = 2 * number, 2 * number + 1
         is_refused = False
         try:
-            await step(fence, seats, *wishes, name=number)
-        except KeyConflictError:
+            await step(fence, seats, *wishes, name=number, forms=forms[number])
+        except (UsageError, KeyConflictError):
             is_refused = True
         assert is_refused <= sum(seat in wishes for seat in seats.numbers) <= 1
     assert shop.for_a_person() == []
@@ -322,10 +414,7 @@ ASKED = CallRequested("step/trip/1/a/0", "book", "")
         ({0: ASKED, 9: ASKED, 10: ASKED, 11: CallFailed(ASKED.call_id, "")}, [0]),
         ({0: ASKED, 10: CallFailed(ASKED.call_id, "")}, [0]),
         ({0: ASKED, 1: CallFailed(ASKED.call_id, ""), 10: ASKED}, [10]),
-        ({0: CallRequested("key/pay/7", "pay", "")}, []),
-        ({0: CallRequested("key/again/a/1", "pay", "", rerun_of="key/pay/7")}, []),
-        ({0: CallRequested("key/again/a/1", "book", "", rerun_of=ASKED.call_id)}, [0]),
-        ({0: CallRequested("key/changed/a/book/1", "book", "")}, [0]),
+        ({0: CallRequested("transaction/trip/0", "transaction", "")}, []),
     ],
 )
 def test_only_an_entry_about_the_same_call_withdraws_a_request(entries, standing):

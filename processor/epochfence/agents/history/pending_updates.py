@@ -72,6 +72,21 @@ async def fetch_pending_updates(
     return updates
 
 
+def describe_forgotten_calls(
+    requests: list[ledgers.CallRequested], tools: Mapping[str, FencedTool]
+) -> list[PendingUpdate]:
+    """Return one note for each tool whose calls the history lacks, and the log has forgotten."""
+    updates = []
+    for name, request in {request.tool: request for request in requests}.items():
+        mark = f"(old call {short_hash(request.call_id)[:8]})"
+        note = (
+            f"An earlier turn has called {tools[name].name if name in tools else name} too long ago for the details "
+            f"to be known. It may have been done, so check before you do the same again. {mark}"
+        )
+        updates.append(PendingUpdate(request.call_id, None, mark, note, note, Audience.EVERY))
+    return updates
+
+
 def _render_repeats(
     repeats: list[ledgers.OutcomeReported], tools: Mapping[str, FencedTool], agent_path: CallPath
 ) -> Iterator[PendingUpdate]:

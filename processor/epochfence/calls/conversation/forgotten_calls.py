@@ -1,89 +1,49 @@
-"""Keep a call without a key from running again after the log has forgotten it.
+"""Keep a retry from repeating what the log has forgotten.
 
 A job books a seat on Friday and crashes. When it is resumed on Monday, the call has expired, so its id looks unused.
 But the conversation's ledger lasts for 30 idle days, and still has the request. The result is lost, so the retry is
-refused, unless the ledger also says that the call failed or was being undone. Keys have their own record, in
+refused, unless nothing of the earlier try may stand (`standing_requests.py`). A key refuses its own repeat, in
 `keys/used_keys.py`.
 """
 
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Container
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import Any
 
 from epochfence.calls.call_log import CallLog, LedgerRecord
-from epochfence.calls.call_states import parse_call_kind
+from epochfence.calls.conversation.standing_requests import Relation, find_standing_requests, has_key, list_relatives
 from epochfence.calls.keys.identity import Identity
+from epochfence.calls.keys.used_keys import fetch_key_use
 from epochfence.calls.rollback.reused_ids import RequestRecord, fetch_opened_ms
-from epochfence.clients.call_ids import for_business_key
 from epochfence.clients.ledgers import LedgerHead, to_stored_name
-from epochfence.errors import ClusterError, LogError
+from epochfence.errors import ClusterError, LogError, UsageError
 from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import (
-    CallFailed,
-    CallRequested,
-    CallRolledBack,
-    ConversationEntry,
-    InterimReported,
-)
-from epochfence.protocol.conventions.relations import TRANSACTION
+from epochfence.protocol.conventions.ledgers import CallFailed, CallRequested, ConversationEntry
 from epochfence.protocol.ledgers import LEDGER_PREFIX
 from epochfence.system.bounded_dict import BoundedDict
 
 _DEFAULT_RETENTION_MS = 24 * 3600 * 1000
 _MAX_CACHED_CONVERSATIONS = 10_000
-_CHANGED = "changed"
-"""Such ids look like those of keys. See `keys/changed_requests.py`."""
 
 _Record = LedgerRecord[ConversationEntry]
 
 
-def _is_tool_call_without_key(request: CallRequested) -> bool:
-    is_changed_request = request.base_id.startswith(f"{ledgers.KEY_PREFIX}{_CHANGED}/")
-    return is_changed_request or parse_call_kind(request.base_id) not in ("key", TRANSACTION)
-
-
-def _is_related(request: CallRequested, identity: Identity) -> bool:
-    """Whether the request was a run of this call, one with changed arguments, or another call of the same step."""
-    if request.base_id == identity.first_id:
-        return True
-    if request.base_id.startswith(f"{for_business_key(_CHANGED, identity.first_id)}/"):
-        return True
-    return request.step == identity.step and request.base_id.rpartition("/")[0] == identity.first_id.rpartition("/")[0]
-
-
-def find_standing_requests(records: Iterable[_Record], agent: str, lifetime_ms: int) -> list[RequestRecord]:
-    """Return the first request of each call without a key whose effect may stand. `records` are oldest first.
-
-    A call lasts for at least `lifetime_ms` after that request. A later entry with its id may be about a new call.
-    """
-    newest_by_id: dict[str, RequestRecord] = {}
-    standing: dict[int, RequestRecord] = {}
-    for record in records:
-        entry = record.entry
-        if entry.agent != agent or not isinstance(entry, CallRequested | CallFailed | CallRolledBack | InterimReported):
-            continue
-        first = newest_by_id.get(entry.call_id)
-        if first is not None and record.at_ms - first.at_ms < lifetime_ms:
-            is_not_done = isinstance(entry, InterimReported) and entry.says_not_done
-            if is_not_done or isinstance(entry, CallFailed | CallRolledBack):  # an undo that fails is escalated
-                standing.pop(first.number, None)
-        elif isinstance(entry, CallRequested) and _is_tool_call_without_key(entry):
-            newest_by_id[entry.call_id] = standing[record.number] = LedgerRecord(record.number, record.at_ms, entry)
-    return list(standing.values())
-
-
-class _Position(NamedTuple):
-    number: int
-    at_ms: int
+def build_late_retry_error(earlier: CallRequested) -> UsageError:
+    """It is for the program and not for a model, which could only ask again."""
+    return UsageError(
+        f"this retry comes too late: the log has forgotten the results of its earlier try, whose call of "
+        f"{earlier.tool} ({earlier.call_id}) may stand. Check the backend, and make what is missing in a new step, "
+        "transaction or `turn`. For such late retries, raise retention_ms"
+    )
 
 
 @dataclass(slots=True)
 class _RequestIndex:
-    """Where a conversation first requested each call, as of its entry `count`."""
+    """When each step of a conversation first requested each call, as of its entry `count`."""
 
     count: int = 0
-    first_by_id: dict[str, _Position] = field(default_factory=dict)
+    first_ms_by_call: dict[tuple[str, str], int] = field(default_factory=dict)
 
 
 class ForgottenCalls:
@@ -110,32 +70,36 @@ class ForgottenCalls:
     async def find_repeated(
         self, conversation: str, head: LedgerHead, identity: Identity, call_id: str
     ) -> CallRequested | None:
-        """Return the call that `call_id`, a run of `identity`, may repeat because an earlier try has expired.
-
-        That try may also have failed, and gone on to a rerun or a fallback which the log still has.
-        """
+        """Return a call that may stand, if `call_id` is a run of an `identity` whose earlier try has expired."""
         if not await self._may_have_forgotten(head):
             return None
-        first_by_id = await self._index_first_requests(conversation, head)
-        first = first_by_id.get(identity.first_id)
-        if first is None or not await self._has_expired(identity.first_id, first.at_ms, head):
+        first_ms = await self._find_first_request_ms(conversation, head, identity)
+        if first_ms is None or not await self._has_expired(identity.first_id, first_ms, head):
             return None
-        for request in await self._read_standing(conversation, head, lambda entry: _is_related(entry, identity)):
-            entry = request.entry
-            if await self._has_expired(entry.call_id, request.at_ms, head):
-                return entry
-            is_follow_up = entry.call_id != call_id and first_by_id[entry.base_id].number >= first.number
-            if is_follow_up and await self._call_log.may_have_effect(entry.call_id):
-                return entry
+        records = await self._read_records(conversation, head)
+        standing = find_standing_requests(records, self._agent, self._lifetime_ms)
+        for request, relation in list_relatives(records, standing, identity.step, identity.first_id, call_id):
+            if await self._may_stand(request, relation, head):
+                return request.entry
         return None
 
-    async def find_among(self, conversation: str, head: LedgerHead, call_ids: Container[str]) -> CallRequested | None:
-        """Return the first of these calls that has expired, although its effect may stand."""
-        if await self._may_have_forgotten(head):
-            for request in await self._read_standing(conversation, head, lambda entry: entry.call_id in call_ids):
-                if await self._has_expired(request.entry.call_id, request.at_ms, head):
-                    return request.entry
-        return None
+    async def _may_stand(self, request: RequestRecord, relation: Relation, head: LedgerHead) -> bool:
+        call_id = request.entry.call_id
+        if has_key(request.entry):  # its own record knows whether it has failed or was freed
+            key_use = await fetch_key_use(self._call_log, call_id)
+            if key_use is None or key_use.incarnation is None:
+                return False
+        if await self._has_expired(call_id, request.at_ms, head):
+            return True
+        return relation is Relation.FOLLOW_UP and bool(await self._call_log.may_have_effect(call_id))
+
+    async def find_among(self, conversation: str, head: LedgerHead, call_ids: Container[str]) -> list[CallRequested]:
+        """Return those of the calls that have expired and no key, although their effects may stand."""
+        if not await self._may_have_forgotten(head):
+            return []
+        standing = find_standing_requests(await self._read_records(conversation, head), self._agent, self._lifetime_ms)
+        suspects = [one for one in standing if one.entry.call_id in call_ids and not has_key(one.entry)]
+        return [one.entry for one in suspects if await self._has_expired(one.entry.call_id, one.at_ms, head)]
 
     async def _has_expired(self, call_id: str, requested_ms: int, head: LedgerHead) -> bool:
         """Whether the call that was requested then is gone. A newer one may have its id."""
@@ -144,20 +108,14 @@ class ForgottenCalls:
         opened_ms = await fetch_opened_ms(self._call_log, call_id)
         return opened_ms is None or opened_ms - requested_ms > self._lifetime_ms // 2  # half, for a sender's clock
 
-    async def _read_standing(
-        self, conversation: str, head: LedgerHead, predicate: Callable[[CallRequested], bool]
-    ) -> list[RequestRecord]:
-        standing = find_standing_requests(await self._read_records(conversation, head), self._agent, self._lifetime_ms)
-        return [request for request in standing if predicate(request.entry)]
-
-    async def _index_first_requests(self, conversation: str, head: LedgerHead) -> dict[str, _Position]:
+    async def _find_first_request_ms(self, conversation: str, head: LedgerHead, identity: Identity) -> int | None:
         key = head.name, head.incarnation
         index = self._indexes[key] = self._indexes.get(key, _RequestIndex())
         for record in await self._read_records(conversation, head, after=index.count):
-            if isinstance(record.entry, CallRequested):
-                index.first_by_id.setdefault(record.entry.base_id, _Position(record.number, record.at_ms))
+            if isinstance(entry := record.entry, CallRequested):
+                index.first_ms_by_call.setdefault((entry.step or "", entry.base_id), record.at_ms)
         index.count = max(index.count, head.count)
-        return index.first_by_id
+        return index.first_ms_by_call.get((identity.step, identity.first_id))
 
     async def _may_have_forgotten(self, head: LedgerHead) -> bool:
         if not self._call_log.info.expires_by_time or head.incarnation is None:
