@@ -230,6 +230,25 @@ def test_a_forgotten_call_is_listed(play):
     play(scene, retention_ms=5_000)
 
 
+def test_another_replica_refuses_the_retry_of_a_forgotten_call(play):
+    async def book(fence, add, row):
+        with fence.step("trip", step=row, tool_call_id="a"):
+            await add(row)
+
+    async def scene(shop):
+        fence, add = await shop.replica(timeout=600)
+        await book(fence, add, "a")
+        while await fence.calls_of("trip"):
+            await asyncio.sleep(0.2)
+        other = await shop.replica(timeout=600)
+        with pytest.raises(UsageError, match="comes too late"):
+            await book(*other, "a")
+        await book(*other, "b")
+        assert shop.changed == {"a": 1, "b": 1}
+
+    play(scene, retention_ms=5_000)
+
+
 def test_nested_transactions_undo_their_own_calls_and_a_repaired_error_undoes_nothing(play):
     async def scene(shop):
         fence, add = await shop.replica()
