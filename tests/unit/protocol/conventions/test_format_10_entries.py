@@ -1,9 +1,12 @@
-"""What format version 10 stores of tenants, and of the MCP proxy's doubts."""
+"""What format version 10 stores of tenants, of failures, and of the MCP proxy's doubts."""
+
+from types import SimpleNamespace
 
 import pytest
 
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.proxy_entries import forgotten_ledger, possible_refusals_ledger
+from epochfence.protocol.conventions.resolutions import was_closed_without_undo
 from epochfence.protocol.conventions.tenants import (
     add_tenant,
     conversation_owners,
@@ -11,6 +14,7 @@ from epochfence.protocol.conventions.tenants import (
     parse_tenant,
     tenancy,
 )
+from epochfence.protocol.vocabulary import CommittedBy
 
 
 @pytest.mark.parametrize("tenant", [None, "acme", 'a"b\\c\n', "é" * 128, "\x01" * 256])
@@ -44,3 +48,17 @@ def test_the_names_of_the_ledgers():
 def test_only_equal_requests_of_one_client_share_a_ledger_of_forgotten_calls():
     requests = [("add", "ada", "1"), ("add", "ada", "1"), ("put", "ada", "1"), ("add", "bob", "1"), ("add", "ada", "2")]
     assert len({forgotten_ledger(*request).name for request in requests}) == 4
+
+
+def test_a_conversation_stores_a_failure():
+    fields, entry = {"failed": "step/trip/1/a/0", "agent": "shop/"}, ledgers.CallFailed("step/trip/1/a/0", "shop/")
+    assert (entry.to_fields(), ledgers.conversation("trip").parse(fields)) == (fields, entry)
+
+
+@pytest.mark.parametrize(
+    ("committed_by", "first_undo_epoch", "expected"),
+    [(CommittedBy.COMPENSATION, None, True), (CommittedBy.COMPENSATION, 2, False), (CommittedBy.RESULT, None, False)],
+)
+def test_only_an_operator_closes_a_call_without_an_undo(committed_by, first_undo_epoch, expected):
+    record = SimpleNamespace(committed_by=committed_by, key_first_epoch=first_undo_epoch)
+    assert was_closed_without_undo(record) is expected
