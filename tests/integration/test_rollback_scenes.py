@@ -9,7 +9,7 @@ import pytest
 from epochfence import Fence, connect
 from epochfence.agents import NotDone
 from epochfence.calls import UnknownConversationError
-from epochfence.errors import UsageError
+from epochfence.errors import LateRetryError, UsageError
 from epochfence.settings import load_settings
 from tests.support.logs import file_log
 from tests.support.servers.fenced import fence as fence_on
@@ -241,7 +241,7 @@ def test_another_replica_refuses_the_retry_of_a_forgotten_call(play):
         while await fence.calls_of("trip"):
             await asyncio.sleep(0.2)
         other = await shop.replica(timeout=600)
-        with pytest.raises(UsageError, match="comes too late"):
+        with pytest.raises(LateRetryError):
             await book(*other, "a")
         await book(*other, "b")
         assert shop.changed == {"a": 1, "b": 1}

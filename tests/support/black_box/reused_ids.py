@@ -13,7 +13,7 @@ from pydantic import BaseModel, Field
 from epochfence.agents import Fence, KeyConflictError, NotDone, ToolChangedError, fenced, this_call
 from epochfence.agents.loop import ToolLoop
 from epochfence.calls import UnknownConversationError
-from epochfence.errors import UsageError
+from epochfence.errors import LateRetryError
 from epochfence.protocol.admission import Parameters
 from epochfence.testing import MemoryCluster
 from tests.support.replicas.machines import Machine, outside
@@ -128,8 +128,8 @@ class ReusedIds:
                 heard = await _call(fence, paint, request, self._hides_text)
             except (NotDone, PermissionError, KeyConflictError, ToolChangedError) as error:
                 heard = repr(error)
-            except UsageError as error:
-                if "comes too late" not in str(error) or asyncio.get_running_loop().time() < _RETENTION_S:
+            except LateRetryError as error:
+                if asyncio.get_running_loop().time() < _RETENTION_S:
                     raise
                 heard = repr(error)
             self.trace.append(f"{request} hears {heard}")

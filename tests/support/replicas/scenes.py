@@ -12,7 +12,7 @@ from uuid import uuid4
 
 from epochfence.agents import NotDone, SupersededError
 from epochfence.calls import UnknownConversationError
-from epochfence.errors import UsageError
+from epochfence.errors import LateRetryError
 from tests.support.replicas.shop import SoldOutError
 
 HOUR_S = 3_600
@@ -136,8 +136,8 @@ async def after_forgetting(agent, told):
     """The resource's ledger and its first call are forgotten before the second call."""
     try:
         await insisting("change", "order", "address")(agent, told)
-    except UsageError as error:  # a replica that repeats the job after the retention must not make this call again
-        if "comes too late" not in str(error) or asyncio.get_running_loop().time() < HOUR_S:
+    except LateRetryError:  # a replica that repeats the job after the retention must not make this call again
+        if asyncio.get_running_loop().time() < HOUR_S:
             raise
     await asyncio.sleep(2 * HOUR_S - asyncio.get_running_loop().time())
     await insisting("change", "order", "gift", "later")(agent, told)

@@ -2,7 +2,8 @@
 
 import asyncio
 import random
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, nullcontext, suppress
+from copy import deepcopy
 from functools import partial
 
 import pytest
@@ -11,13 +12,14 @@ from epochfence.agents import KeyConflictError, NotDone, fenced, this_call
 from epochfence.agents.loop import ToolLoop
 from epochfence.calls.call_log import CallLog, LedgerRecord, TypedLedger
 from epochfence.calls.conversation.standing_requests import find_standing_requests
-from epochfence.errors import UsageError
+from epochfence.clients.ledgers import Ledgers
+from epochfence.errors import LateRetryError, LogError
 from epochfence.protocol.conventions.ledgers import CallFailed, CallRequested, CallRolledBack, InterimReported
 from tests.support.logs.shop import scene
 
 DAY_MS = 86_400_000
 REQUEST = {"role": "user", "content": "Book seat 12"}
-too_late = partial(pytest.raises, UsageError, match="comes too late")
+too_late = partial(pytest.raises, LateRetryError)
 both_modes = pytest.mark.parametrize("in_doubt", ["undo", "finish"])
 
 
@@ -74,7 +76,7 @@ async def test_a_step_is_refused_each_time(shop, in_doubt, hours):
     await step(fence, seats, 12)
     for pause in (hours, 0, 0, 25):
         await shop.pass_hours(pause)
-        with pytest.raises(UsageError, match=r"too late.*step/trip/1/a/0.*retention_ms"):
+        with pytest.raises(LateRetryError, match=r"too late.*step/trip/1/a/0.*retention_ms"):
             await step(fence, seats, 12)
     assert await step(fence, seats, 13, name=2) == "seat 13 is yours"
     assert (seats.numbers, shop.for_a_person()) == ([12, 13], [])
@@ -133,7 +135,7 @@ async def test_a_forgotten_failure_is_not_repeated_while_the_log_has_what_follow
     await shop.pass_hours(5)
     seats.sold_out.clear()
     for _ in range(3):
-        with suppress(UsageError):
+        with suppress(LateRetryError):
             await step(fence, seats, 12, 13)
     assert seats.numbers == [free_seat]
 
@@ -331,6 +333,87 @@ async def test_a_turn_goes_on_if_its_history_has_the_forgotten_call(shop):
     assert await model_books(fence, seats, [REQUEST, *exchange(result)]) == "seat 12 is yours"
 
 
+@pytest.mark.parametrize("is_saved", [False, True])
+@scene(retention_ms=DAY_MS)
+async def test_an_application_hears_once_of_a_forgotten_call_that_its_history_lacks(shop, is_saved):
+    seats = Seats(sold_out=[11])
+    fence = await shop.open(seats.book)
+    await step(fence, seats, 11, name=0)
+    await step(fence, seats, 12)
+    await shop.pass_hours(72)
+    missed = await fence.missed("trip", is_known=lambda *_: is_saved)
+    assert missed.text.count("has called book too long ago") == (not is_saved)
+    assert (await fence.missed("trip", bookmark=missed.bookmark, is_known=lambda *_: is_saved)).text == ""
+
+
+@pytest.mark.parametrize("hours", [1, 72])
+@scene(retention_ms=DAY_MS)
+async def test_a_replayed_sub_agent_does_not_repeat_its_lost_call(shop, hours):
+    seats, replies = Seats(), iter(["s1", "s2"])
+    fence = await shop.open(seats.book)
+
+    async def plan_trip() -> str:
+        messages = [dict(REQUEST)]
+        inner = ToolLoop(fence, "trip", messages, [seats.book])
+        await inner.restore()
+        if "seat 12 is yours" not in str(messages):
+            reply = next(replies)
+            await inner.call("book", {"seat": 12}, response_id=reply, tool_call_id=reply)
+        return "planned"
+
+    async def delegate():
+        loop = ToolLoop(fence, "trip", [REQUEST], [plan_trip], turn="m1", after=None)
+        return await loop.call("plan_trip", {}, response_id="r1", tool_call_id="r1")
+
+    await delegate()
+    await shop.pass_hours(hours)
+    with too_late() if hours > 24 else nullcontext():
+        await delegate()
+    assert seats.numbers == [12]
+
+
+@pytest.mark.parametrize("ending", ["stopped", "ended"])
+@scene(retention_ms=DAY_MS)
+async def test_only_the_next_turn_hears_that_a_stopped_turns_forgotten_call_may_stand(shop, ending):
+    seats = Seats()
+    fence = await shop.open(seats.book)
+    messages = [dict(REQUEST)]
+    loop = ToolLoop(fence, "trip", messages, [seats.book], turn="m1", after=None)
+    await loop.restore()
+    result = await loop.call("book", {"seat": 11}, response_id="r0", tool_call_id="r0")
+    messages += exchange("Stopped" if ending == "stopped" else result)
+    if ending == "ended":
+        await loop.restore()
+        await loop.end_turn()
+    note_counts = []
+    for turn in ("m2", "m3"):
+        await shop.pass_hours(72)
+        messages.append({"role": "user", "content": "Go on"})
+        request = deepcopy(messages)
+        loop = ToolLoop(fence, "trip", request, [seats.book], turn=turn, after=None if turn == "m2" else "m2")
+        await loop.restore()
+        await loop.end_turn()
+        note_counts.append(str(request).count("has called book too long ago"))
+    assert note_counts == [ending == "stopped", 0]
+
+
+@scene(retention_ms=DAY_MS)
+async def test_a_request_that_cannot_be_read_does_not_count_as_absent(shop, monkeypatch):
+    seats = Seats()
+    await step(await shop.open(seats.book), seats, 12)
+    await shop.pass_hours(72)
+    fence = await shop.open(seats.book)
+
+    async def lose_entry(*_):
+        raise LogError("the decision is gone")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Ledgers, "_fetch_entry", lose_entry)
+        with pytest.raises(LogError, match="the decision is gone"):
+            await step(fence, seats, 12)
+    assert seats.numbers == [12]
+
+
 @pytest.mark.parametrize("ending", ["failed", "rolled back"])
 @scene(retention_ms=DAY_MS)
 async def test_a_turn_that_has_left_no_effect_may_be_resent(shop, ending):
@@ -393,7 +476,7 @@ async def test_no_schedule_of_retries_books_twice_or_refuses_a_step_without_a_bo
         is_refused = False
         try:
             await step(fence, seats, *wishes, name=number, forms=forms[number])
-        except (UsageError, KeyConflictError):
+        except (LateRetryError, KeyConflictError):
             is_refused = True
         assert is_refused <= sum(seat in wishes for seat in seats.numbers) <= 1
     assert shop.for_a_person() == []

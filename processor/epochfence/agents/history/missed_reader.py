@@ -14,12 +14,13 @@ from functools import cache
 from epochfence.agents.history.call_descriptions import to_missed_call
 from epochfence.agents.history.history_matcher import HistoryMatcher
 from epochfence.agents.history.missed_calls import Audience, CallPath, IsKnown, Missed, assume_known
-from epochfence.agents.history.pending_updates import fetch_pending_updates
+from epochfence.agents.history.pending_updates import describe_forgotten_calls, fetch_pending_updates
 from epochfence.agents.history.reused_ids import fetch_tools_by_id
 from epochfence.agents.history.step_outcomes import StepOutcomes
 from epochfence.agents.scope.call_sites import CallScope
 from epochfence.agents.tool_options import FencedTool
 from epochfence.calls.conversation.exclusive_runs import ExclusiveRun
+from epochfence.calls.conversation.forgotten_calls import build_late_retry_error
 from epochfence.calls.conversation.logged_calls import ConversationUpdates, LoggedCall
 from epochfence.calls.runtime import CallRuntime
 from epochfence.clients.ledgers import LedgerHead
@@ -92,6 +93,8 @@ class MissedCallsReader:
         matcher = HistoryMatcher(has_result, agent_path=scope.path, never_lost_hashes=this_attempt_hashes)
         head = await self._fetch_head_or_raise_if_superseded(scope.exclusive_run, conversation)
         changes = await self.fetch_changes(conversation, bookmark, matcher.consume_and_check_missing, head)
+        if changes.forgotten:
+            raise build_late_retry_error(changes.forgotten[0])
         return await self.report(conversation, changes, scope.path)
 
     async def _fetch_head_or_raise_if_superseded(
@@ -142,6 +145,7 @@ class MissedCallsReader:
         ended_with_effect = [logged for logged in ended if isinstance(logged.state, Committed | Kept)]
         await runtime.record_told(conversation, [*changes.lost, *ended_with_effect])
 
+        updates += describe_forgotten_calls(changes.forgotten, tools)
         return Missed(
             bookmark=changes.bookmark,
             calls=calls,

@@ -6,10 +6,9 @@ refused, unless nothing of the earlier try may stand (`standing_requests.py`). A
 `keys/used_keys.py`.
 """
 
-from collections.abc import Container
-from contextlib import aclosing, suppress
+from collections.abc import Collection
+from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any
 
 from epochfence.calls.call_log import CallLog, LedgerRecord
 from epochfence.calls.conversation.standing_requests import Relation, find_standing_requests, has_key, list_relatives
@@ -17,21 +16,22 @@ from epochfence.calls.keys.identity import Identity
 from epochfence.calls.keys.used_keys import fetch_key_use
 from epochfence.calls.rollback.reused_ids import RequestRecord, fetch_opened_ms
 from epochfence.clients.ledgers import LedgerHead, to_stored_name
-from epochfence.errors import ClusterError, LogError, UsageError
+from epochfence.errors import ClusterError, LateRetryError, LogError
+from epochfence.protocol.admission import Parameters
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallFailed, CallRequested, ConversationEntry
 from epochfence.protocol.ledgers import LEDGER_PREFIX
 from epochfence.system.bounded_dict import BoundedDict
 
-_DEFAULT_RETENTION_MS = 24 * 3600 * 1000
+_DEFAULT_RETENTION_MS = Parameters().retention_ms
 _MAX_CACHED_CONVERSATIONS = 10_000
 
 _Record = LedgerRecord[ConversationEntry]
 
 
-def build_late_retry_error(earlier: CallRequested) -> UsageError:
+def build_late_retry_error(earlier: CallRequested) -> LateRetryError:
     """It is for the program and not for a model, which could only ask again."""
-    return UsageError(
+    return LateRetryError(
         f"this retry comes too late: the log has forgotten the results of its earlier try, whose call of "
         f"{earlier.tool} ({earlier.call_id}) may stand. Check the backend, and make what is missing in a new step, "
         "transaction or `turn`. For such late retries, raise retention_ms"
@@ -93,9 +93,9 @@ class ForgottenCalls:
             return True
         return relation is Relation.FOLLOW_UP and bool(await self._call_log.may_have_effect(call_id))
 
-    async def find_among(self, conversation: str, head: LedgerHead, call_ids: Container[str]) -> list[CallRequested]:
+    async def find_among(self, conversation: str, head: LedgerHead, call_ids: Collection[str]) -> list[CallRequested]:
         """Return those of the calls that have expired and no key, although their effects may stand."""
-        if not await self._may_have_forgotten(head):
+        if not call_ids or not await self._may_have_forgotten(head):
             return []
         standing = find_standing_requests(await self._read_records(conversation, head), self._agent, self._lifetime_ms)
         suspects = [one for one in standing if one.entry.call_id in call_ids and not has_key(one.entry)]
@@ -141,13 +141,4 @@ class ForgottenCalls:
         return first.occurred_at_ms
 
     async def _read_records(self, conversation: str, head: LedgerHead, after: int = 0) -> list[_Record]:
-        """Return the records after position `after` that the topic still has, oldest first."""
-        records: list[_Record] = []
-        newest_first: Any = self._call_log.ledger(ledgers.conversation(conversation)).iter_newest_first(head)
-        with suppress(LogError):
-            async with aclosing(newest_first):
-                async for record in newest_first:
-                    if record.number <= after:
-                        break
-                    records.append(record)
-        return records[::-1]
+        return await self._call_log.ledger(ledgers.conversation(conversation)).read_records(head, after)

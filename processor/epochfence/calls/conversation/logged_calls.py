@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from epochfence.calls.advice.rules import AdviceInputs
 from epochfence.calls.call_states import OpenedState, has_no_effect
 from epochfence.clients.outcomes import Committed
-from epochfence.protocol.conventions.ledgers import OutcomeReported
+from epochfence.protocol.conventions.ledgers import CallRequested, OutcomeReported
 from epochfence.protocol.conventions.request_metadata import RequestView
 from epochfence.protocol.events import ToolCall
 from epochfence.stored.pickles import unpickle_with_defaults
@@ -58,6 +58,8 @@ class ConversationUpdates:
     """The ids in `ends` or `taken_back` that left no effect, but have a later duplicate whose effect may exist."""
     repeats: list[OutcomeReported] = field(default_factory=list)
     """The requests that got an earlier call's result, which the model could take for a new effect."""
+    forgotten: list[CallRequested] = field(default_factory=list)
+    """Calls missing from the history that have expired, although their effects may stand."""
 
     def add_lost(self, lost: LoggedCall, outer: OpenedState | None) -> None:
         """Add a call that is missing from the history. `outer` is the state of a parent being undone, if any."""

@@ -49,6 +49,8 @@ class LostCalls(NamedTuple):
     """The scan skips these when it reports rollbacks."""
     undo_by_id: dict[str, OpenedState]
     """The state of each rolled-back call's undo, so that the scan can revisit the unfinished ones."""
+    missing_ids: set[str]
+    """All calls whose results the history lacks, whether or not the log still has them."""
 
     def covers_outcome(self, scan: ConversationScan, in_progress: LedgerRecord[InterimReported]) -> bool:
         """Whether the scan should skip this call when it reports outcomes."""
@@ -99,7 +101,8 @@ class LostCallCollector:
         known_ids = await _find_calls_known_by_key(scan, requests_without_result, is_result_missing)
         undone = scan.updates.lost_and_undone
         scan.updates.lost_and_undone = [lost for lost in undone if lost.call.call_id not in known_ids]
-        return LostCalls(self._handled_or_deferred_ids - known_ids, self._undo_by_id)
+        missing_ids = {request.entry.call_id for request in requests_without_result}
+        return LostCalls(self._handled_or_deferred_ids - known_ids, self._undo_by_id, missing_ids)
 
     def _defer(self, request: RequestRecord) -> None:
         self._handled_or_deferred_ids.add(request.entry.call_id)

@@ -19,6 +19,7 @@ from epochfence.calls.call_log import CallLog, LedgerRecord
 from epochfence.calls.call_states import is_settled, parse_call_kind
 from epochfence.calls.conversation.bookmarks import Bookmark
 from epochfence.calls.conversation.exclusive_runs import ExclusiveRun, read_unsuperseded_records
+from epochfence.calls.conversation.forgotten_calls import ForgottenCalls
 from epochfence.calls.conversation.interim_results import (
     find_results_delivered_on_repeat,
     has_been_made_again,
@@ -51,6 +52,7 @@ async def fetch_updates(
     parent_ids: Container[str],
     wait_timeout_ms: int,
     wait_for_expired_lease: LeaseWaiter,
+    forgotten_calls: ForgottenCalls,
     head: LedgerHead | None = None,
     exclusive_run: ExclusiveRun | None = None,
 ) -> ConversationUpdates:
@@ -86,6 +88,7 @@ async def fetch_updates(
 
     collector = LostCallCollector(scan, parent_ids, deadline_s, exclusive_run, wait_for_expired_lease)
     lost_calls = await collector.collect(requests, delivered_ids, is_result_missing)
+    updates.forgotten = await forgotten_calls.find_among(conversation, head, lost_calls.missing_ids)
 
     # 2. Outcomes. Conversations with the same deduplication key share a call, so this step can find a success that
     # another conversation is rolling back. It leaves those to step 3.
