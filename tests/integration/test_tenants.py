@@ -5,7 +5,7 @@ from contextvars import ContextVar
 
 import pytest
 
-from epochfence.agents import Fence, fenced_create, this_call
+from epochfence.agents import Fence, fenced_create, fenced_idempotent, this_call
 from epochfence.errors import UsageError
 from epochfence.settings import load_settings
 from tests.support.processes.verbs import run_verb
@@ -44,3 +44,57 @@ def test_two_tenants_never_meet(cluster, prefix, tmp_path):
         log = ["--bootstrap-servers", cluster.bootstrap_servers, "--prefix", prefix]
         found = run_verb("audit", "find", "--tenant", "birch", "--tool", "book", "--json", *log)
         assert json.loads(found.stdout)["outcome"] == "undone"
+
+
+def test_a_running_fence_learns_that_its_agent_has_tenants(cluster, prefix, tmp_path):
+    payers = []
+
+    def make_pay():
+        @fenced_idempotent(key="order")
+        def pay(order: int) -> None:
+            payers.append(this_call().tenant)
+
+        return pay
+
+    with Sandbox(cluster, prefix, tmp_path, partitions=2) as sandbox:
+        processor = sandbox.apply().processor()
+        processor.start()
+        processor.wait_ready()
+        settings = load_settings(bootstrap_servers=cluster.bootstrap_servers, topic_prefix=prefix)
+        old_pay, pay = make_pay(), make_pay()
+        with Fence.start([old_pay], connection=settings, name="shop", tenant=None) as old:
+            old_pay(1)
+            with Fence.start([pay], connection=settings, name="shop", tenant=customer.get):
+                customer.set("acme")
+                pay(7)
+            old._bridge.run_blocking(old._bridge.runtime.recovery.wait_until_current, "the test")
+            with pytest.raises(UsageError, match="has tenants in the log"):
+                old_pay(7)
+        assert payers == [None, "acme"]
+
+
+def test_a_running_fence_learns_that_its_agent_has_tenants(cluster, prefix, tmp_path):
+    payers = []
+
+    def make_pay():
+        @fenced_idempotent(key="order")
+        def pay(order: int) -> None:
+            payers.append(this_call().tenant)
+
+        return pay
+
+    with Sandbox(cluster, prefix, tmp_path, partitions=2) as sandbox:
+        processor = sandbox.apply().processor()
+        processor.start()
+        processor.wait_ready()
+        settings = load_settings(bootstrap_servers=cluster.bootstrap_servers, topic_prefix=prefix)
+        old_pay, pay = make_pay(), make_pay()
+        with Fence.start([old_pay], connection=settings, name="shop", tenant=None) as old:
+            old_pay(1)
+            with Fence.start([pay], connection=settings, name="shop", tenant=customer.get):
+                customer.set("acme")
+                pay(7)
+            old._bridge.run_blocking(old._bridge.runtime.recovery.wait_until_current, "the test")
+            with pytest.raises(UsageError, match="has tenants in the log"):
+                old_pay(7)
+        assert payers == [None, "acme"]

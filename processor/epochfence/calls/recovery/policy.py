@@ -26,6 +26,7 @@ from epochfence.calls.recovery.restored_calls import RestoredCalls
 from epochfence.calls.recovery.sweeper import CallSweeper
 from epochfence.calls.recovery.undos_in_flight import RecentUndos
 from epochfence.calls.recovery.unfinished_call import UnfinishedCall
+from epochfence.calls.tenancy.tenants import Tenants
 from epochfence.calls.undoing import early_close
 from epochfence.calls.undoing.later_calls import LaterCallFinder
 from epochfence.calls.undoing.rules import retry_delay_ms
@@ -65,7 +66,8 @@ class CallRecovery(RecoveryPolicy):
         open_calls: OpenCalls,
         journal: CompensatorJournal,
         on_attention: AttentionFunction | None,
-        agent: str = "",
+        agent: str,
+        tenants: Tenants,
     ) -> None:
         self.compensator = Compensator(
             call_log.connection,
@@ -84,6 +86,7 @@ class CallRecovery(RecoveryPolicy):
         self.later_calls = LaterCallFinder(call_log, open_calls, self.compensator, self.wait_until_current)
         self.recent_undos = RecentUndos(call_log, open_calls, lambda: self.compensator.has_skipped)
         self._agent = agent
+        self._tenants = tenants
         self.observers: list[Callable[[Decision], None]] = []
         """They get each decision but the uneventful ones."""
         self._sweeper = CallSweeper(call_log, open_calls, self.compensator)
@@ -124,6 +127,7 @@ class CallRecovery(RecoveryPolicy):
         if not is_uneventful(decision):
             for observe in self.observers:
                 observe(decision)
+        self._tenants.apply(decision)
         self.later_calls.apply(committed)
         self.recent_undos.apply(committed)
         is_undo_outcome = decision.event is EventType.COMPENSATION

@@ -11,9 +11,11 @@ from typing import Any
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.labels import belongs_to_agent
 from epochfence.clients.connections.log_reader import as_log_reader
+from epochfence.clients.ledgers import to_stored_name
 from epochfence.errors import LogError, UsageError
 from epochfence.protocol.conventions.tenants import Tenancy, tenancy
-from epochfence.protocol.ledgers import MAX_KEEP_MS
+from epochfence.protocol.decisions import Decision
+from epochfence.protocol.ledgers import LEDGER_PREFIX, MAX_KEEP_MS, LedgerVerdict, parse_ledger_response
 from epochfence.system.asyncio_compat import timeout
 
 FormerTenant = str | Callable[[str | None], str | Awaitable[str | None] | None] | None
@@ -33,6 +35,16 @@ def update_tenancy(stored: Tenancy, former: FormerTenant) -> Tenancy:
         f"the log says who owns the calls that this agent made before it had tenants, and this fence disagrees. "
         f"Write Fence.open(…, {line}), as its other processes do"
     )
+
+
+def to_declaration_id(agent: str) -> str:
+    """Return the `call_id` of the decisions about the agent's entry. It has the prefix by which a reader filters."""
+    return LEDGER_PREFIX + to_stored_name(tenancy(agent).name)
+
+
+def is_new_entry(decision: Decision) -> bool:
+    response = parse_ledger_response(decision)
+    return response is not None and response.verdict is LedgerVerdict.APPENDED
 
 
 async def require_no_tenants(call_log: CallLog, agent: str) -> None:

@@ -6,7 +6,13 @@ from contextlib import suppress
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState
 from epochfence.calls.keys.identity import Identity, Key
-from epochfence.calls.tenancy.declaration import FormerTenant, declare_tenants, require_no_tenants
+from epochfence.calls.tenancy.declaration import (
+    FormerTenant,
+    declare_tenants,
+    is_new_entry,
+    require_no_tenants,
+    to_declaration_id,
+)
 from epochfence.calls.tenancy.former_keys import adopt_former_key
 from epochfence.calls.tenancy.owners import ConversationOwners
 from epochfence.clients.function_runner import call_function
@@ -14,6 +20,7 @@ from epochfence.clients.outcomes import Cancelled
 from epochfence.errors import ClusterError, LogError, OtherTenantError, UsageError
 from epochfence.protocol.conventions.relations import get_conversation
 from epochfence.protocol.conventions.tenants import Tenancy, is_valid_tenant, parse_tenant
+from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import ToolCall
 from epochfence.system.asyncio_compat import timeout
 from epochfence.system.contexts import run_in_empty_context
@@ -30,6 +37,7 @@ class Tenants:
     # Set by `open`.
     _call_log: CallLog
     _agent: str
+    _declaration_id: str
     _owners: ConversationOwners
 
     def __init__(self, *, are_declared: bool | None = None, former: FormerTenant = None) -> None:
@@ -39,11 +47,14 @@ class Tenants:
         self.is_checked = are_declared is None
         """Whether the log is known to agree. Then a request without a tenant needs no `admit`."""
         self._check_lock = asyncio.Lock()
+        self._forbids_tenants = are_declared is False
+        self._declarations_seen = 0
 
     async def open(self, call_log: CallLog, agent: str) -> None:
         """Raise UsageError if the log disagrees. Without tenants, an outage only postpones the check."""
         self._call_log = call_log
         self._agent = agent
+        self._declaration_id = to_declaration_id(agent)
         self._owners = ConversationOwners(call_log, agent, self._find_former_owner)
         if self.are_declared:
             self._tenancy = await declare_tenants(call_log, agent, self._former)
@@ -55,9 +66,16 @@ class Tenants:
 
     async def _check_log(self) -> None:
         async with self._check_lock:  # parallel calls keep their order
-            if not self.is_checked:
+            while not self.is_checked:
+                seen_before = self._declarations_seen
                 await require_no_tenants(self._call_log, self._agent)
-                self.is_checked = True
+                self.is_checked = self._declarations_seen == seen_before  # a declaration can overtake the answer
+
+    def apply(self, decision: Decision) -> None:
+        """Check the log again once another process declares tenants, or this one would pay their keys again."""
+        if self._forbids_tenants and decision.call_id == self._declaration_id and is_new_entry(decision):
+            self._declarations_seen += 1
+            self.is_checked = False
 
     def get_namespace(self, tenant: str | None) -> str:
         """Return what the ids and targets of a tenant's own data have of it."""
@@ -96,7 +114,6 @@ class Tenants:
             )
 
     async def require_own_call(self, call_id: str, tenant: str | None) -> None:
-        await self.admit(tenant, conversation=None)
         if tenant is not None:
             await self.require_own(await self._call_log.fetch_state(call_id), tenant)
 
