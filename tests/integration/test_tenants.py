@@ -71,30 +71,3 @@ def test_a_running_fence_learns_that_its_agent_has_tenants(cluster, prefix, tmp_
             with pytest.raises(UsageError, match="has tenants in the log"):
                 old_pay(7)
         assert payers == [None, "acme"]
-
-
-def test_a_running_fence_learns_that_its_agent_has_tenants(cluster, prefix, tmp_path):
-    payers = []
-
-    def make_pay():
-        @fenced_idempotent(key="order")
-        def pay(order: int) -> None:
-            payers.append(this_call().tenant)
-
-        return pay
-
-    with Sandbox(cluster, prefix, tmp_path, partitions=2) as sandbox:
-        processor = sandbox.apply().processor()
-        processor.start()
-        processor.wait_ready()
-        settings = load_settings(bootstrap_servers=cluster.bootstrap_servers, topic_prefix=prefix)
-        old_pay, pay = make_pay(), make_pay()
-        with Fence.start([old_pay], connection=settings, name="shop", tenant=None) as old:
-            old_pay(1)
-            with Fence.start([pay], connection=settings, name="shop", tenant=customer.get):
-                customer.set("acme")
-                pay(7)
-            old._bridge.run_blocking(old._bridge.runtime.recovery.wait_until_current, "the test")
-            with pytest.raises(UsageError, match="has tenants in the log"):
-                old_pay(7)
-        assert payers == [None, "acme"]

@@ -606,59 +606,6 @@ async def test_a_fence_that_is_refused_meanwhile_still_takes_back_a_cancelled_ca
     assert (shop.started, shop.changed) == (["seat"], {})
 
 
-@pytest.mark.parametrize("name", [None, "shop"])
-@pytest.mark.parametrize("former", [None, by_conversation])
-@scene
-async def test_a_running_fence_without_tenants_does_not_pay_a_tenants_order_again(shop, backend, name, former):
-    old_pay, pay = backend.pay(), backend.pay()
-    old = await shop.open(old_pay, name=name, tenant=None)
-    await shop.ask(old, old_pay, 1, conversation="acme/earlier")
-    fence = await shop.open(pay, name=name, tenant=customer.get, former_tenant=former)
-    await ask(shop, fence, "acme", pay, 7)
-    with pytest.raises(UsageError, match="has tenants in the log"):
-        await shop.ask(old, old_pay, 7, conversation="acme/retry")
-    assert backend.payers == [None, "acme"]
-
-
-@scene
-async def test_a_running_fence_without_tenants_neither_lists_nor_undoes_a_tenants_calls(shop, backend):
-    old = await shop.open(backend.open_ticket(), tenant=None)
-    open_ticket = backend.open_ticket()
-    fence = await shop.open(open_ticket, tenant=customer.get)
-    await ask(shop, fence, "acme", open_ticket, "secret")
-    with signed_in("acme"):
-        [call] = await fence.calls_of("acme/chat")
-    for request, name in [(old.calls_of, "acme/chat"), (old.rollback, "acme/chat"), (old.undo, call.call_id)]:
-        with pytest.raises(UsageError, match="has tenants in the log"):
-            await request(name)
-    assert list(backend.tickets.values()) == ["secret"]
-
-
-@scene
-async def test_a_running_fence_is_not_refused_for_another_agents_tenants_or_another_replica(shop, backend):
-    pay = backend.pay()
-    fence = await shop.open(pay, name="shop", tenant=None)
-    await shop.open(backend.pay(), name="shop", tenant=None)
-    await shop.open(backend.pay(), name="shop/eu", tenant=customer.get)
-    assert await shop.ask(fence, pay, 7) == "receipt of None"
-
-
-@pytest.mark.parametrize("in_doubt", ["undo", "finish"])
-@scene
-async def test_a_fence_that_is_refused_meanwhile_still_takes_back_a_cancelled_call(shop, in_doubt):
-    add = shop.tool(in_doubt=in_doubt, idempotent=True, shared=False)
-    old = await shop.open(add, tenant=None)
-    async with old.transaction("trip", timeout=60):
-        call = asyncio.create_task(add("seat", takes=2))
-        await asyncio.sleep(1)
-        await shop.open(tenant=customer.get, former_tenant="acme")
-        call.cancel()
-        with pytest.raises(asyncio.CancelledError):
-            await call
-    await asyncio.sleep(60)
-    assert (shop.started, shop.changed) == (["seat"], {})
-
-
 @scene
 async def test_a_log_without_former_calls_is_not_asked_for_them(shop, backend):
     pays = {tenant: backend.pay() for tenant in (None, customer.get)}
