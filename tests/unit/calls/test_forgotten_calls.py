@@ -482,6 +482,41 @@ async def test_no_schedule_of_retries_books_twice_or_refuses_a_step_without_a_bo
     assert shop.for_a_person() == []
 
 
+@pytest.mark.rotating
+@pytest.mark.parametrize("seed", range(30))
+@scene(retention_ms=DAY_MS)
+async def test_no_schedule_of_turns_hides_a_booking_or_troubles_a_chat_without_a_fault(shop, seed):
+    """Each message asks for the same seat, and the model books it unless it reads of a booking."""
+    dice, seats = random.Random(seed), Seats(in_doubt=["undo", "finish"][seed % 2])
+    fence = await shop.open(seats.book)
+    stored, turn, after, has_had_fault = [], 0, None, False
+    for reply in "abcdef":
+        await shop.pass_hours(dice.choice([0, 1, 13, 23.9, 24.1, 70]))
+        messages = deepcopy([*stored, REQUEST])
+        loop = ToolLoop(fence, "trip", messages, [seats.book], turn=turn, after=after)
+        try:
+            await loop.restore()
+        except LateRetryError:
+            assert has_had_fault
+            turn += 1
+            continue
+        has_note = "too long ago" in str(messages)
+        assert has_note <= has_had_fault
+        ending = dice.choice(["reply", "stop", "crash", "crash and resend"])
+        if not has_note and "is yours" not in str(messages):
+            result = await loop.call("book", {"seat": 11}, response_id=reply, tool_call_id="r0")
+            messages += exchange("Stopped" if ending == "stop" else result)
+        if ending == "reply":
+            await loop.restore()
+            await loop.end_turn()
+            after = turn
+        if ending in ("reply", "stop"):
+            stored = messages
+        has_had_fault |= ending != "reply"
+        turn += ending != "crash and resend"
+        assert seats.numbers == [11]
+
+
 ASKED = CallRequested("step/trip/1/a/0", "book", "")
 
 
