@@ -489,25 +489,40 @@ async def test_no_schedule_of_turns_hides_a_booking_or_troubles_a_chat_without_a
     """Each message asks for the same seat, and the model books it unless it reads of a booking."""
     dice, seats = random.Random(seed), Seats(in_doubt=["undo", "finish"][seed % 2])
     fence = await shop.open(seats.book)
+
+    async def book(seat: int) -> str:
+        answer = await seats.book(seat)
+        if is_failing:
+            raise ConnectionError
+        return answer
+
+    async def ask_model(loop, messages):
+        """Return whether it calls its tool."""
+        await loop.restore()
+        has_note = "too long ago" in str(messages)
+        assert has_note <= has_had_fault
+        return not has_note and "is yours" not in str(messages) and "was done" not in str(messages)
+
+    tool = dice.choice([seats.book, book])
     stored, turn, after, has_had_fault = [], 0, None, False
     for reply in "abcdef":
         await shop.pass_hours(dice.choice([0, 1, 13, 23.9, 24.1, 70]))
         messages = deepcopy([*stored, REQUEST])
-        loop = ToolLoop(fence, "trip", messages, [seats.book], turn=turn, after=after)
+        loop = ToolLoop(fence, "trip", messages, {"book": tool}, turn=turn, after=after)
         try:
-            await loop.restore()
+            is_booking = await ask_model(loop, messages)
         except LateRetryError:
             assert has_had_fault
             turn += 1
             continue
-        has_note = "too long ago" in str(messages)
-        assert has_note <= has_had_fault
-        ending = dice.choice(["reply", "stop", "crash", "crash and resend"])
-        if not has_note and "is yours" not in str(messages):
-            result = await loop.call("book", {"seat": 11}, response_id=reply, tool_call_id="r0")
+        ending, is_failing = dice.choice(["reply", "stop", "crash", "crash and resend"]), dice.random() < 0.4
+        if is_booking:
+            result = "Please try again"
+            with suppress(ConnectionError):
+                result = await loop.call("book", {"seat": 11}, response_id=reply, tool_call_id="r0")
             messages += exchange("Stopped" if ending == "stop" else result)
         if ending == "reply":
-            await loop.restore()
+            assert not await ask_model(loop, messages)
             await loop.end_turn()
             after = turn
         if ending in ("reply", "stop"):

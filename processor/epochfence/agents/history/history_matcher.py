@@ -1,7 +1,7 @@
 """Decide whether a model's chat history contains the result of a logged tool call.
 
 A result also counts as missing if the application has *overridden* it, for example by saving "Stopped" for a booking
-that went through.
+that went through. Or if it is the error of a tool that had made the call, such as a sub-agent whose model failed.
 """
 
 import re
@@ -70,7 +70,8 @@ class HistoryMatcher:
         is_shown = has_original or call_hash in self._never_lost_hashes
         if not is_shown:
             self.without_result[entry.call_id] = tool_call_id
-        return not is_shown or entry.call_id in self._overridden_call_ids
+        is_behind_error = has_original and call_hash in entry.failed_site_ids
+        return not is_shown or is_behind_error or entry.call_id in self._overridden_call_ids
 
     def _consume_restored(self, unique_id: str, call_id: str, name: str) -> bool:
         key = (unique_id, call_id)

@@ -1,7 +1,8 @@
-"""Add a failed tool's surviving nested calls to its error message.
+"""Tell the model of a failed tool's surviving nested calls.
 
 If `plan_trip` books a flight and then fails on the hotel, the model sees only the failure (`NotDone`). Unless the
-message mentions the flight, the model would retry `plan_trip` and book it twice.
+message mentions the flight, the model would retry `plan_trip` and book it twice. An error of the tool's own
+cannot be extended, so it is recorded, and the flight is restored like a lost call.
 """
 
 from epochfence.agents.history.call_descriptions import format_redacted, format_tag
@@ -13,6 +14,7 @@ from epochfence.agents.tool_options import FencedTool
 from epochfence.calls.conversation.listing import attach_parent_undo, fetch_calls
 from epochfence.calls.conversation.logged_calls import LoggedCall
 from epochfence.clients.outcomes import Committed, Escalated
+from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.finishing import uses_forward_recovery
 
 
@@ -33,6 +35,15 @@ async def describe_nested_effects(reader: MissedCallsReader, scope: CallScope, e
     if not done and not in_doubt:
         return error
     return append_nested_effects(error, scope.model_tool_calls[-1].call.name, done, in_doubt)
+
+
+async def record_failure(reader: MissedCallsReader, scope: CallScope) -> None:
+    """It is in the log because the model's next request may come from another process."""
+    conversation = scope.conversation()
+    site_id = scope.path[-1].site_id
+    if conversation is not None and site_id:
+        ledger = reader.runtime.log.ledger(ledgers.conversation(conversation))
+        await ledger.append(ledgers.ModelCallFailed(site_id, reader.agent))
 
 
 async def _fetch_nested_effects(

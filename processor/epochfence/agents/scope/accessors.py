@@ -12,7 +12,7 @@ from epochfence.agents.tool_options import FenceInterface
 from epochfence.calls.call_states import parse_call_kind
 from epochfence.calls.conversation.exclusive_runs import SupersededError
 from epochfence.calls.run_state import READING_CALL, ExecutionContext
-from epochfence.errors import UsageError
+from epochfence.errors import LateRetryError, UsageError
 from epochfence.protocol.conventions.relations import TRANSACTION
 
 Function = TypeVar("Function", bound=Callable[..., Any])
@@ -64,7 +64,7 @@ def is_call_of_current_tool(call_id: str) -> bool:
     return any(call.call_id == call_id for call in scope.model_tool_calls[-1].fenced_calls)
 
 
-def record_fatal_error(error: FenceAwayError | SupersededError) -> None:
+def record_fatal_error(error: FenceAwayError | SupersededError | LateRetryError) -> None:
     """Make every enclosing model call fail with this error, even if a sub-agent swallows it."""
     scope = get_current_scope()
     for model_call in () if scope is None else scope.model_tool_calls:
@@ -72,7 +72,9 @@ def record_fatal_error(error: FenceAwayError | SupersededError) -> None:
 
 
 @contextmanager
-def raise_fatal_errors_as(away: type[FenceAwayError], superseded: type[SupersededError]) -> Iterator[None]:
+def raise_fatal_errors_as(
+    away: type[FenceAwayError], superseded: type[SupersededError], late_retry: type[LateRetryError]
+) -> Iterator[None]:
     """Convert the errors that must end a run to an adapter's subclasses, which its framework does not swallow."""
     try:
         yield
@@ -80,6 +82,8 @@ def raise_fatal_errors_as(away: type[FenceAwayError], superseded: type[Supersede
         raise away(str(error)) from error
     except SupersededError as error:
         raise superseded(str(error)) from error
+    except LateRetryError as error:
+        raise late_retry(str(error)) from error
 
 
 def carry(function: Function) -> Function:

@@ -10,7 +10,9 @@ from epochfence.agents.history.model_messages import NotDone
 from epochfence.agents.scope.call_sites import EnclosedCall, ErrorAnswer, ModelToolCallState
 
 
-def unwrap_result(result: Any) -> Any:
+def unwrap_or_raise(result: Any, error: Exception | None) -> Any:
+    if error is not None:
+        raise error
     return result.answer if isinstance(result, ErrorAnswer) else result  # a failure that was returned, not raised
 
 
@@ -29,10 +31,10 @@ def find_undelivered_calls(model_call: ModelToolCallState, result: Any, error: E
     return [call for call in (*last_requested, *unfinished) if call.error_for_model is None]
 
 
-def get_result_or_raise(
-    model_call: ModelToolCallState, result: Any, error: Exception | None, rollback_errors: list[NotDone | None]
-) -> Any:
-    """In order of precedence: a fatal error, a rollback's error, the last call's error, the framework's outcome."""
+def raise_if_not_done(
+    model_call: ModelToolCallState, error: Exception | None, rollback_errors: list[NotDone | None]
+) -> None:
+    """Raise what replaces the framework's outcome: a fatal error, else a rollback's error, else the last call's."""
     if model_call.fatal_error is not None:
         raise model_call.fatal_error
     if not_done := next(filter(None, rollback_errors), None):
@@ -47,9 +49,8 @@ def get_result_or_raise(
         is_likely_cause = last_call.is_requested_by_model or _is_caused_by(error, not_done) or error is None
         if may_have_effect or (model_call.has_failed and is_likely_cause):
             raise not_done from not_done.__cause__
-    if error is not None:
+    if isinstance(error, NotDone):
         raise error
-    return unwrap_result(result)
 
 
 def _is_caused_by(error: BaseException | None, not_done: NotDone) -> bool:

@@ -81,10 +81,14 @@ async def fetch_updates(
     delivered_ids = find_results_delivered_on_repeat([record.entry for record in records], is_missing_from_history)
     requests = find_first_requests(records, agent)
     interim_ids = {record.entry.call_id for record in records if isinstance(record.entry, InterimReported)}
+    failed_site_ids = {record.entry.site_id for record in records if isinstance(record.entry, ledgers.ModelCallFailed)}
 
     # 1. Lost calls. Their reports include any outcome or rollback, which steps 2 and 3 must not report again.
     def is_result_missing(request: CallRequested) -> bool | None:
-        return is_missing_from_history(request.to_request_dict(has_interim_result=request.call_id in interim_ids))
+        fields = request.to_request_dict(
+            has_interim_result=request.call_id in interim_ids, failed_site_ids=failed_site_ids
+        )
+        return is_missing_from_history(fields)
 
     collector = LostCallCollector(scan, parent_ids, deadline_s, exclusive_run, wait_for_expired_lease)
     lost_calls = await collector.collect(requests, delivered_ids, is_result_missing)

@@ -50,8 +50,14 @@ def test_only_equal_requests_of_one_client_share_a_ledger_of_forgotten_calls():
     assert len({forgotten_ledger(*request).name for request in requests}) == 4
 
 
-def test_a_conversation_stores_a_failure():
-    fields, entry = {"failed": "step/trip/1/a/0", "agent": "shop/"}, ledgers.CallFailed("step/trip/1/a/0", "shop/")
+@pytest.mark.parametrize(
+    ("fields", "entry"),
+    [
+        ({"failed": "step/trip/1/a/0", "agent": "shop/"}, ledgers.CallFailed("step/trip/1/a/0", "shop/")),
+        ({"failed_site": "1a2b", "agent": "shop/"}, ledgers.ModelCallFailed("1a2b", "shop/")),
+    ],
+)
+def test_a_conversation_stores_a_failure(fields, entry):
     assert (entry.to_fields(), ledgers.conversation("trip").parse(fields)) == (fields, entry)
 
 

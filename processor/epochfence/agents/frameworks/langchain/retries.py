@@ -10,8 +10,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
-from epochfence.agents.scope.call_numbering import CallNumbering
-from epochfence.agents.scope.call_sites import get_current_scope
+from epochfence.agents.scope.call_sites import CallScope, get_current_scope
 from epochfence.errors import extra
 
 with extra("langchain"):
@@ -21,20 +20,21 @@ with extra("langchain"):
 
 
 class _ToolRetryHandler(BaseCallbackHandler):
-    """Resets `numbering`, which gives a retry's calls the ids of the first attempt."""
+    """Gives a retry's calls the ids of the first attempt, and lets its sub-agents restore that attempt's calls."""
 
     run_inline = True
 
-    def __init__(self, tool_call_id: str | None, numbering: CallNumbering) -> None:
+    def __init__(self, tool_call_id: str | None, scope: CallScope) -> None:
         self._tool_call_id = tool_call_id
-        self._numbering = numbering
+        self._scope = scope
         self._has_started = False
 
     def on_tool_start(self, *args: Any, tool_call_id: str | None = None, **kwargs: Any) -> None:
         if tool_call_id is None or tool_call_id != self._tool_call_id:
             return
         if self._has_started:
-            self._numbering.reset_for_retry()
+            self._scope.numbering.reset_for_retry()
+            self._scope.model_tool_calls[-1].sub_agent_call_hashes.clear()
         self._has_started = True
 
     def on_chat_model_start(self, *args: Any, **kwargs: Any) -> None:
@@ -49,7 +49,7 @@ register_configure_hook(_RETRY_HANDLER, inheritable=False)
 def track_retries(request: ToolCallRequest) -> Iterator[None]:
     scope = get_current_scope()
     assert scope is not None, "the fence is around this block"
-    token = _RETRY_HANDLER.set(_ToolRetryHandler(request.tool_call["id"], scope.numbering))
+    token = _RETRY_HANDLER.set(_ToolRetryHandler(request.tool_call["id"], scope))
     try:
         yield
     finally:

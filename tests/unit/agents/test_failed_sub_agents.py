@@ -1,0 +1,195 @@
+"""A sub-agent books a seat, and then its model fails. Whoever tries again must know of the booking."""
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+
+import pytest
+from agents import Agent, Runner, RunState
+from langchain.agents.middleware import ToolRetryMiddleware
+from langgraph.checkpoint.memory import InMemorySaver
+from pydantic_ai import ModelRetry
+
+from epochfence.agents.langchain import FenceMiddleware
+from epochfence.agents.loop import ToolLoop
+from epochfence.agents.openai_agents import fenced_run
+from epochfence.errors import LateRetryError
+from epochfence.testing.adapter_scenes import Ask, Script
+from tests.support.frameworks import on_langchain, on_openai_agents, on_pydantic_ai
+from tests.support.frameworks.conversation import Seats, books, new_turn, on_thread
+from tests.support.logs.shop import scene
+
+DAY_MS = 86_400_000
+PLEASE = {"messages": ["please"]}
+
+
+class Model(Script):
+    """Asks for its tool until it reads that the work is done. With `fails`, its next reply after that is an error."""
+
+    def __init__(self, tool, arguments, *, fails=False):
+        super().__init__()
+        self.tool, self.arguments, self.fails, self.requests = tool, arguments, fails, 0
+
+    def reply(self, answers, texts):
+        super().reply(answers, texts)
+        self.requests += 1
+        assert self.requests < 10
+        if not any(map(self.times_read, ("is yours", "helped", "was done"))):
+            return Ask(self.tool, self.arguments, f"call_{self.tool}_{self.requests}")
+        if self.fails:
+            self.fails = False
+            raise ConnectionError("the provider is down")
+        return "helped"
+
+
+def clerk(*, fails=True):
+    return Model("book", books(1).arguments, fails=fails)
+
+
+def manager():
+    return Model("helper", {"input": "a seat"})
+
+
+@pytest.mark.parametrize("depth", [1, 2])
+@pytest.mark.parametrize("fails", [False, True])
+@scene
+async def test_openai_agents_turns_the_failure_into_a_result(shop, fails, depth):
+    seats = Seats()
+    book = seats.booking()
+    fence = await shop.open(book)
+    agent, managers = on_openai_agents.agent_with(fence, {"book": book}, clerk(fails=fails)), []
+    for _ in range(depth):
+        managers.append(manager())
+        agent = Agent("manager", model=on_openai_agents.follows(managers[-1]), tools=[agent.as_tool("helper", "Help.")])
+    await Runner.run(agent, "please", run_config=fenced_run(fence, "trip", **new_turn()))
+    assert seats.taken == [1]
+    assert [model.times_read("was done") for model in managers] == [fails, 0][:depth]
+
+
+@scene
+async def test_pydantic_ai_asks_its_model_to_retry(shop):
+    seats, inner = Seats(), clerk()
+    book = seats.booking()
+    fence = await shop.open(book)
+
+    async def helper(input: str) -> str:
+        try:
+            return (await on_pydantic_ai.agent_with(fence, {"book": book}, inner).run(input)).output
+        except ConnectionError as error:
+            raise ModelRetry("the helper is away") from error
+
+    agent = on_pydantic_ai.agent_with(fence, {"helper": helper}, manager())
+    await agent.run("please", conversation_id="trip", metadata=new_turn())
+    assert seats.taken == [1]
+
+
+def build_langchain_manager(fence, book, middleware, inner):
+    async def helper(input: str) -> str:
+        """Help."""
+        await on_langchain.agent_with(fence, {"book": book}, inner, checkpointer=False).ainvoke(PLEASE)
+        return "helped"
+
+    options = {"middleware": middleware, "checkpointer": InMemorySaver()}
+    return on_langchain.agent_with(fence, {"helper": helper}, manager(), **options)
+
+
+@pytest.mark.parametrize("max_retries", [0, 1])
+@pytest.mark.parametrize("order", [1, -1], ids=["fence first", "retry first"])
+@scene
+async def test_langchain_retries_the_tool_or_reports_its_failure(shop, order, max_retries):
+    seats = Seats()
+    book = seats.booking()
+    fence = await shop.open(book)
+    middleware = [FenceMiddleware(fence), ToolRetryMiddleware(max_retries=max_retries)][::order]
+    await build_langchain_manager(fence, book, middleware, clerk()).ainvoke(PLEASE, on_thread())
+    assert seats.taken == [1]
+
+
+@pytest.mark.parametrize("is_blocking", [False, True])
+@scene
+async def test_another_replica_hears_of_the_booking_behind_a_stored_error(shop, is_blocking):
+    seats = Seats()
+    book = seats.booking()
+    fence = await shop.open(book)
+    event_loop = asyncio.get_running_loop()
+
+    async def helper() -> str:
+        await book(1)
+        raise ConnectionError
+
+    def helper_blocking() -> str:
+        return asyncio.run_coroutine_threadsafe(helper(), event_loop).result()
+
+    messages = [{"role": "user", "content": "please"}]
+    loop = ToolLoop(fence, "trip", messages, {"helper": helper_blocking if is_blocking else helper}, turn="m1")
+    await loop.restore()
+    call = partial(asyncio.to_thread, loop.call_blocking) if is_blocking else loop.call
+    with pytest.raises(ConnectionError):
+        await call("helper", {}, response_id="r1", tool_call_id="c1")
+    request = {"id": "c1", "type": "function", "function": {"name": "helper", "arguments": "{}"}}
+    messages.append({"role": "assistant", "tool_calls": [request]})
+    messages.append({"role": "tool", "tool_call_id": "c1", "content": "Please try again"})
+
+    loop = ToolLoop(await shop.open(seats.booking()), "trip", messages, [helper], turn="m1")
+    for _ in range(2):
+        await loop.restore()
+    assert str(messages).count("was done") == 1
+
+
+@scene(retention_ms=DAY_MS)
+async def test_langchain_does_not_turn_a_late_retry_into_a_result(shop):
+    seats = Seats()
+    book = seats.booking()
+    fence = await shop.open(book)
+    agent = build_langchain_manager(fence, book, [ToolRetryMiddleware(), FenceMiddleware(fence)], clerk(fails=False))
+    config = on_thread()
+    await agent.ainvoke(PLEASE, config)
+    [before_tools] = [state async for state in agent.aget_state_history(config) if state.next == ("tools",)]
+    await shop.pass_hours(72)
+    with pytest.raises(LateRetryError):
+        await agent.ainvoke(None, {"configurable": config["configurable"] | before_tools.config["configurable"]})
+    assert seats.taken == [1]
+
+
+@scene(retention_ms=DAY_MS)
+async def test_openai_agents_does_not_turn_a_late_retry_into_a_result(shop):
+    seats = Seats()
+    book = seats.booking()
+    fence = await shop.open(book)
+    helper = on_openai_agents.agent_with(fence, {"book": book}, clerk(fails=False))
+    tool = helper.as_tool("helper", "Help.", needs_approval=True)
+    agent, ids = Agent("manager", model=on_openai_agents.follows(manager()), tools=[tool]), new_turn()
+    stored = (await Runner.run(agent, "please", run_config=fenced_run(fence, "trip", **ids))).to_state().to_json()
+
+    async def approve():
+        state = await RunState.from_json(agent, stored)
+        state.approve(*state.get_interruptions())
+        await Runner.run(agent, state, run_config=fenced_run(fence, "trip", **ids))
+
+    await approve()
+    await shop.pass_hours(72)
+    with pytest.raises(LateRetryError):
+        await approve()
+    assert seats.taken == [1]
+
+
+@scene(retention_ms=DAY_MS)
+async def test_a_tool_cannot_swallow_a_late_retry(shop):
+    seats = Seats()
+    book = seats.booking()
+    fence = await shop.open(book)
+
+    async def helper() -> str:
+        with suppress(Exception):
+            return await book(1)
+        return "Please try again"
+
+    async def delegate():
+        loop = ToolLoop(fence, "trip", [{"role": "user", "content": "please"}], [helper], turn="m1")
+        await loop.call("helper", {}, response_id="r1", tool_call_id="r1")
+
+    await delegate()
+    await shop.pass_hours(72)
+    with pytest.raises(LateRetryError):
+        await delegate()
+    assert seats.taken == [1]
