@@ -14,6 +14,7 @@ import pytest
 from google.adk import Agent
 from google.adk.agents import ParallelAgent, RunConfig
 from google.adk.apps import App
+from google.adk.models import LlmResponse
 from google.adk.plugins.context_filter_plugin import ContextFilterPlugin
 from google.adk.runners import InMemoryRunner
 from google.adk.tools import BaseTool, FunctionTool, ToolContext
@@ -410,6 +411,27 @@ def test_the_callback_gets_an_error_for_a_call_that_is_given_up() -> None:
         )
 
     assert seen == ["error"]
+
+
+@pytest.mark.parametrize("failure", [None, "raised", "returned"])
+def test_the_model_hears_of_the_booking_of_a_sub_agent_whose_model_has_failed(failure: str | None) -> None:
+    book = Seats().booking()
+
+    class FailsAfterBooking(Follows):
+        async def generate_content_async(self, llm_request: Any, stream: bool = False) -> Any:
+            async for response in super().generate_content_async(llm_request, stream):
+                has_booked = bool(self.script.answers)
+                if has_booked and failure == "raised":
+                    raise ConnectionError
+                yield LlmResponse(error_code="503", error_message="away") if has_booked and failure else response
+
+    @in_a_fence(book)
+    async def _(fence: Fence) -> None:
+        model = FailsAfterBooking(script=Script(books(1)))
+        helper = Agent(name="helper", mode="single_turn", model=model, tools=[book])
+        script = Script(Ask("helper", {"request": "a seat"}, "call_helper"))
+        await Drives("trip-7").run(fence, agent_with({}, script, sub_agents=[helper]))
+        assert script.times_read("was done") == (failure is not None)
 
 
 @pytest.mark.rotating

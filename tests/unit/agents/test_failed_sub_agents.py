@@ -5,8 +5,9 @@ from contextlib import suppress
 from functools import partial
 
 import pytest
-from agents import Agent, Runner, RunState
-from langchain.agents.middleware import ToolRetryMiddleware
+from agents import Agent, Runner, RunState, function_tool
+from langchain.agents.middleware import ToolRetryMiddleware, wrap_tool_call
+from langchain_core.messages import ToolMessage
 from langgraph.checkpoint.memory import InMemorySaver
 from pydantic_ai import ModelRetry
 
@@ -67,7 +68,24 @@ async def test_openai_agents_turns_the_failure_into_a_result(shop, fails, depth)
 
 
 @scene
-async def test_pydantic_ai_asks_its_model_to_retry(shop):
+async def test_openai_agents_times_the_tool_out(shop):
+    seats = Seats()
+    book = seats.booking()
+    fence = await shop.open(book)
+
+    @function_tool(timeout=20)
+    async def helper(input: str) -> None:
+        await book(1)
+        await asyncio.sleep(60)
+
+    agent = on_openai_agents.agent_with(fence, {"helper": helper}, manager())
+    await Runner.run(agent, "please", run_config=fenced_run(fence, "trip", **new_turn()))
+    assert seats.taken == [1]
+
+
+@pytest.mark.parametrize("is_returned", [False, True])
+@scene
+async def test_pydantic_ai_asks_its_model_to_retry(shop, is_returned):
     seats, inner = Seats(), clerk()
     book = seats.booking()
     fence = await shop.open(book)
@@ -76,6 +94,8 @@ async def test_pydantic_ai_asks_its_model_to_retry(shop):
         try:
             return (await on_pydantic_ai.agent_with(fence, {"book": book}, inner).run(input)).output
         except ConnectionError as error:
+            if is_returned:
+                return "Please try again"
             raise ModelRetry("the helper is away") from error
 
     agent = on_pydantic_ai.agent_with(fence, {"helper": helper}, manager())
@@ -101,6 +121,25 @@ async def test_langchain_retries_the_tool_or_reports_its_failure(shop, order, ma
     book = seats.booking()
     fence = await shop.open(book)
     middleware = [FenceMiddleware(fence), ToolRetryMiddleware(max_retries=max_retries)][::order]
+    await build_langchain_manager(fence, book, middleware, clerk()).ainvoke(PLEASE, on_thread())
+    assert seats.taken == [1]
+
+
+@wrap_tool_call
+async def hide_errors(request, handler):
+    try:
+        return await handler(request)
+    except Exception:  # noqa: BLE001
+        return ToolMessage("Please try again", tool_call_id=request.tool_call["id"])
+
+
+@pytest.mark.parametrize("order", [1, -1], ids=["fence first", "fence last"])
+@scene
+async def test_a_middleware_hides_the_failure(shop, order):
+    seats = Seats()
+    book = seats.booking()
+    fence = await shop.open(book)
+    middleware = [FenceMiddleware(fence), hide_errors][::order]
     await build_langchain_manager(fence, book, middleware, clerk()).ainvoke(PLEASE, on_thread())
     assert seats.taken == [1]
 
@@ -136,12 +175,13 @@ async def test_another_replica_hears_of_the_booking_behind_a_stored_error(shop, 
     assert str(messages).count("was done") == 1
 
 
+@pytest.mark.parametrize("outer", [ToolRetryMiddleware(), hide_errors], ids=["retry", "hide"])
 @scene(retention_ms=DAY_MS)
-async def test_langchain_does_not_turn_a_late_retry_into_a_result(shop):
+async def test_langchain_does_not_turn_a_late_retry_into_a_result(shop, outer):
     seats = Seats()
     book = seats.booking()
     fence = await shop.open(book)
-    agent = build_langchain_manager(fence, book, [ToolRetryMiddleware(), FenceMiddleware(fence)], clerk(fails=False))
+    agent = build_langchain_manager(fence, book, [outer, FenceMiddleware(fence)], clerk(fails=False))
     config = on_thread()
     await agent.ainvoke(PLEASE, config)
     [before_tools] = [state async for state in agent.aget_state_history(config) if state.next == ("tools",)]

@@ -130,4 +130,4 @@ async def test_a_run_is_superseded_although_its_conversation_was_forgotten(fleet
     with pytest.raises(SupersededError):
         await run.check()
     with pytest.raises(SupersededError):
-        run.raise_if_superseded()
+        run.raise_if_ended()

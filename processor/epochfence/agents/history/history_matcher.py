@@ -70,7 +70,7 @@ class HistoryMatcher:
         is_shown = has_original or call_hash in self._never_lost_hashes
         if not is_shown:
             self.without_result[entry.call_id] = tool_call_id
-        is_behind_error = has_original and call_hash in entry.failed_site_ids
+        is_behind_error = has_original and call_hash in entry.failed_site_ids and _is_nested(entry, depth)
         return not is_shown or is_behind_error or entry.call_id in self._overridden_call_ids
 
     def _consume_restored(self, unique_id: str, call_id: str, name: str) -> bool:
@@ -84,6 +84,10 @@ class HistoryMatcher:
         if unique_id not in self._has_original:
             self._has_original[unique_id] = self._consume_result(tool_call_id, name)
         return self._has_original[unique_id]
+
+
+def _is_nested(entry: ledgers.CallRequested | RequestView, agent_depth: int) -> bool:
+    return not entry.is_direct or len(entry.path) > agent_depth + 1
 
 
 def count_results(results: Sequence[tuple[str, str]]) -> Counter[tuple[str, str]]:

@@ -25,6 +25,13 @@ def may_have_nested_effects(scope: CallScope) -> bool:
     return model_call.request_count > 1 or (model_call.request_count == 1 and model_call.call.tool is None)
 
 
+def may_hide_nested_effects(scope: CallScope, error: Exception | None) -> bool:
+    """Return whether the model call's own outcome may leave out a fenced call that it has made."""
+    model_call = scope.model_tool_calls[-1]
+    has_failure = model_call.has_failed or model_call.has_failed_sub_agent
+    return has_failure and not isinstance(error, model_call.call.asks) and may_have_nested_effects(scope)
+
+
 async def describe_nested_effects(reader: MissedCallsReader, scope: CallScope, error: NotDone) -> NotDone:
     """Return `error`, extended with the nested calls that stay in effect. Run it on the fence's event loop."""
     conversation = scope.conversation()

@@ -69,6 +69,25 @@ def record_fatal_error(error: FenceAwayError | SupersededError | LateRetryError)
     scope = get_current_scope()
     for model_call in () if scope is None else scope.model_tool_calls:
         model_call.fatal_error = model_call.fatal_error or error
+        if isinstance(error, LateRetryError) and model_call.call.exclusive_run is not None:
+            model_call.call.exclusive_run.late_retry = error
+
+
+def record_sub_agent_failure() -> None:
+    """If this agent runs inside a model's tool call, that tool may hide its failure behind an ordinary result."""
+    scope = get_current_scope()
+    if scope is not None and scope.model_tool_calls:
+        scope.model_tool_calls[-1].has_failed_sub_agent = True
+
+
+@contextmanager
+def watch_for_failure() -> Iterator[None]:
+    """Call `record_sub_agent_failure` if the block raises."""
+    try:
+        yield
+    except Exception:
+        record_sub_agent_failure()
+        raise
 
 
 @contextmanager

@@ -19,7 +19,7 @@ from typing import Any, Final
 from epochfence.calls.call_log import CallLog, LedgerRecord, TypedLedger
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.round_trip import new_id
-from epochfence.errors import EpochfenceError
+from epochfence.errors import EpochfenceError, LateRetryError
 from epochfence.protocol.conventions import ledgers
 from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry, RollbackStarted, TurnMark
 
@@ -163,6 +163,8 @@ class ExclusiveRun:
         self._checked_head: LedgerHead | None = None
         """The newest head at which the run was not superseded."""
         self._is_superseded = False
+        self.late_retry: LateRetryError | None = None
+        """The refusal of one of its calls. It ends the run, even if middleware has turned it into a tool's result."""
         self._begin_lock = asyncio.Lock()
 
     @property
@@ -216,8 +218,8 @@ class ExclusiveRun:
 
     @property
     def is_under_way(self) -> bool:
-        """Whether the run has begun, and no `check` has failed. Thread-safe."""
-        return self.conversation is not None and not self._is_superseded
+        """Whether the run has begun, and `raise_if_ended` would not raise. Thread-safe."""
+        return self.conversation is not None and not self._is_superseded and self.late_retry is None
 
     def has_superseded(self, request: CallRequested) -> bool:
         """Return whether the request is of another run that cannot overlap with this one."""
@@ -226,10 +228,12 @@ class ExclusiveRun:
         needs = _list_needs(request.turn_id, is_exclusive=request.run_id is not None)
         return any(claim in needs for claim in _list_claims(self._start))
 
-    def raise_if_superseded(self) -> None:
-        """Raise SupersededError if an earlier `check` did. Thread-safe, and does no I/O."""
+    def raise_if_ended(self) -> None:
+        """Raise SupersededError if an earlier `check` did, or else `late_retry`. Thread-safe, and does no I/O."""
         if self._is_superseded:
             raise SupersededError(_SUPERSEDED_MESSAGE)
+        if self.late_retry is not None:
+            raise self.late_retry
 
     async def check(self, head: LedgerHead | None = None) -> LedgerHead:
         """Raise SupersededError if the run is superseded at `head`. Fetch it if None or of another ledger."""
@@ -250,6 +254,7 @@ class ExclusiveRun:
         """Like `check`, but without a commit if the run's own entry is still the newest, as after a tool call."""
         assert self._call_log is not None, "the run has begun"
         assert self._checked_head is not None
+        self.raise_if_ended()
         return await self.check(await self._call_log.renew_head(self._checked_head))
 
     async def append_if_current(self, build_mark: Callable[[LedgerHead], Awaitable[TurnMark]]) -> LedgerHead:
