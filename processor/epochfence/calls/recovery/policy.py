@@ -127,7 +127,8 @@ class CallRecovery(RecoveryPolicy):
         if not is_uneventful(decision):
             for observe in self.observers:
                 observe(decision)
-        self._tenants.apply(decision)
+        if decision.call_id == self._tenants.declaration_id:
+            self._tenants.apply_declaration(decision)
         self.later_calls.apply(committed)
         self.recent_undos.apply(committed)
         is_undo_outcome = decision.event is EventType.COMPENSATION

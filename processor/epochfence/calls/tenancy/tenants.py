@@ -37,7 +37,7 @@ class Tenants:
     # Set by `open`.
     _call_log: CallLog
     _agent: str
-    _declaration_id: str
+    declaration_id: str
     _owners: ConversationOwners
 
     def __init__(self, *, are_declared: bool | None = None, former: FormerTenant = None) -> None:
@@ -54,7 +54,7 @@ class Tenants:
         """Raise UsageError if the log disagrees. Without tenants, an outage only postpones the check."""
         self._call_log = call_log
         self._agent = agent
-        self._declaration_id = to_declaration_id(agent)
+        self.declaration_id = to_declaration_id(agent)
         self._owners = ConversationOwners(call_log, agent, self._find_former_owner)
         if self.are_declared:
             self._tenancy = await declare_tenants(call_log, agent, self._former)
@@ -71,9 +71,9 @@ class Tenants:
                 await require_no_tenants(self._call_log, self._agent)
                 self.is_checked = self._declarations_seen == seen_before  # a declaration can overtake the answer
 
-    def apply(self, decision: Decision) -> None:
+    def apply_declaration(self, decision: Decision) -> None:
         """Check the log again once another process declares tenants, or this one would pay their keys again."""
-        if self._forbids_tenants and decision.call_id == self._declaration_id and is_new_entry(decision):
+        if self._forbids_tenants and is_new_entry(decision):
             self._declarations_seen += 1
             self.is_checked = False
 
