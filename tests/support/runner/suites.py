@@ -51,7 +51,7 @@ TOTALS = "EPOCHFENCE_TEST_TOTALS"
 FAILURES = "EPOCHFENCE_TEST_FAILURES"
 CLUSTER_FACE = "EPOCHFENCE_TEST_CLUSTER"
 REQUIRE = "EPOCHFENCE_TEST_NO_SKIPS"
-COMPUTING = ("property", "model", "replay", "compiled", "packaging")
+COMPUTING = ("unit", "property", "model", "replay", "compiled", "packaging")
 CORES = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
 UNIT_WORKERS = min(4, CORES)
 """Unit tests seldom wait, and each worker imports all their modules. So more workers than cores only cost time."""
