@@ -119,7 +119,8 @@ def run_project(tmp_path, monkeypatch, capfd):
         (tmp_path / "tests/unit").mkdir(parents=True)
         (tmp_path / "tests/unit/test_it.py").write_text(source)
         (tmp_path / "mypy.ini").write_text("[mypy]\nfiles = tests\n")
-        variables = {**ONE_PLUGIN, "PYTEST_ADDOPTS": "-p xdist.plugin", suites.FAILURES: str(tmp_path / "failures")}
+        plugins = "-p xdist.plugin -p pytest_timeout"
+        variables = {**ONE_PLUGIN, "PYTEST_ADDOPTS": plugins, suites.FAILURES: str(tmp_path / "failures")}
         monkeypatch.setattr(os, "environ", {**os.environ, **variables})
         monkeypatch.setattr(suites, "ROOT", tmp_path)
         monkeypatch.setitem(suites.AT_ONCE, "unit", ["-n", "1"])
