@@ -562,6 +562,7 @@ async def test_a_running_fence_without_tenants_does_not_pay_a_tenants_order_agai
     await shop.ask(old, old_pay, 1, conversation="acme/earlier")
     fence = await shop.open(pay, name=name, tenant=customer.get, former_tenant=former)
     await ask(shop, fence, "acme", pay, 7)
+    await old._bridge.runtime.recovery.wait_until_current()  # it has read the declaration
     with pytest.raises(UsageError, match="has tenants in the log"):
         await shop.ask(old, old_pay, 7, conversation="acme/retry")
     assert backend.payers == [None, "acme"]
@@ -575,6 +576,7 @@ async def test_a_running_fence_without_tenants_neither_lists_nor_undoes_a_tenant
     await ask(shop, fence, "acme", open_ticket, "secret")
     with signed_in("acme"):
         [call] = await fence.calls_of("acme/chat")
+    await old._bridge.runtime.recovery.wait_until_current()  # it has read the declaration
     for request, name in [(old.calls_of, "acme/chat"), (old.rollback, "acme/chat"), (old.undo, call.call_id)]:
         with pytest.raises(UsageError, match="has tenants in the log"):
             await request(name)
