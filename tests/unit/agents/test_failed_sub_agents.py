@@ -6,8 +6,16 @@ from functools import partial
 
 import pytest
 from agents import Agent, Runner, RunState, function_tool
-from langchain.agents.middleware import ToolRetryMiddleware, wrap_tool_call
+from langchain.agents import create_agent
+from langchain.agents.middleware import (
+    ModelCallLimitMiddleware,
+    ModelRetryMiddleware,
+    ToolRetryMiddleware,
+    wrap_model_call,
+    wrap_tool_call,
+)
 from langchain_core.messages import ToolMessage
+from langchain_core.tools import tool
 from langgraph.checkpoint.memory import InMemorySaver
 from pydantic_ai import ModelRetry
 
@@ -27,9 +35,9 @@ PLEASE = {"messages": ["please"]}
 class Model(Script):
     """Asks for its tool until it reads that the work is done. With `fails`, its next reply after that is an error."""
 
-    def __init__(self, tool, arguments, *, fails=False):
+    def __init__(self, name, arguments, *, fails=False):
         super().__init__()
-        self.tool, self.arguments, self.fails, self.requests = tool, arguments, fails, 0
+        self.tool, self.arguments, self.fails, self.requests = name, arguments, fails, 0
 
     def reply(self, answers, texts):
         super().reply(answers, texts)
@@ -144,6 +152,151 @@ async def test_a_middleware_hides_the_failure(shop, order):
     assert seats.taken == [1]
 
 
+class BadRequestError(Exception):
+    status_code = 400
+
+
+@wrap_model_call
+async def refuse_restored_calls(request, handler):
+    if any(getattr(message, "tool_calls", None) for message in request.messages):
+        raise BadRequestError
+    return await handler(request)
+
+
+def build_forgiving_manager(fence, sub_agent, saver):
+    async def helper(input: str) -> str:
+        """Help."""
+        with suppress(ConnectionError):
+            return (await sub_agent.ainvoke(PLEASE))["messages"][-1].text
+        return "Please try again"
+
+    model = manager()
+    return on_langchain.agent_with(fence, {"helper": helper}, model, checkpointer=saver), model
+
+
+@scene
+async def test_a_tool_hides_the_failure_of_a_model_node(shop):
+    seats = Seats()
+    book = seats.booking()
+    fence = await shop.open(book)
+    sub_agent = on_langchain.DrivesOwnGraph("trip").agent_for(fence, {"book": book}, clerk())
+    agent, _ = build_forgiving_manager(fence, sub_agent, InMemorySaver())
+    await agent.ainvoke(PLEASE, on_thread())
+    assert seats.taken == [1]
+
+
+@scene
+async def test_a_tool_hides_the_failure_of_the_request_after_a_refused_history(shop):
+    seats, saver, config = Seats(), InMemorySaver(), on_thread()
+    book = seats.booking()
+    fence = await shop.open(book)
+    build_sub_agent = partial(on_langchain.agent_with, fence, {"book": book}, checkpointer=False)
+    agent, _ = build_forgiving_manager(fence, build_sub_agent(clerk(fails=False)), saver)
+    await agent.ainvoke(PLEASE, config, interrupt_before=["tools"])
+    before_tools = {"configurable": config["configurable"] | (await agent.aget_state(config)).config["configurable"]}
+    await agent.ainvoke(None, config, interrupt_after=["tools"])
+
+    sub_agent = build_sub_agent(clerk(), middleware=[FenceMiddleware(fence), refuse_restored_calls])
+    agent, model = build_forgiving_manager(fence, sub_agent, saver)
+    await agent.ainvoke(None, before_tools)
+    assert (seats.taken, model.times_read("try again"), model.times_read("was done")) == ([1], 1, 1)
+
+
+@pytest.mark.parametrize("order", [1, -1], ids=["fence first", "fence last"])
+@pytest.mark.parametrize("middleware", [ModelRetryMiddleware(max_retries=0), ModelCallLimitMiddleware(run_limit=1)])
+@scene
+async def test_a_middleware_replies_in_place_of_a_sub_agents_model(shop, middleware, order):
+    seats = Seats()
+    book = seats.booking()
+    fence = await shop.open(book)
+    options = {"middleware": [FenceMiddleware(fence), middleware][::order], "checkpointer": False}
+    sub_agent = on_langchain.agent_with(fence, {"book": book}, clerk(), **options)
+    agent, _ = build_forgiving_manager(fence, sub_agent, InMemorySaver())
+    await agent.ainvoke(PLEASE, on_thread())
+    assert seats.taken == [1]
+
+
+@pytest.mark.parametrize("config", [None, {"configurable": {"thread_id": "own"}}])
+@scene
+async def test_a_sub_agent_may_end_with_the_result_of_a_tool(shop, config):
+    book, outer = Seats().booking(), manager()
+    fence = await shop.open(book)
+    tools = [tool(return_direct=True)(book)]
+    sub_agent = create_agent(on_langchain.Follows(script=clerk()), tools, middleware=[FenceMiddleware(fence)])
+
+    async def helper(input: str) -> str:
+        """Help."""
+        return (await sub_agent.ainvoke(PLEASE, config))["messages"][-1].text
+
+    await on_langchain.agent_with(fence, {"helper": helper}, outer).ainvoke(PLEASE, on_thread())
+    assert outer.answers == ["seat 1 is yours"]
+
+
+@scene
+async def test_a_sub_agent_that_waits_for_an_approval_has_not_failed(shop):
+    book, outer, ids = Seats().booking(), manager(), new_turn()
+    fence = await shop.open(book)
+
+    @function_tool(needs_approval=True)
+    async def mail() -> str:
+        return "sent"
+
+    inner = Script(books(1), Ask("mail", {}, "call_mail"))
+    helper = on_openai_agents.agent_with(fence, {"book": book, "mail": mail}, inner)
+    tools = [helper.as_tool("helper", "Help.", custom_output_extractor=lambda result: asyncio.sleep(0, "helped"))]
+    agent = Agent("manager", model=on_openai_agents.follows(outer), tools=tools)
+    state = (await Runner.run(agent, "please", run_config=fenced_run(fence, "trip", **ids))).to_state()
+    state.approve(*state.get_interruptions())
+    await Runner.run(agent, state, run_config=fenced_run(fence, "trip", **ids))
+    assert (outer.answers, outer.times_read("was done")) == (["helped"], 0)
+
+
+async def ask_langchain(fence, tools, model, is_sub_agent=False):
+    agent = on_langchain.agent_with(fence, tools, model)
+    return (await agent.ainvoke(PLEASE, None if is_sub_agent else on_thread()))["messages"][-1].text
+
+
+async def ask_pydantic_ai(fence, tools, model, is_sub_agent=False):
+    ids = {} if is_sub_agent else {"conversation_id": "trip", "metadata": new_turn()}
+    return (await on_pydantic_ai.agent_with(fence, tools, model).run("please", **ids)).output
+
+
+async def ask_openai_agents(fence, tools, model, is_sub_agent=False, has_config=True):
+    config = fenced_run(fence, "trip", **{} if is_sub_agent else new_turn()) if has_config or not is_sub_agent else None
+    return (
+        await Runner.run(on_openai_agents.agent_with(fence, tools, model), "please", run_config=config)
+    ).final_output
+
+
+ASKS = [ask_langchain, ask_pydantic_ai, ask_openai_agents, partial(ask_openai_agents, has_config=False)]
+
+
+@pytest.mark.parametrize("fault", [None, "the model fails", "the time is up"])
+@pytest.mark.parametrize("ask", ASKS)
+@scene
+async def test_a_tool_returns_an_excuse_when_its_sub_agent_has_not_replied(shop, ask, fault):
+    seats, outer = Seats(), manager()
+    book = seats.booking()
+    fence = await shop.open(book)
+
+    async def reserve(seat: int, wait: float = 0) -> str:
+        """Book a seat."""
+        answer = await book(seat)
+        await asyncio.sleep(60 if fault == "the time is up" else 0)
+        return answer
+
+    inner = Model("reserve", books(1).arguments, fails=fault == "the model fails")
+
+    async def helper(input: str) -> str:
+        """Help."""
+        with suppress(ConnectionError, TimeoutError):
+            return await asyncio.wait_for(ask(fence, {"reserve": reserve}, inner, is_sub_agent=True), 30)
+        return "Please try again"
+
+    await ask(fence, {"helper": helper}, outer)
+    assert (seats.taken, outer.times_read("was done")) == ([1], fault is not None)
+
+
 @pytest.mark.parametrize("is_blocking", [False, True])
 @scene
 async def test_another_replica_hears_of_the_booking_behind_a_stored_error(shop, is_blocking):
@@ -197,8 +350,8 @@ async def test_openai_agents_does_not_turn_a_late_retry_into_a_result(shop):
     book = seats.booking()
     fence = await shop.open(book)
     helper = on_openai_agents.agent_with(fence, {"book": book}, clerk(fails=False))
-    tool = helper.as_tool("helper", "Help.", needs_approval=True)
-    agent, ids = Agent("manager", model=on_openai_agents.follows(manager()), tools=[tool]), new_turn()
+    delegate = helper.as_tool("helper", "Help.", needs_approval=True)
+    agent, ids = Agent("manager", model=on_openai_agents.follows(manager()), tools=[delegate]), new_turn()
     stored = (await Runner.run(agent, "please", run_config=fenced_run(fence, "trip", **ids))).to_state().to_json()
 
     async def approve():

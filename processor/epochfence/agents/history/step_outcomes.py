@@ -6,7 +6,7 @@ saving the result, `fence.missed` must report the booking as lost after the rest
 So `wait` remembers the successes that it returns, and `is_lost` looks them up. When the fence closes,
 `record_deliveries` logs them, so that other processes do not report them either.
 
-If an agent framework makes the call, its chat history shows what arrived, so only cancellations are tracked.
+If an agent framework makes the call, its chat history shows what arrived, so only interruptions are tracked.
 """
 
 from asyncio import CancelledError
@@ -36,8 +36,8 @@ class StepOutcomes:
         self._returned: dict[tuple[str, str], Mapping[str, Any]] = BoundedDict(_MAX_TRACKED)
         """Request metadata of returned successes, by (conversation, call_id)."""
         self._application_checks_for_lost_calls = False
-        self.cancelled_model_calls = BoundedSuspects[str](_MAX_TRACKED)
-        """Hashed ids of cancelled framework calls. `overridden_results` checks if they were saved as "Stopped"."""
+        self.interrupted_model_calls = BoundedSuspects[str](_MAX_TRACKED)
+        """Hashed ids of framework calls that a cancellation or an outage has ended. See `overridden_results`."""
 
     async def wait(self, runtime: CallRuntime, started: Started) -> CallResult:
         """Wait for a call's result, and record whether its caller got it."""
@@ -65,11 +65,11 @@ class StepOutcomes:
         if not enclosing_calls:
             return await runtime.wait(started)
         outermost_call_hash = enclosing_calls[0].site_id
-        self.cancelled_model_calls.discard(outermost_call_hash)
+        self.interrupted_model_calls.discard(outermost_call_hash)
         try:
             return await runtime.wait(started)
         except CancelledError:
-            self.cancelled_model_calls.add(outermost_call_hash)
+            self.interrupted_model_calls.add(outermost_call_hash)
             raise
 
     def has_waiting_caller(self, entry: RequestView) -> bool:

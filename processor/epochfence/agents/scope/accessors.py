@@ -73,6 +73,25 @@ def record_fatal_error(error: FenceAwayError | SupersededError | LateRetryError)
             model_call.call.exclusive_run.late_retry = error
 
 
+def record_sub_agent_step() -> None:
+    """If this agent runs inside a model's tool call, it owes that call a final reply.
+
+    Raises that call's fatal error, before this agent's model can act on a result that a hook made up in its place.
+    """
+    scope = get_current_scope()
+    if scope is not None and scope.model_tool_calls:
+        if error := scope.model_tool_calls[0].fatal_error:
+            raise error
+        scope.model_tool_calls[-1].has_unfinished_sub_agent = True
+
+
+def record_sub_agent_reply() -> None:
+    """Counterpart of `record_sub_agent_step`."""
+    scope = get_current_scope()
+    if scope is not None and scope.model_tool_calls:
+        scope.model_tool_calls[-1].has_unfinished_sub_agent = False
+
+
 def record_sub_agent_failure() -> None:
     """If this agent runs inside a model's tool call, that tool may hide its failure behind an ordinary result."""
     scope = get_current_scope()

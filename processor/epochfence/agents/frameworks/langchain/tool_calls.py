@@ -19,6 +19,7 @@ from epochfence.agents.frameworks.langchain.messages import NO_FENCED_CALL_KEY, 
 from epochfence.agents.frameworks.langchain.tool_replay import has_artifact
 from epochfence.agents.frameworks.langchain.turns import find_turn, has_turn_ids
 from epochfence.agents.history.model_messages import NotDone
+from epochfence.agents.scope.accessors import current_model_call
 from epochfence.agents.scope.call_sites import ModelCall, get_current_scope
 from epochfence.errors import UsageError, extra
 
@@ -74,8 +75,10 @@ def _build_identity(request: ToolCallRequest) -> CallIdentity:
 
 
 def should_end_turn(request: ToolCallRequest) -> bool:
-    """Whether this call ends the work on a user message, as no model reply follows a `return_direct` tool."""
-    return getattr(request.tool, "return_direct", False) and has_turn_ids(request.runtime.config)
+    """Whether this call ends a turn or a sub-agent's work, as no model reply follows a `return_direct` tool."""
+    if not getattr(request.tool, "return_direct", False):
+        return False
+    return has_turn_ids(request.runtime.config) or current_model_call() is not None
 
 
 def build_tool_request(tool: BaseTool, call: ToolCall, state: Any, config: RunnableConfig) -> ToolCallRequest:

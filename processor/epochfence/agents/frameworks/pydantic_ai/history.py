@@ -47,10 +47,12 @@ def build_history(
     turn_ids: TurnIds | None = None,
     *,
     is_first_request: bool = False,
+    has_had_outage: bool = False,
 ) -> History:
     """Summarize what the model has seen. `is_first_request` is true for an agent run's first model request.
 
     `tools` names the model's tools (None allows any). `turn_ids` identifies the current turn: a user message and reply.
+    `has_had_outage`: a call of this run has raised FenceAwayError, so a hook has repeated it or made up its result.
     """
     bookmark_index, bookmark = find_last_bookmark(messages)
     after_bookmark = [part for message in messages[bookmark_index + 1 :] for part in message.parts]
@@ -76,7 +78,7 @@ def build_history(
         list_calls=lambda: [(call.tool_call_id, call.tool_name) for call in calls],
         # What to verify against the log. Between runs, the application may have saved "Stopped" as a call's result.
         bypassed={denial.tool_call_id for denial in denials},
-        answers_to=list_newest_results if is_first_request else None,
+        answers_to=list_newest_results if is_first_request or has_had_outage else None,
         # How to restore a lost call.
         tools=tools,
         unanswered=find_unanswered_calls(messages),
