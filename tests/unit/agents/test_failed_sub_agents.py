@@ -297,6 +297,87 @@ async def test_a_tool_returns_an_excuse_when_its_sub_agent_has_not_replied(shop,
     assert (seats.taken, outer.times_read("was done")) == ([1], fault is not None)
 
 
+@pytest.mark.parametrize("hangs", [False, True])
+@pytest.mark.parametrize("is_parallel", [False, True])
+@pytest.mark.parametrize("ask", [ask_langchain, ask_pydantic_ai, ask_openai_agents])
+@scene
+async def test_one_sub_agents_reply_does_not_stand_for_anothers(shop, ask, is_parallel, hangs):
+    seats, outer = Seats(), manager()
+    book = seats.booking()
+    fence = await shop.open(book)
+
+    async def reserve(seat: int, wait: float) -> str:
+        """Book a seat."""
+        answer = await book(seat)
+        await asyncio.sleep(wait)
+        return answer
+
+    async def delegate(seat, wait):
+        with suppress(TimeoutError):
+            model = Script(Ask("reserve", {"seat": seat, "wait": wait}, f"call_{seat}"))
+            return await asyncio.wait_for(ask(fence, {"reserve": reserve}, model, is_sub_agent=True), 30)
+
+    async def helper(input: str) -> str:
+        """Help."""
+        first, second = delegate(1, 60 if hangs else 0), delegate(2, 1)
+        replies = await asyncio.gather(first, second) if is_parallel else [await first, await second]
+        return "helped" if all(replies) else "Please try again"
+
+    await ask(fence, {"helper": helper}, outer)
+    assert (sorted(seats.taken), outer.times_read("book(seat=1) was done")) == ([1, 2], hangs)
+
+
+@pytest.mark.parametrize("fails", [False, True])
+@scene
+async def test_a_sub_agent_hears_of_the_calls_of_its_own_sub_agent(shop, fails):
+    seats, inner, middle, outer = Seats(), clerk(fails=fails), manager(), manager()
+    book = seats.booking()
+    fence = await shop.open(book)
+
+    def build_manager(model, sub_agent):
+        @function_tool
+        async def helper(input: str) -> str:
+            return (await Runner.run(sub_agent, input, run_config=fenced_run(fence, "trip"))).final_output
+
+        return Agent("manager", model=on_openai_agents.follows(model), tools=[helper])
+
+    agent = build_manager(outer, build_manager(middle, on_openai_agents.agent_with(fence, {"book": book}, inner)))
+    await Runner.run(agent, "please", run_config=fenced_run(fence, "trip", **new_turn()))
+    assert (seats.taken, middle.times_read("was done"), outer.answers) == ([1], fails, ["helped"])
+
+
+@scene
+async def test_a_sub_agent_passes_on_the_excuse_of_its_own_tool(shop):
+    seats = Seats()
+    book = seats.booking()
+    fence = await shop.open(book)
+    inner = clerk()
+
+    @tool(return_direct=True)
+    async def helper(input: str) -> str:
+        """Help."""
+        with suppress(ConnectionError):
+            return await ask_langchain(fence, {"book": book}, inner, is_sub_agent=True)
+        return "Please try again"
+
+    middle = create_agent(on_langchain.Follows(script=manager()), [helper], middleware=[FenceMiddleware(fence)])
+    agent, _ = build_forgiving_manager(fence, middle, InMemorySaver())
+    await agent.ainvoke(PLEASE, on_thread())
+    assert seats.taken == [1]
+
+
+@pytest.mark.parametrize("order", [1, -1], ids=["fence first", "fence last"])
+@scene
+async def test_a_retried_model_request_of_a_sub_agent_needs_no_note(shop, order):
+    book = Seats().booking()
+    fence = await shop.open(book)
+    middleware = [FenceMiddleware(fence), ModelRetryMiddleware()][::order]
+    sub_agent = on_langchain.agent_with(fence, {"book": book}, clerk(), middleware=middleware)
+    agent, outer = build_forgiving_manager(fence, sub_agent, InMemorySaver())
+    await agent.ainvoke(PLEASE, on_thread())
+    assert outer.answers == ["helped"]
+
+
 @pytest.mark.parametrize("is_blocking", [False, True])
 @scene
 async def test_another_replica_hears_of_the_booking_behind_a_stored_error(shop, is_blocking):

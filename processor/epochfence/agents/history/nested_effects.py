@@ -28,7 +28,8 @@ def may_have_nested_effects(scope: CallScope) -> bool:
 def may_hide_nested_effects(scope: CallScope, error: Exception | None) -> bool:
     """Return whether the model call's own outcome may leave out a fenced call that it has made."""
     model_call = scope.model_tool_calls[-1]
-    has_failure = model_call.has_failed or model_call.has_failed_sub_agent or model_call.has_unfinished_sub_agent
+    lacks_report = model_call.has_failed_sub_agent or model_call.unfinished_sub_agents or model_call.has_unread_notes
+    has_failure = model_call.has_failed or bool(lacks_report)
     return has_failure and not isinstance(error, model_call.call.asks) and may_have_nested_effects(scope)
 
 

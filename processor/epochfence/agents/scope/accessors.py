@@ -73,7 +73,7 @@ def record_fatal_error(error: FenceAwayError | SupersededError | LateRetryError)
             model_call.call.exclusive_run.late_retry = error
 
 
-def record_sub_agent_step() -> None:
+def record_sub_agent_step(*, begins_run: bool = False) -> None:
     """If this agent runs inside a model's tool call, it owes that call a final reply.
 
     Raises that call's fatal error, before this agent's model can act on a result that a hook made up in its place.
@@ -82,14 +82,17 @@ def record_sub_agent_step() -> None:
     if scope is not None and scope.model_tool_calls:
         if error := scope.model_tool_calls[0].fatal_error:
             raise error
-        scope.model_tool_calls[-1].has_unfinished_sub_agent = True
+        parent_call = scope.model_tool_calls[-1]
+        parent_call.unfinished_sub_agents = max(parent_call.unfinished_sub_agents + begins_run, 1)
+        parent_call.has_unread_notes = False
 
 
 def record_sub_agent_reply() -> None:
     """Counterpart of `record_sub_agent_step`."""
     scope = get_current_scope()
     if scope is not None and scope.model_tool_calls:
-        scope.model_tool_calls[-1].has_unfinished_sub_agent = False
+        parent_call = scope.model_tool_calls[-1]
+        parent_call.unfinished_sub_agents = max(parent_call.unfinished_sub_agents - 1, 0)
 
 
 def record_sub_agent_failure() -> None:

@@ -23,6 +23,7 @@ from epochfence.agents.frameworks.google_adk.events import (
 )
 from epochfence.agents.history.provider_messages import parse_arguments
 from epochfence.agents.restoring import BOOKMARK, History
+from epochfence.agents.scope.accessors import current_model_call
 from epochfence.errors import extra
 
 with extra("google-adk"):
@@ -63,7 +64,8 @@ def build_history(
         keeps_ids=False,  # give it a new tool_call_id
         inserts_earlier_calls=True,  # if it predates the user's latest message, put it before that message
         # Enables the check for a resent user message. Safe on every request, as only a new agent run adds a message.
-        begins_run=True,
+        # A sub-agent has no such check, and each of its requests would count as another sub-agent.
+        begins_run=current_model_call() is None,
     )
 
 

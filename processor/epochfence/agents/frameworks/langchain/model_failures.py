@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any
 
-from epochfence.agents.scope.accessors import current_model_call, record_sub_agent_failure, watch_for_failure
+from epochfence.agents.scope.accessors import current_model_call, record_sub_agent_failure
 from epochfence.errors import extra
 
 with extra("langchain"):
@@ -33,15 +33,14 @@ register_configure_hook(_LAST_ATTEMPT, inheritable=True)
 
 @contextmanager
 def watch_model_request() -> Iterator[None]:
-    """In a sub-agent, record a failure if the block raises, or if its last call of a model does."""
+    """In a sub-agent, record a failure if the block returns although its last call of a model has raised."""
     if current_model_call() is None:
         yield
         return
     last_attempt = _LastAttempt()
     token = _LAST_ATTEMPT.set(last_attempt)
     try:
-        with watch_for_failure():
-            yield
+        yield
     finally:
         _LAST_ATTEMPT.reset(token)
     if last_attempt.has_failed:

@@ -161,11 +161,17 @@ class RequestRestorer:
             tools=self._get_tool_names(),
             turn=self.turn,
             inserts_earlier_calls=True,
-            is_first_request=not self._input.is_same_turn(),
+            is_first_request=self._is_first_request(),
         )
         # A result whose tool the SDK has not invoked may be a user's denial.
         maybe_denied_ids = find_result_ids_since_last_reply(denial_candidates).difference(invoked_ids)
         return flag_denials_for_verification(history, maybe_denied_ids, self._input.items, unchecked_items)
+
+    def _is_first_request(self) -> bool:
+        """The sub-agents of one tool call share a previous request, so it may be another's. Their input tells."""
+        if self._input.is_same_turn():
+            return False
+        return current_model_call() is None or any(item.get("role") == "user" for item in self._input.items[-1:])
 
     def _get_tool_names(self) -> set[str]:
         return {tool.name for tool in self._data.agent.tools}
