@@ -119,7 +119,14 @@ def test_a_huge_record_that_an_earlier_release_has_hashed_is_verified_and_replay
         old = sandbox.see_to(EarlierProcessor(cluster, prefix, tmp_path))
         old.package = unpack_commit(VERSION_0_9_0, tmp_path / "release")
         old.start()
-        until(lambda: len(read_verdicts(sandbox)) == 2, "both are decided", 120)
+
+        def has_decided_both():
+            if old.exit_code is not None:  # on a busy machine, 0.9.0 takes a long decompression for a lost connection
+                assert "Restart the processor" in old.excerpt(), old.excerpt()
+                old.start()
+            return len(read_verdicts(sandbox)) == 2
+
+        until(has_decided_both, "both are decided", 120)
         assert old.stop() == 0, old.excerpt()
         sandbox._sender.produce(f"{prefix}epoch-table", None, b"\0checkpoint", 0)
         assert sandbox._sender.flush(60) == 0
