@@ -68,6 +68,7 @@ OF_AN_EXTRA = {
     "agents.frameworks.langchain.history": "langchain_core",
     "agents.frameworks.langchain.invocations": "langchain_core",
     "agents.frameworks.langchain.messages": "langchain_core",
+    "agents.frameworks.langchain.model_failures": "langchain_core",
     "agents.frameworks.langchain.replay": "langchain_core",
     "agents.frameworks.langchain.repair": "langchain_core",
     "agents.frameworks.langchain.tool_calls": "langchain_core",
