@@ -77,7 +77,7 @@ def check(lives: ForkServer, name: str) -> None:
     async def scene() -> None:
         cluster = KeptCluster(lives.path(f"{name}.log"))
         proof = cluster.prove()
-        assert proof.holds, proof
+        assert proof.holds, proof.findings
         assert cluster.at_rest()
         decisions = [found.decision for found in cluster.decisions()]
         assert Reason.DOUBLE_COMPENSATION not in {decision.reason for decision in decisions}

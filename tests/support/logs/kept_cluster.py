@@ -32,6 +32,7 @@ class KeptCluster(MemoryCluster):
                     self._begin_ms = max(self._begin_ms, at_ms + _LATER_MS)
         assert self._begin_ms >= super_begin
         self._log = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+        self.start_processor()  # a kill may have come between an event and its decision
 
     def now_ms(self) -> int:
         """The brokers' clock: it goes on where it was."""
