@@ -7,15 +7,20 @@ import pytest
 
 from epochfence.agents import NotDone, fenced, is_error_result, is_refusal, this_call
 from epochfence.calls import PersonNeeded
-from epochfence.testing import MemoryFence, ProbeCheck, probe_blocking
+from epochfence.testing import MemoryFence, ProbeCheck, probe, run
 from tests.support.tool_defaults import fenced_with_defaults
 
-QUICK = {"timeout": 0.05, "settle": 0.02}
+TIMES = {"timeout": 1, "settle": 0.02}
 OLDER = ProbeCheck.UNDO_SPARES_EQUAL_CALL
 
 
 class RejectedError(Exception):
     pass
+
+
+def probe_in_virtual_time(tool, arguments, **options):
+    """Waiting costs nothing here, so the timeout can be one that a busy machine does not exceed."""
+    return run(probe(tool, arguments, **options))
 
 
 def by_path(args):
@@ -63,8 +68,8 @@ class Files:
     def probed(self, undo, other=None, **options):
         if undo == "restore":
             options |= {"resource": by_path, "before": lambda args: self.owners.get(args["path"])}
-        tool = fenced_with_defaults(undo=getattr(self, undo), **QUICK, **options)(self.create)
-        return probe_blocking(tool, {"path": "plan.md"}, observe=self.owners.copy, other=other)
+        tool = fenced_with_defaults(undo=getattr(self, undo), **TIMES, **options)(self.create)
+        return probe_in_virtual_time(tool, {"path": "plan.md"}, observe=self.owners.copy, other=other)
 
 
 @pytest.mark.parametrize("other", [None, {"path": "notes.md"}])
@@ -129,12 +134,14 @@ def probe_notes(condition, columns="id INTEGER PRIMARY KEY, title, call", other=
         def delete(undo):
             database.execute(f"DELETE FROM notes WHERE {condition}", {"id": undo.result, "call": undo.uuid})
 
-        @fenced_with_defaults(undo=delete, no_effect=is_refusal, **QUICK, **options)
+        @fenced_with_defaults(undo=delete, no_effect=is_refusal, **TIMES, **options)
         def add(title: str) -> int:
             values = [title, this_call().uuid]
             return database.execute("INSERT INTO notes (title, call) VALUES (?, ?)", values).lastrowid
 
-        return probe_blocking(add, {"title": "a"}, observe=lambda: database.execute("SELECT * FROM notes"), other=other)
+        return probe_in_virtual_time(
+            add, {"title": "a"}, observe=lambda: database.execute("SELECT * FROM notes"), other=other
+        )
 
 
 @pytest.mark.parametrize(
@@ -168,11 +175,11 @@ def test_the_resource_of_an_inner_call_protects_a_newer_record_too(other, is_che
         files.create
     )
 
-    @fenced_with_defaults(undo=lambda undo: None, **QUICK)
+    @fenced_with_defaults(undo=lambda undo: None, **TIMES)
     def publish(path: str, text: str) -> str:
         return write(path)
 
-    report = probe_blocking(publish, {"path": "a", "text": "a"}, observe=files.owners.copy, other=other)
+    report = probe_in_virtual_time(publish, {"path": "a", "text": "a"}, observe=files.owners.copy, other=other)
     assert report.ok, report
     assert (ProbeCheck.UNDO_SPARES_NEWER_RECORD in report.passed) is is_checked
     assert files.owners == {"README": "someone"}
@@ -181,9 +188,9 @@ def test_the_resource_of_an_inner_call_protects_a_newer_record_too(other, is_che
 def test_an_effect_of_other_that_observe_does_not_show_is_still_undone():
     files = Files("overwrites")
     tool = fenced_with_defaults(
-        undo=files.restore, resource=by_path, before=lambda args: files.owners.get(args["path"]), **QUICK
+        undo=files.restore, resource=by_path, before=lambda args: files.owners.get(args["path"]), **TIMES
     )
-    report = probe_blocking(
+    report = probe_in_virtual_time(
         tool(files.create), {"path": "a"}, observe=lambda: files.owners.get("a"), other={"path": "README"}
     )
     assert report.ok, report
@@ -195,7 +202,7 @@ def test_a_backend_that_takes_a_name_once_between_resets_is_not_checked(on_repea
     states = {}
 
     @fenced_with_defaults(
-        undo=lambda undo: states.update({"A-1": "void"} if states.get("A-1") == undo.uuid else {}), **QUICK
+        undo=lambda undo: states.update({"A-1": "void"} if states.get("A-1") == undo.uuid else {}), **TIMES
     )
     def bill(number: str) -> None:
         if number in states and on_repeat == "raises":
@@ -205,7 +212,7 @@ def test_a_backend_that_takes_a_name_once_between_resets_is_not_checked(on_repea
     def observe():
         return [number for number, state in states.items() if state != "void"]
 
-    report = probe_blocking(bill, {"number": "A-1"}, observe=observe, reset=states.clear)
+    report = probe_in_virtual_time(bill, {"number": "A-1"}, observe=observe, reset=states.clear)
     assert report.ok, report
     assert "other=" in report.skipped[ProbeCheck.UNDO_SPARES_NEWER_RECORD]
 
@@ -222,7 +229,7 @@ def fence_deletion(rows, recreates_as=None, **options):
     def restore(undo):
         rows[recreates_as or undo.args["path"]] = undo.before
 
-    @fenced_with_defaults(undo=restore, resource=by_path, before=read, **QUICK, **options)
+    @fenced_with_defaults(undo=restore, resource=by_path, before=read, **TIMES, **options)
     def delete(path: str) -> None:
         del rows[path]
 
@@ -233,7 +240,7 @@ def fence_deletion(rows, recreates_as=None, **options):
 def test_a_before_that_raises_for_a_missing_record_is_no_fault(options):
     rows = {"a": "text"}
     tool = fence_deletion(rows, **options)
-    report = probe_blocking(tool, {"path": "a"}, observe=rows.copy, refused={"path": "b"}, other={"path": "b"})
+    report = probe_in_virtual_time(tool, {"path": "a"}, observe=rows.copy, refused={"path": "b"}, other={"path": "b"})
     assert report.ok, report
     assert rows == {"a": "text"}
     for check in (ProbeCheck.REFUSAL, ProbeCheck.UNDO_SPARES_NEWER_RECORD):
@@ -254,7 +261,7 @@ def test_the_fence_neither_starts_nor_undoes_a_call_whose_before_raises(no_effec
 
 
 def test_a_before_that_raises_for_the_main_arguments_gets_its_own_advice():
-    report = probe_blocking(fence_deletion({}, no_effect=RejectedError), {"path": "a"}, observe=dict)
+    report = probe_in_virtual_time(fence_deletion({}, no_effect=RejectedError), {"path": "a"}, observe=dict)
     assert report.failed == [ProbeCheck.EFFECT], report
     assert "the tool has not started" in report.findings[0].problem
     assert "let before return None" in report.findings[0].fix
@@ -263,7 +270,7 @@ def test_a_before_that_raises_for_the_main_arguments_gets_its_own_advice():
 
 def test_a_before_that_raises_after_the_first_undo_asks_for_reset():
     rows = {"a": "text"}
-    report = probe_blocking(fence_deletion(rows, recreates_as="a2"), {"path": "a"}, observe=rows.values)
+    report = probe_in_virtual_time(fence_deletion(rows, recreates_as="a2"), {"path": "a"}, observe=rows.values)
     assert not report.failed, report
     assert "reset=" in report.incomplete
 
@@ -273,4 +280,4 @@ def test_a_broken_resource_is_still_a_finding():
     def write(path: str) -> None:
         pass
 
-    assert "preparing the call" in probe_blocking(write, {"path": "a"}, observe=dict).findings[0].problem
+    assert "preparing the call" in probe_in_virtual_time(write, {"path": "a"}, observe=dict).findings[0].problem
