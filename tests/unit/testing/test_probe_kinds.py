@@ -6,11 +6,11 @@ import re
 import pytest
 
 from epochfence.agents import fenced_create, fenced_idempotent, fenced_irreversible, fenced_overwrite, this_call
-from epochfence.testing import ProbeCheck, probe, probe_blocking
+from epochfence.testing import ProbeCheck, probe, run
 from epochfence.testing.probing import advice
 
 KINDS = [fenced_create, fenced_overwrite, fenced_idempotent, fenced_irreversible]
-QUICK = {"timeout": 0.05, "settle": 0.02}
+TIMES = {"timeout": 1, "settle": 0.02}  # in virtual time, so that it can be long enough for a busy machine
 
 
 class Store:
@@ -49,10 +49,10 @@ class Store:
                 "undo": self.restore,
             },
         }.get(kind, {"key": "name"})
-        options |= {"refused": lambda result: result == "Error: bad name", **QUICK, **changes}
+        options |= {"refused": lambda result: result == "Error: bad name", **TIMES, **changes}
         tool = kind(**options)(function or (self.write if kind is fenced_overwrite else self.add))
         overrides = {"refused": {"name": "?"}, "other": {"name": "notes"}}
-        return probe_blocking(tool, {"name": name}, observe=self.records.copy, **overrides)
+        return run(probe(tool, {"name": name}, observe=self.records.copy, **overrides))
 
 
 @pytest.mark.parametrize("name", ["plan", "older"])
@@ -79,7 +79,7 @@ def test_an_overwrite_whose_undo_ignores_before_is_told_to_restore_it(name):
 def test_refused_arguments_that_make_no_key_are_no_fault_of_the_tool():
     store = Store()
     tool = fenced_irreversible(key="name")(store.add)
-    report = probe_blocking(tool, {"name": "plan"}, observe=store.records.copy, refused={"name": ""})
+    report = run(probe(tool, {"name": "plan"}, observe=store.records.copy, refused={"name": ""}))
     assert report.ok, report
     assert "only the write rejects" in report.skipped[ProbeCheck.REFUSAL]
 
