@@ -6,6 +6,7 @@ import re
 import signal
 import socket
 import subprocess
+import time
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -14,8 +15,11 @@ import pytest
 from confluent_kafka import Producer
 from confluent_kafka.admin import NewTopic
 
-from epochfence.errors import UsageError
+from epochfence.errors import ClusterError, UsageError
+from epochfence.log.kafka.reader import CommittedReader
+from epochfence.operations.publishing import decision_topics
 from epochfence.operations.publishing.gapless_writer import GaplessWriter
+from epochfence.operations.publishing.publisher import PublisherOptions, publish_topics
 from epochfence.protocol import ledgers
 from epochfence.settings import load_settings
 from epochfence.system.clock import wall_clock_ms
@@ -153,6 +157,22 @@ def test_a_kill_a_second_publisher_and_a_new_topic_cause_only_repeats(sandbox):
         sandbox.delete(TOPIC)
         os.kill(one.pid, signal.SIGCONT)
         until(lambda: published_seqs(sandbox) == expected, "the new topic is filled", 120)
+
+
+def test_a_topic_that_is_deleted_while_its_last_records_are_read_ends_the_wait(sandbox, monkeypatch):
+    def delete_and_open(*arguments):
+        sandbox.delete(TOPIC)
+        return CommittedReader(*arguments)
+
+    decide(sandbox, cancellations("a", 10))
+    once(sandbox)
+    monkeypatch.setattr(decision_topics, "CommittedReader", delete_and_open)
+    settings = load_settings(topic_prefix=sandbox.prefix)
+    options = PublisherOptions(state=sandbox.directory / "state", decisions=True, outcomes=False, metrics_address="")
+    deadline_s = time.monotonic() + 25
+    with pytest.raises(ClusterError, match="cannot be described"):
+        publish_topics(settings, sandbox.bootstrap, options, lambda: time.monotonic() > deadline_s)
+    assert "published 10 records" in once(sandbox)
 
 
 def test_void_decisions_are_left_out_also_after_a_start_in_the_middle_of_a_run(sandbox):

@@ -105,6 +105,8 @@ class DecisionTopics:
                     messages = reader.poll_batch(len(bounds), _POLL_TIMEOUT_S)
                 except LogError as error:  # the record has just expired
                     raise ClusterError(str(error)) from None
+                if not messages:
+                    self._topic.check_if_due()  # a reader of a deleted topic gets neither records nor an error
                 last_records += messages
                 done = {*reader.eof_offsets, *(message.partition() for message in messages)}
                 unread = {partition: offset for partition, offset in unread.items() if partition not in done}

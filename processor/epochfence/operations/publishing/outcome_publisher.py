@@ -131,6 +131,7 @@ class OutcomePublisher:
             stack.callback(updater.reader.close)
             while not updater.reader.is_caught_up:
                 updater.update()
+                self._topic.check_if_due()
             self._store.add_results(second.iter_summaries_with_results())
             if second.missing_starts:
                 log.warning("archived or deleted calls are published without their results", what_to_do=_ARCHIVE_ADVICE)
