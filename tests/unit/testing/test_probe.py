@@ -1,6 +1,7 @@
 """`probe` judges right and wrong tools. Each check has a wrong tool that no other check catches."""
 
 import asyncio
+import gc
 import sqlite3
 import threading
 import time
@@ -20,6 +21,14 @@ from tests.support.tool_defaults import fenced_with_defaults
 QUICK = {"timeout": 0.05, "settle": 0.02}
 PATIENT = {"timeout": 3600, "settle": 3600}
 """A probe that waited for these would exceed the limit of the test."""
+
+
+@pytest.fixture(autouse=True)
+def no_garbage_collection():
+    """A probe runs in real time, and a full collection in a worker of the suite can outlast a timeout or a lag."""
+    gc.disable()
+    yield
+    gc.enable()
 
 
 class NoSuchSeatError(Exception):
