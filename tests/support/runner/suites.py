@@ -6,7 +6,7 @@
 With `--types`, mypy runs beside them, and its failure fails the run.
 
 Some suites often wait, for Kafka or a timeout. The others only compute, so they run at the same time with a lower
-priority. Their output appears at the end.
+priority. Their output appears at the end. Tests with the mark `alone` run last, when the machine is idle.
 
 Large matrices run in part: see rotation.py. The JUnit reports stay in build/reports.
 
@@ -282,7 +282,7 @@ def run_named(suite: str, options: Sequence[str]) -> Outcome:
 def run_suites(suites: list[str]) -> list[Outcome]:
     """Run them all, also after one that failed: a person wants the whole list."""
     outcomes = []
-    options = ["-m", "not once"] if "compiled" in suites and is_compiled() else []
+    options = ["-m", "not alone and not once" if "compiled" in suites and is_compiled() else "not alone"]
     with ThreadPoolExecutor(1) as thread:
         beside = {suite: thread.submit(run_named, suite, options) for suite in suites if suite in COMPUTING}
         try:
@@ -298,7 +298,17 @@ def run_suites(suites: list[str]) -> list[Outcome]:
         print("\n--- suite container", flush=True)
         faces = ROOT / "tests" / "integration" / "test_cluster_faces.py"
         outcomes.append(run_suite("container", faces, **{CLUSTER_FACE: "container"}))
+    if files := list_files_with_mark("alone", suites):
+        print("\n--- suite alone", flush=True)
+        with what_users_run() if "integration" in suites else nullcontext({}) as variables:
+            outcomes.append(run_suite("alone", *files, options=["-m", "alone"], **variables))
     return outcomes
+
+
+def list_files_with_mark(mark: str, suites: Sequence[str]) -> list[Path]:
+    """Search the text, because collecting the suites again would take longer than these tests."""
+    files = (file for suite in suites for file in (ROOT / "tests" / suite).rglob("test_*.py"))
+    return sorted(file for file in files if f"@pytest.mark.{mark}\n" in file.read_text("utf-8"))
 
 
 def suites_named(names: Sequence[str]) -> list[str]:

@@ -1,7 +1,6 @@
 """`probe` judges right and wrong tools. Each check has a wrong tool that no other check catches."""
 
 import asyncio
-import gc
 import sqlite3
 import threading
 import time
@@ -21,14 +20,6 @@ from tests.support.tool_defaults import fenced_with_defaults
 QUICK = {"timeout": 0.05, "settle": 0.02}
 PATIENT = {"timeout": 3600, "settle": 3600}
 """A probe that waited for these would exceed the limit of the test."""
-
-
-@pytest.fixture(autouse=True)
-def no_garbage_collection():
-    """A probe runs in real time, and a full collection in a worker of the suite can outlast a timeout or a lag."""
-    gc.disable()
-    yield
-    gc.enable()
 
 
 class NoSuchSeatError(Exception):
@@ -343,6 +334,7 @@ class IgnoresKeysUnseen(ObservedThroughItsSearch):
     options = (("undo", None), ("idempotent", True))
 
 
+@pytest.mark.alone
 def test_a_lagging_search_is_measured_and_hides_no_fault():
     cases = [
         (WithLookup, 5, []),
