@@ -96,7 +96,8 @@ def work_until_the_loss(broker, old, bank_path, url):
                 old.send(events.entry("resource/activity", b""))
                 until(lambda newest=newest: next(iter_point_numbers(store), 0) > newest, "a point is written", 120)
             backup.kill()
-            processor.resume()
+            processor.kill()  # after so long a pause it would exit, if a transaction was open
+            processor = start(old)
             bank.note("release", "slow", "payments")
             until(lambda: set(SLOW_ORDERS) <= dict(bank.read("answer")).keys(), "they are confirmed", 120)
             until(lambda: len(bank.read("mail")) == len(MAILS), "the mails are sent", 120)
