@@ -15,7 +15,7 @@ COPY topics topics
 # An environment of its own: a base from a distribution keeps pip out of the system's Python.
 RUN python3 -m venv /opt/epochfence && \
     PIP_CONSTRAINT=constraints.txt PIP_BUILD_CONSTRAINT=constraints.txt \
-    /opt/epochfence/bin/pip install --no-cache-dir '.[backup,console,registry,store]'
+    /opt/epochfence/bin/pip install --no-cache-dir '.[backup,console,registry,serve,sql,store]' 'psycopg[binary]'
 
 FROM ${BASE_IMAGE}
 COPY --from=build /opt/epochfence /opt/epochfence

@@ -34,8 +34,7 @@ PINNED_FOR_TOOLKITS := $(PINNED) PIP_CONSTRAINT=$(LOCK_OF_TOOLKITS) UV_CONSTRAIN
 RESOLVE = $(BIN)/uv pip compile --quiet --no-annotate --custom-compile-command 'make lock' pyproject.toml constraints/tools.in
 UPGRADE ?= --upgrade
 PYTHONS ?= 3.11 3.12 3.13 3.14
-# RINGS is the earlier name.
-SUITES ?= $(RINGS)
+SUITES ?=
 
 PIP_INSTALL = $(BIN)/python -m pip install --quiet --disable-pip-version-check
 # CI gives a faster installer.
@@ -44,7 +43,7 @@ INSTALL_FOR_ADK ?= $(BIN)/python -m pip --python $(GOOGLE_ADK) install --quiet -
 INSTALL_FOR_TOOLKITS ?= $(BIN)/python -m pip --python $(TOOLKITS) install --quiet --disable-pip-version-check --no-compile
 INSTALL_FOR_DOCS ?= $(DOCS)/bin/python -m pip install --quiet --disable-pip-version-check --no-compile
 
-.PHONY: help lock test-newest test-lowest test-pythons docs setup google-adk toolkits compiled demo test test-all test-release compatibility bench bench-check kills explore seeds coverage chaos chaos-conversations chaos-mutants chaos-backlog soak mutation lint check container-images broker-start broker-stop clean
+.PHONY: help lock test-newest test-lowest test-pythons docs setup google-adk toolkits compiled demo test test-all test-part test-release compatibility bench bench-check kills explore seeds coverage chaos chaos-conversations chaos-mutants chaos-backlog soak mutation lint check container-images broker-start broker-stop clean
 
 help: ## List the commands
 	@grep -E '^[a-z-]+:.*## ' Makefile | sed -E 's/^([a-z-]+):.*## /\1\t/' | expand -t 20
@@ -141,6 +140,9 @@ test: lint $(if $(SUITES),compiled) ## Run lint, types, the processor's tests, e
 test-all: compiled google-adk toolkits ## Run all tests that `make test` leaves out: 30 to 45 minutes
 	@$(BIN)/python -m tests.support.runner.suites $(or $(SUITES),rest)
 
+test-part: compiled google-adk toolkits ## Run all tests of one part (PART=processor, clients, agents, mcp_proxy or tools)
+	@EPOCHFENCE_TEST_ROTATION=all $(BIN)/python -m tests.support.runner.suites $(or $(PART),$(error name the part, as in PART=clients)) $(SUITES)
+
 test-release: lint compiled google-adk toolkits ## Run all suites with every seed and case, of which the two above take a share: one to two hours
 	@EPOCHFENCE_TEST_ROTATION=all $(BIN)/python -m tests.support.runner.suites --types $(SUITES)
 
@@ -154,7 +156,7 @@ bench-check: compiled ## Check for performance regressions against bench/expecte
 	@PYTHONPATH=$(COMPILED) $(BIN)/python -m bench.check
 
 kills: setup ## Crash-test gateways, compensators and the file processor at every line: half an hour
-	@EPOCHFENCE_KILL_EVERY=1 $(BIN)/python -m pytest -q --timeout 1800 tests/system/test_client_kills.py tests/system/test_file_kills.py tests/integration/test_finishing_kills.py
+	@EPOCHFENCE_KILL_EVERY=1 $(BIN)/python -m pytest -q --timeout 1800 tests/clients/system/test_client_kills.py tests/processor/system/test_file_kills.py tests/agents/integration/test_finishing_kills.py
 
 explore: setup ## Model-check with larger bounds than `make test-all`: about an hour
 	@for orphans in REPORT COMPENSATE; do \
@@ -183,6 +185,7 @@ explore: setup ## Model-check with larger bounds than `make test-all`: about an 
 	@$(BIN)/python -m tests.support.black_box --obedient
 	@$(BIN)/python -m tests.support.black_box --defaults
 	@$(BIN)/python -m tests.support.black_box --operator --seeds 1000
+	@$(BIN)/python -m tests.support.black_box --keyring --seeds 500
 
 seeds: setup ## Simulate the processor and the publishers under faults: 7,000 seeds in ten minutes (SEEDS=100)
 	@$(BIN)/python -m tests.support.seeded --seeds $(or $(SEEDS),5000)
@@ -211,9 +214,10 @@ chaos-backlog: compiled ## Drain a large backlog and measure memory (EVENTS=1000
 soak: setup ## Check that an agent's memory levels off over a million calls with faults: an hour (CALLS=1000000, KAFKA=HOST:PORT)
 	@$(BIN)/python -m tests.support.soak $(if $(CALLS),--calls $(CALLS)) $(if $(KAFKA),--kafka $(KAFKA))
 
-lint: $(CORE_TOOLS) ## Run the linter, and check the formatting
+lint: $(CORE_TOOLS) ## Run the linter, and check the formatting and the imports between the parts
 	@$(BIN)/ruff check .
 	@$(BIN)/ruff format --check .
+	@$(BIN)/lint-imports --cache-dir build/imports --no-logo
 
 check: lint setup ## Run the linter, and the type checker with the agent frameworks installed
 	@$(BIN)/mypy

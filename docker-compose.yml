@@ -2,10 +2,13 @@
 #
 #   docker compose up                         then, on this machine: EPOCHFENCE_BOOTSTRAP_SERVERS=127.0.0.1:9092
 #   docker compose --profile monitoring up    adds the console (port 9470), Prometheus (9090) and Grafana (3000)
+#   docker compose --profile serve up         adds `epochfence serve` on port 8080
 #   docker compose run --rm demo              the story of the ghost write, on this broker
 #   docker compose --profile monitoring down --volumes    ends it all and forgets the data
 #
 # EPOCHFENCE_CONSOLE_TOKEN   the console's password, of 16 characters or more. Without it the console does not start
+# EPOCHFENCE_HTTP_TOKEN      the token of `serve`, which does not start without it
+# SERVE_CONFIG               its config, if not docker/tools.toml
 # BACKUP_LOCATION            an s3:// URL for the backup, if not a volume on this machine. Set the AWS_ variables below too
 # EPOCHFENCE_KAFKA_IMAGE     another image with the contract of apache/kafka
 # EPOCHFENCE_KAFKA_PORT      the port on 127.0.0.1, if not 9092
@@ -61,7 +64,7 @@ services:
     ports:
       - "127.0.0.1:${EPOCHFENCE_KAFKA_PORT:-9092}:9092"
     healthcheck:
-      test: [CMD, /opt/kafka/bin/kafka-broker-api-versions.sh, --bootstrap-server, "localhost:9092"]
+      test: [CMD, /opt/kafka/bin/kafka-topics.sh, --bootstrap-server, "localhost:9092", --list]
       interval: 5s
       timeout: 15s
       retries: 24
@@ -125,6 +128,23 @@ services:
     ports:
       - "127.0.0.1:9470:9470"
 
+  serve:
+    <<: *epochfence
+    command: [serve, /etc/epochfence/tools.toml, --listen, "0.0.0.0:8080", --name, serve, --metrics-address, "0.0.0.0:9464"]
+    profiles: [serve]
+    restart: on-failure
+    environment:
+      <<: *environment
+      EPOCHFENCE_HTTP_TOKEN: ${EPOCHFENCE_HTTP_TOKEN:-}
+    volumes:
+      - ${SERVE_CONFIG:-./docker/tools.toml}:/etc/epochfence/tools.toml:ro
+      - serve-journal:/var/lib/epochfence
+    extra_hosts: ["host.docker.internal:host-gateway"]
+    ports:
+      - "127.0.0.1:8080:8080"
+    healthcheck: *healthcheck
+    stop_grace_period: 40s
+
   prometheus:
     image: prom/prometheus:v3.5.0
     profiles: [monitoring]
@@ -160,6 +180,7 @@ services:
     profiles: [demo]
 
 volumes:
+  serve-journal:
   kafka-data:
   publisher-state:
   backup-data:

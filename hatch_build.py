@@ -37,6 +37,7 @@ HOT = (
     "wire/routing.py",
     "wire/written/*.py",
     "log/doubt_resolutions.py",
+    "log/rejections.py",
     "log/repeated_undos.py",
     "log/running_hash.py",
     "engine/closed_calls_in_memory.py",
@@ -53,6 +54,9 @@ HOT = (
     "engine/kafka/read_probe.py",
     "engine/kafka/transactions.py",
     "engine/process/call_counts.py",
+    # What a log in a file does to each event.
+    "engine/file/partition.py",
+    "log/file/messages.py",
     # What an audit does to each of millions of decisions.
     "log/file/packs.py",
     "log/kafka/reader.py",
@@ -114,6 +118,7 @@ options = ["--ignore-missing-imports", "--follow-imports=silent", *{paths}]
 hot = mypycify(options, opt_level="3", debug_level="0", group_name="epochfence.hot", multi_file=True)
 for extension in hot:
     extension.include_dirs.append("build/epochfence")  # mypyc puts the header where the group's name says
+    extension.extra_compile_args = [*extension.extra_compile_args, "-fno-plt"]  # calls into CPython without a detour
 setup(name="hot", ext_modules=hot, cmdclass=dict(build_ext=AtOnce))
 """
 

@@ -42,7 +42,7 @@ groups:
         labels: {severity: ticket}
         annotations:
           summary: Two runs of an undo have answered OK for one key. Unless it is idempotent, it has undone too much.
-          description: An operator's `resolve --done` or `--keep` does not count as a run.
+          description: An operator's `resolve --no-effect` or `--keep` does not count as a run.
           command: epochfence audit report --since 1h --calls
 
       - alert: EpochfencePartitionStopped
@@ -143,6 +143,14 @@ groups:
         annotations:
           summary: A decision is missing from the log, and no reader gets past it.
           command: epochfence audit verify
+
+      - alert: EpochfencePublisherShardAway
+        expr: sum by (job) (epochfence_publisher_active) < (max by (job) (epochfence_publisher_shards) > 1)
+        for: 5m
+        labels: {severity: page}
+        annotations:
+          summary: A shard has no active publisher, so the outcomes of its calls are stale.
+          command: epochfence doctor
 
       # The second half notices a pod that is gone, and stays silent if you run no publisher.
       - alert: EpochfencePublisherAway

@@ -14,7 +14,7 @@ from hypothesis import HealthCheck, settings
 from epochfence.logger import CONNECTION_FAILURE_THROTTLE
 from tests.support.runner import warm_start
 
-pytest_plugins = ["tests.support.runner.rotation", "tests.support.runner.timing"]
+pytest_plugins = ["tests.support.fixtures", "tests.support.runner.rotation", "tests.support.runner.timing"]
 
 gc.disable()
 

@@ -1,4 +1,4 @@
-# With `replicas: 2`, one stands by.
+# Set `replicas` to SHARDS, or to twice as many, so that each shard has a standby.
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
@@ -24,8 +24,21 @@ spec:
       containers:
         - name: publisher
           image: epochfence
-          args: [publish, --decisions, --state, /var/lib/epochfence/publisher.db, --metrics-address, "0.0.0.0:9464"]
+          args:
+            - publish
+            - --decisions
+            - --shard
+            - 0$(POD_INDEX)/$(SHARDS)  # the 0 keeps one shard working before Kubernetes 1.28, which lacks the label
+            - --state
+            - /var/lib/epochfence/publisher.db
+            - --metrics-address
+            - 0.0.0.0:9464
           env:
+            - name: SHARDS
+              value: "1"
+            - name: POD_INDEX
+              valueFrom:
+                fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}
             - name: EPOCHFENCE_CONFIG
               value: /etc/epochfence/epochfence.toml
             - name: EPOCHFENCE_KAFKA

@@ -3,7 +3,8 @@
 Messages go to structlog if the application has configured it, and otherwise to `logging`. Unconfigured, structlog
 prints to stdout, which could corrupt a program's JSON output.
 
-Log values may contain untrusted text and end up in a terminal, so they are escaped before rendering.
+Log values may contain untrusted text and end up in a terminal, so they are escaped before rendering. A call's id
+is shown by its alias if it has a key's values.
 """
 
 import logging
@@ -18,7 +19,8 @@ from itertools import starmap
 from types import ModuleType
 from typing import Any, TextIO, cast
 
-from epochfence.text.printable import printable
+from epochfence.text.formatting import printable
+from epochfence.text.key_masking import mask_keys, to_alias
 
 THROTTLE_INTERVAL_S = 30.0
 
@@ -69,12 +71,20 @@ class Logger:
 
         def write_line(event: str, **values: Any) -> Any:
             event = printable(event)
-            values = {key: _escape_value(value) for key, value in values.items()}
+            values = {key: _escape_value(_mask_value(key, value)) for key, value in values.items()}
             if _is_configured():
                 return getattr(_load_structlog().get_logger(), name)(event, **values)
             return _write_to_logging(name, event, values)
 
         return write_line
+
+
+def _mask_value(name: str, value: Any) -> Any:
+    if isinstance(value, str | BaseException):
+        return to_alias(str(value)) if name.endswith("call_id") else mask_keys(str(value))
+    if type(value) is list or type(value) is tuple:
+        return type(value)(mask_keys(item) if isinstance(item, str) else item for item in value)
+    return value
 
 
 def _escape_value(value: Any) -> Any:

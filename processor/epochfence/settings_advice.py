@@ -23,7 +23,16 @@ from epochfence.text.setting_sources import ENV_PREFIX, format_source, get_setti
 _Fields = Mapping[str, FieldInfo]
 _Syntax = Literal["file", "variable", "keyword"]
 
-_VARIABLE_ONLY = ("config", "broker_dir", "kafka_image", "mcp_token", "webhook", "console_token", "test_cluster")
+_VARIABLE_ONLY = (
+    "config",
+    "broker_dir",
+    "kafka_image",
+    "mcp_token",
+    "webhook",
+    "console_token",
+    "http_token",
+    "test_cluster",
+)
 """Documented variables that have no key in the settings file."""
 _DEVELOPMENT_VARIABLES = r"base_image|compile|kafka_port|test_.*|require_all_rings|ring_cluster|kill_.*|java21_home"
 _KUBERNETES_VARIABLES = r"(.*_)?(service_host=|service_port(_.*)?=|port=(tcp|udp|sctp)://|port_\d+_(tcp|udp|sctp)).*"
@@ -38,6 +47,8 @@ _EXAMPLES = {
     "skip_topic_settings": '["segment.ms"]',
     "digest_keys": '["NEW_KEY", "OLD_KEY"]',
     "token_provider": '"auth:fetch_token"',
+    "keyring": '"agent.keyring"',
+    "key_wrapper": '"keys:wrapper"',
     "kafka": '{ "security.protocol" = "SSL" }',
 }
 """In TOML. For any other setting, the example is its default."""
@@ -52,7 +63,20 @@ _FORMAT_ADVICE = {
     "schema_registry_url": "write one URL, or remove the setting",
     "rules_version": f"write an integer from 1 to {RULES_VERSION}, or remove the setting to use the newest rules",
 }
+_KAFKA_PROTOCOLS = {"plaintext", "ssl", "sasl_plaintext", "sasl_ssl"}
 _KAFKA_LOGIN_NAMES = r"(kafka_+)?((sasl|ssl|tls|security)(_.*)?|user(name)?|password|api_(key|secret))"
+
+
+def refuse_foreign_address(servers: str) -> None:
+    """Kafka's client would take any URL for a broker's, and its errors would quote the password."""
+    schemes = {scheme.lower() for scheme in re.findall(r"([\w+.-]{1,30})://", servers)}
+    if foreign := schemes - _KAFKA_PROTOCOLS:
+        raise UsageError(
+            f"the log cannot be at a {min(foreign)}:// URL. It is on Kafka, written HOST:PORT, or in a file, written "
+            "file:agent.epochfence. A database can hold only a journal"
+        )
+    if "@" in servers:
+        raise UsageError("a broker's address takes no user or password: put them into the [kafka] settings")
 
 
 def refuse_unknown_variables(fields: _Fields) -> None:

@@ -151,6 +151,11 @@ SCENARIOS: dict[str, Entry] = {
         publisher_faults.publishers_and_the_archiver,
         nodes=NODES[:1],
     ),
+    "publisher-shards": Entry(
+        "one broker; process: `kill -9` and SIGSTOP of the publisher's shards while their number changes",
+        publisher_faults.shards_that_change,
+        nodes=NODES[:1],
+    ),
     "publisher-backlog": Entry(
         "one broker; process: `kill -9` of the active publisher while the standby has a backlog",
         publisher_faults.failovers_in_a_backlog,

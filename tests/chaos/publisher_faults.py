@@ -29,6 +29,8 @@ _RETENTION_MS = 10_000
 _ARCHIVED_TOPICS = (*INPUTS, "decisions")
 _ROUNDS = ((SIGKILL, None), (SIGSTOP, "verifying"), (SIGKILL, "deleting"), (SIGSTOP, "deleting"))
 """The signal for the active publisher and the archiver, and the step at which the archiver gets it."""
+_SHARD_ROUNDS = ((4, SIGSTOP, 2), (2, SIGKILL, 3))
+"""The number of shards, the signal for all of them, and the number of those that replace them."""
 
 
 def publishers_and_the_archiver(stage: Stage) -> str:
@@ -58,15 +60,26 @@ def failovers_in_a_backlog(stage: Stage) -> str:
     return f"{len(site.call_ids):,} outcomes, none lost in {_BACKLOG_ROUNDS} failovers; {repeats:,} decisions repeated"
 
 
+def shards_that_change(stage: Stage) -> str:
+    stage.keep(stage.processor())
+    with ExitStack() as stack:
+        site = _Site(stage, stack, replica_count=0)
+        shards = site.start_shards(_SHARD_ROUNDS[0][0])
+        for number, (_, signal, count) in enumerate(_SHARD_ROUNDS):
+            shards = site.change_shards(number, shards, signal, count)
+        site.compare_outcomes()
+    return f"{len(site.call_ids):,} rollbacks, none regressed in {len(_SHARD_ROUNDS)} changes"
+
+
 class _Site:
-    def __init__(self, stage, stack):
+    def __init__(self, stage, stack, replica_count=2):
         self._stage, self._sandbox, self._stack = stage, stage.sandbox, stack
         self._archive = stage.sandbox.directory / "archive"
         self._copies = defaultdict(dict)
         self._cutoff_ms = 0
         self.call_ids = []
         port = free_port_pair()
-        self._publishers = {one: self._start_publisher(one) for one in (port, port + 1)}
+        self._publishers = {one: self._start_publisher(one) for one in range(port, port + replica_count)}
 
     def _start(self, name, command):
         variables = environment() | {
@@ -82,6 +95,38 @@ class _Site:
     def _start_publisher(self, port):
         options = ["--state", str(self._sandbox.directory / f"{port}.db"), "--metrics-address", f"127.0.0.1:{port}"]
         return self._start(f"publisher-{port}", command_line("publish", "--decisions", *options))
+
+    def start_shards(self, count):
+        def start(index):
+            name = f"shard-{index}-of-{count}"
+            options = ["--state", str(self._sandbox.directory / f"{name}.db"), "--metrics-address", ""]
+            return self._start(name, command_line("publish", "--shard", f"{index}/{count}", *options))
+
+        return list(map(start, range(count)))
+
+    def change_shards(self, number, old_shards, signal, count):
+        """The old shards are struck during a rollback. Frozen ones wake when the new ones have published its end."""
+        call_ids = [f"order-{number}-{index}" for index in range(_CALLS_PER_ROUND)]
+        self.call_ids += call_ids
+        incarnations = self._open_calls(call_ids)
+        self._decide([builders.result(1, call_id=one, incarnation=incarnations[one]) for one in call_ids])
+        self._stage.until(lambda: self._read_outcomes().keys() >= set(call_ids), "the successes are published")
+        compensations = self._give_up([f"undo/{one}" for one in call_ids])
+        for process in old_shards:
+            process.send_signal(signal)
+        new_shards = self.start_shards(count)
+        self._decide(compensations)
+        self._stage.until(self._are_all_undone, "the new shards have taken over")
+        if signal == SIGSTOP:
+            logs = list(self._sandbox.directory.glob(f"shard-*-of-{len(old_shards)}.log"))
+            for process in old_shards:
+                process.send_signal(SIGCONT)
+            self._stage.until(
+                lambda: all("another number of shards" in log.read_text() for log in logs), "the old shards wait"
+            )
+            for process in old_shards:
+                process.kill()
+        return new_shards
 
     def _start_archiver(self, signal=0, step=""):
         self.copy_log()
@@ -113,9 +158,16 @@ class _Site:
         """Open calls and time them out. Return the events that end their undos."""
         call_ids = [f"order-{number}-{index}" for index in range(count)]
         self.call_ids += call_ids
+        return self._give_up(call_ids)
+
+    def _open_calls(self, call_ids):
+        """Return the incarnations."""
         calls = [builders.call(call_id=one, occurred_at_ms=wall_clock_ms(), timeout_ms=600_000) for one in call_ids]
         self._decide(calls)
-        incarnations = {one.key.decode(): one.offset for part in self._sandbox.read("tool-calls") for one in part}
+        return {one.key.decode(): one.offset for part in self._sandbox.read("tool-calls") for one in part}
+
+    def _give_up(self, call_ids):
+        incarnations = self._open_calls(call_ids)
         self._decide([builders.timeout(1, call_id=one) for one in call_ids])
         return [builders.compensation(2, call_id=one, incarnation=incarnations[one]) for one in call_ids]
 
@@ -203,7 +255,7 @@ class _Site:
     def compare_outcomes(self):
         assert self._are_all_undone(), "an outcome is stale"
         for call_id, history in self._read_outcomes("read_uncommitted").items():
-            assert history == sorted(history, key=["being undone", "undone"].index), f"{call_id}: {history}"
+            assert history == sorted(history, key=["done", "being undone", "undone"].index), f"{call_id}: {history}"
 
     def compare_decisions(self):
         """Deduplicate as the guide says. Return the number of repeats."""

@@ -117,7 +117,7 @@ def at_work(stage: Stage) -> Iterator[Users]:
         blocking.connect(settings) as of_gateway,
         blocking.connect(settings) as of_compensator,
         blocking.connect(settings) as of_reader,
-        blocking.Compensator(of_compensator, users.undo, journal=MemoryJournal()),
+        blocking.Compensator(of_compensator, users.undo, journal=MemoryJournal(), settle_ms=None),
         blocking.ToolGateway(of_gateway, {"quick": users.quick, "late": users.late}, journal=MemoryJournal()),
     ):
         reading = asyncio.run_coroutine_threadsafe(users.read(of_reader.connection), of_reader.home.loop)

@@ -18,6 +18,7 @@ VERSION_0_7_0 = "dfbac66"
 VERSION_0_7_1 = "8356b53"
 VERSION_0_8_0 = "0fbccd2"
 VERSION_0_9_0 = "2566b48"
+VERSION_0_10_0 = "eabc426"
 
 COMMIT_BY_FORMAT = {
     1: "df7abd2",
@@ -29,8 +30,9 @@ COMMIT_BY_FORMAT = {
     7: VERSION_0_7_1,
     8: VERSION_0_8_0,
     9: VERSION_0_9_0,
+    10: VERSION_0_10_0,
 }
-"""The release that writes each format version (CHANGELOG.md)."""
+"""The release that writes each format version (docs/reference/format-versions.md)."""
 
 
 def _git(*command: str) -> bytes:

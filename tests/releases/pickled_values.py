@@ -76,6 +76,7 @@ class Samples:
             return [dict(zip(*map(self._build, parts), strict=False))]
         if parts and origin is not abc.Callable:
             items = [sample for part in parts for sample in self._build(part)]
+            origin = frozenset if origin in (abc.Set, abc.Collection) else origin
             return [origin(items)] if origin in (list, tuple, set, frozenset) else items
         if not is_data(hint):
             number = next(self._numbers)  # distinct values show if fields have changed places

@@ -8,6 +8,7 @@ with a line for each run of a tool or an undo. `DATABASE_URL` names the SQL data
 """
 
 import asyncio
+import inspect
 import json
 import os
 import sys
@@ -82,7 +83,9 @@ async def use_planner(stack, connection):
 
 async def use_gateway(stack, connection, tool, journal):
     """No deadline passes. So only the journal can tell the next gateway that a call has started, and must be undone."""
-    await stack.enter_async_context(clients.Compensator(connection, {tool: run_undo}, journal=journal, name=tool))
+    final = {"settle_ms": None} if "settle_ms" in inspect.signature(clients.Compensator).parameters else {}
+    compensator = clients.Compensator(connection, {tool: run_undo}, journal=journal, name=tool, **final)
+    await stack.enter_async_context(compensator)
     await stack.enter_async_context(clients.ToolGateway(connection, {tool: run_tool}, journal=journal, runner=tool))
     planner = await stack.enter_async_context(clients.Planner(connection))
 

@@ -63,7 +63,7 @@ def all_logs() -> Iterator[Recorder]:
     for trace in (*DEFAULT_TRACES, get_trace("reported_effect_is_compensated_again_by_an_operator")):
         if (recorder := of_trace(trace, rules_version=1)) is not None:
             yield recorder
-    yield from (_reported_effects(), _rules_change())
+    yield from (_reported_effects(), _rules_change(), _kept(), _kept(rules_version=3))
     yield from (_not_admitted(), _undecodable(), _misrouted(), _ill_formed(), _unknown(), _cancelled())
     yield from (_identifiers(), _bodies(), _settling(), _limits(), _one_transaction(), _same_millisecond(), _repaired())
     yield from (_ledger_rows(), _ledger_forgotten(), _ledger_under_rules_2())
@@ -308,6 +308,21 @@ def _rules_change() -> Recorder:
         asked = replace(_timeout(2, Cause.OPERATOR), call_id=call_id)
         recorder.each(_result(1, call_id=call_id, incarnation=-1, execution_id="late"), asked)
     return recorder
+
+
+def _kept(rules_version: int = RULES_VERSION) -> Recorder:
+    name = "kept" if rules_version == RULES_VERSION else f"kept.rules_{rules_version}"
+    sentence = "An operator keeps a late success, which takes an epoch of its own. Then the planner repeats the call."
+    opened = _call(orphans=Orphans.COMPENSATE, max_epochs=2)
+    return Recorder(name, sentence, Parameters(rules_version=rules_version)).each(
+        opened,
+        _timeout(1),
+        _compensation(2),
+        _result(1),
+        replace(_timeout(2, Cause.OPERATOR), event_id="keeping/1"),
+        _compensation(3, execution_id="kept"),
+        opened,
+    )
 
 
 def _limits() -> Recorder:

@@ -7,8 +7,8 @@ from types import CoroutineType, FunctionType, MethodType, NoneType
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from epochfence.clients.misuse import accepts_arguments, is_mock
 from epochfence.errors import UsageError
+from epochfence.system.introspection import accepts_arguments, is_mock
 
 _TOOL_NODE_USAGE = "ToolNode(tools, wrap_tool_call=guard.wrap_tool_call, awrap_tool_call=guard.awrap_tool_call)"
 _ADAPTER_BY_MODULE = {

@@ -20,7 +20,7 @@ from typing import Any
 
 from epochfence.agents.tool_options import UNSET, FencedTool, Undo
 from epochfence.errors import UsageError
-from epochfence.system.annotations import get_signature
+from epochfence.system.introspection import get_signature
 
 _CUSTOMARY_NAMES = {Undo: ("undo",), dict: ("args", "arguments")}
 """These say what a callback expects, even if the tool has a parameter of the same name, as in `run(command, args)`."""
@@ -34,7 +34,7 @@ def check_callback(tool: FencedTool, option: str, callback: Callable[..., Any] |
         return
     parameter = next(iter(get_signature(callback).parameters.values()))  # `fenced` has checked that there is one
     name = parameter.name
-    given = Undo if option in ("undo", "lookup") else dict
+    given = Undo if option in ("undo", "lookup", "after") else dict
     annotation = _resolve_annotation(parameter, function)
     twin = tool.signature.parameters.get(name)
     if twin is not None and (twin.kind in _VARIADIC or name in _CUSTOMARY_NAMES[given]):

@@ -15,8 +15,7 @@ from epochfence.calls.call_log import CallLog, parse_json_object
 from epochfence.calls.run_state import ExecutionContext
 from epochfence.calls.tools import Effect
 from epochfence.clients.function_runner import NoEffect
-from epochfence.clients.tool_errors.conflicts import is_conflict_error, is_conflict_result
-from epochfence.clients.tool_errors.error_texts import reports_conflict
+from epochfence.clients.tool_errors.returned_errors import is_conflict_error, is_conflict_result, may_report_conflict
 
 _Attempt = Callable[[ExecutionContext], Awaitable[bytes]]
 
@@ -64,6 +63,4 @@ def may_follow_conflict(tool: FencedTool, effect: Effect) -> bool:
     if effect.answer is None or tool.lookup is not None:  # a lookup by name finds the older record
         return True
     stored = parse_json_object(effect.answer)
-    if NOT_STORED in stored or is_conflict_result(extract_result_json(stored), effect.arguments):
-        return True
-    return reports_conflict(effect.answer.decode(errors="replace"))  # its JSON may not look like an error
+    return NOT_STORED in stored or may_report_conflict(extract_result_json(stored), effect.answer, effect.arguments)

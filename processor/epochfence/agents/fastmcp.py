@@ -45,7 +45,7 @@ with extra("fastmcp"):
     from fastmcp.tools import ToolResult
     from mcp.types import CallToolRequestParams
 
-    from epochfence.agents.frameworks.fastmcp.background import find_task_call_scope, reject_key_for_background_task
+    from epochfence.agents.frameworks.fastmcp.background import find_task_call_scope, reject_ignored_meta
 
 if TYPE_CHECKING or not IS_VERSION_1:  # the version of the `mcp` package
     from fastmcp.tools.base import InputRequiredToolResult
@@ -75,8 +75,8 @@ class FenceMiddleware(Middleware):
         server = None if context.fastmcp_context is None else context.fastmcp_context.fastmcp
         parent = find_parent_call(origin.request_handle)
         if parent is None:
-            if request.has_idempotency_key and origin.client_context is not None:
-                await reject_key_for_background_task(self._fence, name, origin.client_context)
+            if origin.client_context is not None:
+                await reject_ignored_meta(self._fence, name, request, origin.client_context)
             active = ActiveCall(origin.request_handle, server, call)
         else:
             active = parent.add_child(call, server, has_idempotency_key=request.has_idempotency_key)

@@ -25,8 +25,8 @@ from epochfence.agents.tool_options import FencedTool, Undo
 from epochfence.clients.function_runner import call_function
 from epochfence.clients.tool_errors.returned_errors import ToolReportedError
 from epochfence.errors import UsageError
-from epochfence.system.annotations import wraps
-from epochfence.system.usage_hints import suggest_name
+from epochfence.system.introspection import wraps
+from epochfence.text.names import suggest_name
 
 Send = Callable[[dict[str, Any]], Awaitable[Any]]
 

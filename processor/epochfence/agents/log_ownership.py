@@ -18,7 +18,6 @@ from pathlib import Path
 from epochfence.agents.tool_options import UNSET, FencedTool
 from epochfence.clients.connections.interface import Connection
 from epochfence.errors import UsageError
-from epochfence.log.file.paths import default_log_path, to_file_address
 
 _PROJECT_MARKERS = ("pyproject.toml", "setup.py", ".git")
 _INSTALL_FOLDERS = {"site-packages", "dist-packages"}
@@ -33,12 +32,11 @@ def require_name_on_kafka(connection: Connection, name: object) -> None:
         )
 
 
-def claim_default_log(connection: Connection, agent_prefix: str, tools: Iterable[FencedTool]) -> None:
+def claim_default_log(connection: Connection, log_path: Path, agent_prefix: str, tools: Iterable[FencedTool]) -> None:
     """Make the tools' project the owner of this agent's name, or raise UsageError if another project is."""
     projects = _list_projects(tools)
     if not projects:  # a fence without tools neither makes nor undoes a call
         return
-    log_path = default_log_path()
     # With the log's id in its name, the link does not outlive a deleted log.
     digest = hashlib.sha256(f"{connection.decisions_topic_id} {agent_prefix}".encode()).hexdigest()[:16]
     link = log_path.with_name(f"{log_path.name}-owner-{digest}")
@@ -48,7 +46,7 @@ def claim_default_log(connection: Connection, agent_prefix: str, tools: Iterable
         raise UsageError(
             f"the default log belongs to the project in {owner}, and this is {projects[0]}. Give it a log of its own: "
             'Fence.open(…, connection="file:agent.epochfence"). If it is the same project, and has moved, write '
-            f'connection="{to_file_address(log_path)}"'
+            f'connection="file:{log_path}"'
         )
 
 

@@ -67,7 +67,7 @@ async def _fetch_call_details(fence: Fence, conversation: str | None, mark: str)
     if conversation is None:
         return "This request belongs to no conversation."
     runtime = fence._bridge.runtime
-    call = call_descriptions.find_by_tag(await runtime.calls_of(conversation), mark)
+    call = call_descriptions.find_by_tag(await runtime.calls_for_model(conversation), mark)
     if call is None:
         return "This conversation has no call with this mark."
     call_with_undo = await attach_parent_undo(runtime.log, call)

@@ -43,9 +43,11 @@ from epochfence.agents.values.answers import (
     NEEDS_USER_INPUT,
     NOT_STORED,
     RETURNED_FAILURE,
+    WITHHELD,
     AnswerNotStoredError,
     deserialize_result,
     extract_result_json,
+    has_lost_objects,
     is_too_large,
 )
 from epochfence.agents.values.serialization import ValueChangedError
@@ -63,11 +65,10 @@ from epochfence.clients.round_trip import CallRefusedError
 from epochfence.clients.tool_errors.classification import classify
 from epochfence.clients.tool_errors.messages import is_withheld, safe_str
 from epochfence.clients.tool_errors.returned_errors import ToolReportedError
-from epochfence.errors import MisplacedError
-from epochfence.log.interface import TooLargeError
+from epochfence.errors import MisplacedError, TooLargeError
 from epochfence.logger import Logger
-from epochfence.protocol.conventions.reason_codes import sanitize_detail
 from epochfence.text.secret_masking import mask_credentials
+from epochfence.wire.event_ids import sanitize_detail
 
 log = Logger()
 
@@ -118,6 +119,7 @@ class ResultConverter:
         if RETURNED_FAILURE in payload:
             return self._get_return_value(call_result, payload)
         if NEEDS_USER_INPUT in payload and not _is_duplicate(call_result):
+            self._invocation.require_declared_refusal()
             # The tool returned or raised its framework's signal to pause the agent, which must arrive unchanged.
             if self._invocation.error is None:
                 return self._invocation.return_value
@@ -156,10 +158,20 @@ class ResultConverter:
         needs_json_form = self._caller is Caller.APPLICATION and not self._codec.is_annotated
         if has_original and not _is_duplicate(call_result) and not needs_json_form:
             return self._invocation.return_value
-        if LOSSY in payload and self._caller is not Caller.MODEL:  # a model reads the JSON in either case
+        if WITHHELD in payload and self._caller is not Caller.MODEL:
+            reason = "a field of it is named like a secret. If that is harmless, list it in logged="
+            self._raise_result_not_stored(call_result, reason)
+        if CONVERTED in payload and self._caller is not Caller.MODEL:  # a model reads the JSON in either case
+            reason = "only the JSON of its objects is. Return JSON values, or annotate a dataclass or a Pydantic model"
+            self._raise_result_not_stored(call_result, reason)
+        if LOSSY in payload and self._caller is not Caller.MODEL:
             reason = "its annotation would rebuild another value. Annotate the tool with the exact type that it returns"
             self._raise_result_not_stored(call_result, reason)
-        return self._deserialize(payload, call_result.outcome.call_id)
+        value = self._deserialize(payload, call_result.outcome.call_id)
+        had_objects = self._caller is Caller.UNFENCED_TOOL and not self._codec.is_annotated  # in its first call
+        if had_objects and has_lost_objects(payload, value):
+            self._raise_result_not_stored(call_result, "only an annotation can rebuild its objects. Annotate the tool")
+        return value
 
     def _has_original_value(self, call_result: CallResult) -> bool:
         """Return whether the function returned the logged value here. The log may have accepted another attempt's."""
@@ -257,6 +269,8 @@ class ResultConverter:
         # "Busy" invites a retry, but an earlier call with this key that is partly rolled back may never free the key.
         if isinstance(error, BusyError) and not isinstance(error, TakenBackInPartError):
             return build_busy_error(self._tool.name, reason)
+        if isinstance(error, KeyConflictError) and error.is_repeat:  # "had no effect" would read as "is not done"
+            return NotDone(self._tool.name, None, f"{self._tool.name}: {reason}")
         return build_no_effect_error(self._tool.name, outcome=None, message=reason)
 
     def record_option_failure(self, option: str, error: BaseException) -> str:

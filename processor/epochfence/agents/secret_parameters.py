@@ -5,8 +5,8 @@
     unlogged="password", or a SecretStr        accepted: the log stores a digest
     logged="token"                             accepted: the author declares it harmless
 
-A function's signature is checked when a fence opens. A ready-made tool may take only `**arguments`. Its JSON Schema is
-checked if it has one, and else each call's arguments, before the call is logged.
+A function's signature is checked when a fence opens, and so is a ready-made tool's JSON Schema. The keys of a dict
+show only in a call: `secret_values.py` checks those.
 """
 
 import re
@@ -15,8 +15,7 @@ from functools import lru_cache
 from typing import Any, Literal, get_args, get_origin
 
 from epochfence.agents.tool_options import FencedTool
-from epochfence.agents.values.context_parameters import is_context
-from epochfence.agents.values.exclusions import Exclusions, find_exclusions, iter_alternatives, list_included_fields
+from epochfence.agents.values.exclusions import iter_alternatives, list_included_fields
 from epochfence.errors import UsageError
 from epochfence.text.names import split_words
 from epochfence.text.secret_masking import is_secret_name
@@ -24,7 +23,6 @@ from epochfence.text.secret_masking import is_secret_name
 Path = tuple[str, ...]
 """A parameter's name, followed by those of the fields that lead to a value."""
 
-_MAX_DEPTH = 8
 _TEXT_HOLDERS = (str, bytes, bytearray, list, tuple, set, dict, object)
 _ORDINARY_NAME = re.compile(
     r"(is|has|use|with) .*|tokens"
@@ -49,38 +47,27 @@ def reject_secrets_in_signature(tool: FencedTool) -> None:
     for name, parameter in tool.signature.parameters.items():
         if parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD):
             found += _search_annotation(parameters.get_annotation(name), (name,), frozenset())
-    _reject(tool, found, can_annotate=True)
+    reject(tool, found, can_annotate=True)
 
 
 def reject_secrets_in_schema(tool: FencedTool, schema: Mapping[str, Any]) -> None:
-    _reject(tool, list(_search_schema(schema, (), schema, frozenset())), can_annotate=False)
+    reject(tool, list(_search_schema(schema, (), schema, frozenset())), can_annotate=False)
 
 
-def reject_secrets_in_kwargs(tool: FencedTool, kwargs_name: str, arguments: Mapping[str, Any]) -> None:
-    """Check the arguments that no parameter names."""
-    kwargs = arguments.get(kwargs_name, {})
-    exclusions = find_exclusions(kwargs, tool.parameters.get_annotation(kwargs_name))
-    paths = _search_value(kwargs, (), exclusions)
-    # The keys between a parameter and a secret may be data, such as a user's address.
-    found: list[Path] = [path if len(path) == 1 else (path[0], path[-1]) for path in paths]
-    try:
-        _reject(tool, found, can_annotate=False)
-    except UsageError as error:
-        tool.warn_once("a call was refused", what_to_do=str(error))  # a framework may show the error only to the model
-        raise
-
-
-def _reject(tool: FencedTool, found: list[Path], *, can_annotate: bool) -> None:
+def reject(tool: FencedTool, found: list[Path], *, can_annotate: bool) -> None:
     paths = sorted({path for path in found if path[0] not in tool.unlogged and tool.logged.isdisjoint(path)})
     if not paths:
         return
     to_hide = _format_names(tool.unlogged | {path[0] for path in paths})
-    to_allow = _format_names(tool.logged | {path[-1] for path in paths})
     alternative = ", or annotate it as pydantic.SecretStr" if can_annotate else ""
     raise UsageError(
         f"{tool.name} would store {', '.join('.'.join(path) for path in paths)} in the log as plain text. If it is a "
-        f"secret, write unlogged={to_hide}{alternative}. If it is harmless, write logged={to_allow}"
+        f"secret, write unlogged={to_hide}{alternative}. {suggest_logged(tool, {path[-1] for path in paths})}"
     )
+
+
+def suggest_logged(tool: FencedTool, names: set[str]) -> str:
+    return f"If it is harmless, write logged={_format_names(tool.logged | names)}"
 
 
 def _format_names(names: frozenset[str]) -> str:
@@ -120,19 +107,3 @@ def _search_schema(schema: Any, path: Path, root: Mapping[str, Any], references:
     if (reference := schema.get("$ref")) and reference not in references:
         target = root.get("$defs", {}).get(reference.rpartition("/")[2])
         yield from _search_schema(target, path, root, references | {reference})
-
-
-def _search_value(value: Any, path: Path, exclusions: Exclusions, depth: int = 0) -> Iterator[Path]:
-    if isinstance(value, str | bytes):
-        if value and is_named_like_secret(path[-1]):
-            yield path
-    elif depth == _MAX_DEPTH or is_context(value):
-        return
-    elif isinstance(value, list | tuple):
-        for item in value:
-            yield from _search_value(item, path, exclusions, depth + 1)
-    elif isinstance(value, dict):
-        for name in value.keys() - exclusions.get_names(value):
-            yield from _search_value(value[name], (*path, str(name)), exclusions, depth + 1)
-    else:
-        yield from _search_annotation(type(value), path, frozenset())

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from hashlib import sha256
 from http import HTTPStatus
+from typing import Any
 
 from epochfence.agents.identity.key_text import slow_digest
 from epochfence.agents.tool_options import FencedTool
@@ -17,10 +18,9 @@ from epochfence.agents.values.serialization import pack_value
 from epochfence.agents.values.shapes import has_omitted_fields
 from epochfence.agents.values.stored_arguments import SECRETS_DIGEST_KEY, StoredArguments
 from epochfence.calls.keys.equality import DigestKey
+from epochfence.calls.ledgers import StateChange
 from epochfence.clients.tool_errors.classification import classify
-from epochfence.clients.tool_errors.table import ErrorKind
-from epochfence.protocol.conventions.ledgers import StateChange
-from epochfence.protocol.conventions.requests import SCRYPT
+from epochfence.conventions.arguments import SCRYPT
 from epochfence.system.threads import digest_threads
 
 UNREAD = "unread"
@@ -29,6 +29,7 @@ CONTEXT_BOUND = "context-bound"
 """Stored in place of a digest if `before` reads another state for its caller than it does for an undo."""
 ABSENT = "absent"
 """The state of a record for which `before` raises "not found"."""
+_ERROR_PREFIX = "error "
 _SHA256 = "sha256"
 _SALT = "state"  # the same for all tools, because the calls on one resource compare each other's digests
 _ABSENT_STATUSES = (HTTPStatus.NOT_FOUND, HTTPStatus.GONE)
@@ -40,14 +41,21 @@ def format_state(tool: FencedTool, serialized: bytes) -> str:
     return json.dumps(as_json, sort_keys=True)
 
 
+def parse_state(state: str) -> Any:
+    """Return a state's JSON value. An absent record is None, and an unknown error equals no JSON value."""
+    if state.startswith(_ERROR_PREFIX):
+        return object()
+    return None if state == ABSENT else json.loads(state)
+
+
 def format_error_state(error: Exception) -> str | None:
     """Return None for an outage or a denied request, which says nothing about the record."""
-    kind, response = classify(error)
-    if response is not None:
-        return ABSENT if response.status in _ABSENT_STATUSES else None
-    if kind in (ErrorKind.LOST, ErrorKind.TRANSIENT) or isinstance(error, TimeoutError | ConnectionError):
+    classification = classify(error)
+    if classification.response is not None:
+        return ABSENT if classification.response.status in _ABSENT_STATUSES else None
+    if classification.is_outage or isinstance(error, TimeoutError | ConnectionError):
         return None
-    return ABSENT if isinstance(error, FileNotFoundError | KeyError) else f"error {type(error).__name__}"
+    return ABSENT if isinstance(error, FileNotFoundError | KeyError) else _ERROR_PREFIX + type(error).__name__
 
 
 def trace_states(digests: Iterable[str], changes: Sequence[StateChange]) -> set[str]:

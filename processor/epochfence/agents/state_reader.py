@@ -72,6 +72,17 @@ def with_serialized_result(tool: FencedTool) -> Callable[[dict[str, Any]], Any]:
     return read_async if inspect.iscoroutinefunction(before) else read_sync
 
 
+def create_detached_context(call: ExecutionContext, *, as_caller: bool = False) -> Context:
+    """Return a context with `this_call()` and no enclosing step. Only `as_caller` keeps the program's variables."""
+    context = copy_context() if as_caller else Context()
+    context.run(CURRENT_SCOPE.set, None)
+    context.run(READING_CALL.set, call)
+    context.run(IS_IN_UNDO.set, True)
+    context.run(UNDO_TENANT.set, call.tenant)
+    context.run(NESTING_DEPTH.set, NESTING_DEPTH.get())
+    return context
+
+
 class StateReader:
     """Reads for one call of a tool that rechecks. An async `before` runs on `loop`, or else on the current one."""
 
@@ -97,22 +108,15 @@ class StateReader:
         args = build_undo_arguments(self.tool.parameters, self.arguments)
         args.withhold({"self", *self.tool.unlogged, *self.tool.contexts})
         read = partial(run_and_capture, self._call_before, args)
-        state, error = await asyncio.create_task(read(), context=self._create_context(as_caller=as_caller))
+        state, error = await asyncio.create_task(
+            read(), context=create_detached_context(self._call, as_caller=as_caller)
+        )
         if args.decode_error is not None:  # even if `before` has caught it
             raise args.decode_error
         if error is not None:
             raise error
         assert state is not None
         return state
-
-    def _create_context(self, *, as_caller: bool) -> Context:
-        context = copy_context() if as_caller else Context()
-        context.run(CURRENT_SCOPE.set, None)
-        context.run(READING_CALL.set, self._call)
-        context.run(IS_IN_UNDO.set, True)
-        context.run(UNDO_TENANT.set, self._call.tenant)
-        context.run(NESTING_DEPTH.set, NESTING_DEPTH.get())
-        return context
 
     async def _call_before(self, args: dict[str, Any]) -> Any:
         read = partial(call_function, with_serialized_result(self.tool))

@@ -46,7 +46,7 @@ def take_back_tool(fence: Fence, *, blocking: bool = False) -> Callable[[int], A
     async def take_back(number: int) -> str:
         if (conversation := current_conversation()) is None:
             return _NO_CONVERSATION
-        calls = await fence.calls_of(conversation)
+        calls = await fence._bridge.run(fence._prepare_listing(conversation, for_model=True), "take_back")
         if 0 < number <= len(calls):
             return str(await fence.undo(calls[number - 1].call_id))
         return _format_call_list(calls, number)
@@ -54,7 +54,7 @@ def take_back_tool(fence: Fence, *, blocking: bool = False) -> Callable[[int], A
     def take_back_blocking(number: int) -> str:
         if (conversation := current_conversation()) is None:
             return _NO_CONVERSATION
-        calls = fence.calls_of_blocking(conversation)
+        calls = fence._bridge.run_blocking(fence._prepare_listing(conversation, for_model=True), "take_back")
         if 0 < number <= len(calls):
             return str(fence.undo_blocking(calls[number - 1].call_id))
         return _format_call_list(calls, number)

@@ -13,9 +13,9 @@ from typing import cast
 from epochfence.agents.scope.call_sites import get_current_scope
 from epochfence.agents.tool_options import UNSET, FencedTool
 from epochfence.calls.tenancy.declaration import FormerTenant
-from epochfence.clients.misuse import accepts_arguments
+from epochfence.conventions.arguments import MAX_TENANT_BYTES, is_valid_tenant
 from epochfence.errors import UsageError
-from epochfence.protocol.conventions.tenants import MAX_TENANT_BYTES, is_valid_tenant
+from epochfence.system.introspection import accepts_arguments
 
 TenantFunction = Callable[[], str | None]
 

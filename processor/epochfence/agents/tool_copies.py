@@ -29,7 +29,7 @@ from epochfence.agents.framework_tools import (
 from epochfence.agents.secret_parameters import reject_secrets_in_schema
 from epochfence.agents.tool_options import find_fenced_tool
 from epochfence.errors import UsageError
-from epochfence.system.annotations import wraps
+from epochfence.system.introspection import wraps
 
 _SCHEMA_ATTRIBUTES = ("params_json_schema", "args_schema", "parameters")
 """Where OpenAI Agents, LangChain and FastMCP keep the JSON Schema of a tool's arguments."""

@@ -1,6 +1,6 @@
 """Read-only API for inspecting and verifying an event log. See docs/guides/audit.md.
 
-`open_cluster` and `open_export` return an `Archive`, a read-only view of a log. Pass it to:
+`open_cluster` and `open_export` return a `LogSource`, a read-only view of a log. Pass it to:
 
 - `prove`, to verify the log's integrity.
 - `read_timeline`, for the history of one call, or `make_report`, for an incident report.
@@ -27,7 +27,7 @@ from typing import TYPE_CHECKING
 from epochfence.public import make_lazy_exports
 
 if TYPE_CHECKING:
-    from epochfence.audit.archive import Archive, Decided, LogSource, Said, read_decisions, read_inputs
+    from epochfence.audit.archive import Decided, LogSource, Said, read_decisions, read_inputs
     from epochfence.audit.export_reading import open_cluster, open_export
     from epochfence.audit.last_writer import LastWriterWins, last_writer_wins
     from epochfence.audit.render.report import write_pages
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     from epochfence.audit.what_if import Change, Move, Position, WhatIf, parse_move, parse_position, what_if
 else:
     _EXPORTS_BY_MODULE = {
-        "archive": "Archive Decided LogSource Said read_decisions read_inputs",
+        "archive": "Decided LogSource Said read_decisions read_inputs",
         "export_reading": "open_cluster open_export",
         "last_writer": "LastWriterWins last_writer_wins",
         "render.report": "write_pages",
@@ -57,7 +57,6 @@ else:
     __getattr__, __dir__ = make_lazy_exports(__name__, _EXPORTS_BY_MODULE)
 
 __all__ = [
-    "Archive",
     "Change",
     "Decided",
     "Finding",

@@ -42,8 +42,8 @@ class CallInRange:
         view = self.view
         is_first_in_range = view.status is None
         view.take(decision)
-        if decision.dispatch is not None:
-            self.epoch_start_ms[decision.dispatch.epoch] = decision.input.timestamp_ms
+        if decision.dispatch is not None or decision.starts_epoch_by_hand:
+            self.epoch_start_ms[decision.live_epoch] = decision.input.timestamp_ms
         if decision.verdict is Verdict.COMMIT and decision.event is EventType.COMPENSATION:
             self.compensation_offset = decision.input.offset
         # WRONG_INCARNATION means that the effect belongs to another call with the same id.

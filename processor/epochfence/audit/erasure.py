@@ -15,11 +15,11 @@ from typing import NamedTuple
 from epochfence.audit.archive import LogSource, create_decision_reader
 from epochfence.audit.time_ranges import fetch_offset_for_time
 from epochfence.log.interface import Bounds, LogRecord, PartitionHistory
-from epochfence.protocol.conventions.reason_codes import parse_event_reason
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, Timeout, ToolCall
 from epochfence.protocol.ledgers import LEDGER_PREFIX, is_ledger_decision, is_ledger_request
 from epochfence.wire.codec import DecisionEncoder, OutputDecoder, build_event_decoders, encode_event
+from epochfence.wire.event_ids import parse_event_reason
 
 ERASED = "(erased)"
 NOT_RECOMPUTED = "were archived without bodies, so their chain and their fold were not computed again"

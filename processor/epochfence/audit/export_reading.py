@@ -6,6 +6,7 @@ The readers of exports, backups and archives are imported on use, because most c
 from pathlib import Path
 
 from epochfence.audit.archive import LogSource
+from epochfence.audit.decrypting import with_keys
 from epochfence.audit.live_sources import ClusterSource, FileSource, open_source_log
 from epochfence.errors import LogError, UsageError
 from epochfence.log.file.paths import default_log_path, to_file_address
@@ -63,7 +64,7 @@ def open_cluster(settings: Settings | None = None) -> LogSource:
                 "Kafka"
             )
         address = to_file_address(path)
-    return attach_archive(open_source_log(settings, address))
+    return with_keys(attach_archive(open_source_log(settings, address)), settings)
 
 
 def open_export(directory: Path | str) -> LogSource:
@@ -85,7 +86,8 @@ def open_export(directory: Path | str) -> LogSource:
             log.warning("the newest points of this backup are left out", why=backup.describe_damage())
         if backup.warning:
             log.warning("the newest point of this backup may be lost", why=backup.warning)
-        return backup
+        return with_keys(backup)
     directory = to_local_path("directory", directory)
     is_archive = not (directory / MANIFEST_FILE_NAME).exists() and list_segments(directory)
-    return SegmentedArchive(directory) if is_archive else ExportSource(directory)
+    source: LogSource = SegmentedArchive(directory) if is_archive else ExportSource(directory)
+    return with_keys(source)

@@ -67,6 +67,10 @@ class ExportFileReader:
                 f"{self._path} has {pluralize(size, 'byte')}, but the manifest says {manifest_entry.size_bytes}"
             )
 
+    def __getstate__(self) -> dict[str, object]:
+        """A copy in a worker process does not own the directory."""
+        return vars(self) | {"directory_owner": None}
+
     def read(self, start: int, end: int) -> Iterator[LogRecord]:
         """Yield the records with offsets in [start, end). Raises LogError if the file contradicts the manifest."""
         container = self.open_verified()

@@ -31,6 +31,10 @@ class ExportSource:
         for file in self._files.values():
             file.open_verified()
 
+    def schemas_history(self) -> PartitionHistory:
+        """Return a reader for `schemas`, which even an export without partition 0 has."""
+        return ExportHistory(self.prefix, 0, self._files)
+
     def partition(self, number: int) -> PartitionHistory:
         if number not in self.partitions:
             available = ", ".join(map(str, self.partitions))

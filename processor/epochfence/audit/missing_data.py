@@ -11,7 +11,7 @@ from typing import Final
 from epochfence.audit.archive import LogSource, MissingDecision, fetch_expected_seqs
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.log.interface import Bounds, LogRecord
-from epochfence.wire.codec import FRAME_BYTES, OutputDecoder, get_frame
+from epochfence.wire.codec import FRAME_BYTES, OutputDecoder, get_recent_decision_frames
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.varint import read_length, read_long
 
@@ -25,7 +25,7 @@ class GapDetector:
         self._seq_range = fetch_expected_seqs(log, partition, bounds)
         self._next_seq = self._seq_range.first
         self._decoder = OutputDecoder(log.lookup)
-        self._header = get_frame("decision")
+        self._headers = get_recent_decision_frames()
         self.last_gap: MissingDecision | None = None
 
     def add(self, record: LogRecord) -> None:
@@ -51,10 +51,10 @@ class GapDetector:
         """Return the record's seq, or None if it is not a decision or its key differs from its call_id."""
         value = record.value or b""
         try:
-            if not value.startswith(self._header):
+            if not value.startswith(self._headers):
                 decision = self._decoder.decode_decision(value)
                 return decision.seq if decision.call_id.encode() == record.key else None
-            # In the current schema, the value starts with seq and call_id.
+            # In these schemas, the value starts with seq and call_id.
             seq, position = read_long(value, FRAME_BYTES)
             length, position = read_length(value, position)
         except (DecodeError, IndexError):

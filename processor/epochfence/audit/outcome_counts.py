@@ -21,14 +21,14 @@ from typing import Any, NamedTuple, cast
 
 from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS
 from epochfence.errors import UsageError
-from epochfence.protocol.conventions.finishing import parse_result_source
-from epochfence.protocol.conventions.relations import UNDO_PREFIX, is_undo, to_undo_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Outcome, Status, Verdict
 from epochfence.stories.call_view import CallView
 from epochfence.stories.causes import format_group_reason, has_cause
 from epochfence.stories.sentences import matches_tool_name
 from epochfence.stories.states import State
+from epochfence.wire.call_names import UNDO_PREFIX, is_undo, to_undo_id
+from epochfence.wire.event_ids import parse_result_source
 
 _BATCH_SIZE = 2_000
 _MAX_UNHASHED_ID_CHARS = 60

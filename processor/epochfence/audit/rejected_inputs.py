@@ -27,7 +27,13 @@ from epochfence.log.rejections import (
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, Input
 from epochfence.protocol.vocabulary import Verdict
-from epochfence.wire.codec import FRAME_BYTES, OutputDecoder, build_event_decoders, fallback_call_id, get_frame
+from epochfence.wire.codec import (
+    FRAME_BYTES,
+    OutputDecoder,
+    build_event_decoders,
+    fallback_call_id,
+    get_recent_decision_frames,
+)
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.varint import read_length, read_long
 
@@ -111,7 +117,7 @@ def _read_sender_faults(
 def _may_be_rejection(record: LogRecord) -> bool:
     """Check the verdict without decoding the whole record. In Avro it follows seq, call_id and call_seq."""
     value = record.value or b""
-    if not value.startswith(get_frame("decision")):
+    if not value.startswith(get_recent_decision_frames()):
         return True
     _, position = read_long(value, FRAME_BYTES)
     length, position = read_length(value, position)

@@ -10,29 +10,33 @@ To find "order 4711", `find_calls` takes three steps:
 
 import re
 import sys
+from collections import Counter
 from collections.abc import Collection, Iterable, Iterator
 from difflib import get_close_matches
 from typing import NamedTuple
 from uuid import UUID
 
 from epochfence.audit.archive import LogSource, read_decisions
+from epochfence.audit.decrypting import get_key_reader
 from epochfence.audit.outcome_counts import CallIndex, OutcomeFilter
 from epochfence.audit.successors import read_successors
 from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS, build_summaries, fetch_input_events, read_summaries
 from epochfence.audit.tenant_decisions import read_tenant_decisions
 from epochfence.audit.text_matcher import Match, TextMatcher
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange, fetch_offset_bounds
+from epochfence.clients.encryption.records import decrypt_event
+from epochfence.conventions.encrypted import ENCRYPTED, describe_unreadable, may_have_ciphertext
+from epochfence.conventions.relations import RESERVED_LABELS
 from epochfence.errors import UsageError
-from epochfence.protocol.conventions.reason_codes import parse_event_reason
-from epochfence.protocol.conventions.relations import RESERVED_LABELS
 from epochfence.protocol.events import Compensation, Event, Result, ToolCall
 from epochfence.protocol.ledgers import is_ledger_request
 from epochfence.stories.bodies import decode_call_arguments, format_body
 from epochfence.stories.sentences import matches_tool_name, short_tool_name
-from epochfence.stories.story import CallSummary
-from epochfence.text.printable import printable
-from epochfence.wire.call_uuid import derive_call_uuid
+from epochfence.stories.story import Story
+from epochfence.text.formatting import printable
+from epochfence.wire.call_names import derive_call_uuid
 from epochfence.wire.codec import build_event_decoders
+from epochfence.wire.event_ids import parse_event_reason
 
 DEFAULT_LIMIT = 50
 _MAX_DIRECT_READS = 1_000
@@ -43,11 +47,13 @@ _NO_FILTER = OutcomeFilter()
 
 
 class SearchResult(NamedTuple):
-    summaries: list[CallSummary]
+    summaries: list[Story]
     """The newest matching calls, ordered by start time."""
     total: int
     partial_matches: int = 0
     """The number of calls omitted because they contain the text only inside a longer word or number."""
+    encrypted_calls: int = 0
+    """The number of calls whose values were not searched, because their keys are missing. Erased ones do not count."""
 
 
 class _Candidates(NamedTuple):
@@ -76,10 +82,11 @@ def find_calls(
     """
     uuid = parse_uuid_prefix(text)
     uuid_matches: list[tuple[str, int, bool]] = []
+    unreadable = Counter[str | None]()
     read_limit = limit if call_filter.cause is None else sys.maxsize  # only a summary shows the cause
     with CallIndex() as index:
         if text:
-            _, whole_word_count = index.add_matches(_scan_for_text(log, TextMatcher(text), within))
+            _, whole_word_count = index.add_matches(_scan_for_text(log, TextMatcher(text), within, unreadable))
             is_known_number = text.isdecimal() and whole_word_count > 0  # spares an order number the second scan
             if uuid is not None and not is_known_number:
                 uuid_matches += _scan_for_uuid(log, uuid, within)
@@ -99,7 +106,9 @@ def find_calls(
         require_known_tool(call_filter.tool, read_tool_names(log))
     has_read_all = len(candidates.newest) == candidates.total
     total = len(summaries) if has_read_all else candidates.total
-    return SearchResult(read_successors(log, summaries[-limit:]), total, candidates.partial_matches)
+    return SearchResult(
+        read_successors(log, summaries[-limit:]), total, candidates.partial_matches, unreadable[ENCRYPTED]
+    )
 
 
 def _pick_newest_matches(
@@ -133,15 +142,21 @@ def _index_call_states(index: CallIndex, log: LogSource, within: TimeRange, tena
             index.add(decided.decision)
 
 
-def _scan_for_text(log: LogSource, matcher: TextMatcher, within: TimeRange) -> Iterator[tuple[str, int, bool]]:
-    """Yield (call_id, timestamp_ms, is_whole_word) for each matching input event."""
+def _scan_for_text(
+    log: LogSource, matcher: TextMatcher, within: TimeRange, unreadable: Counter[str | None]
+) -> Iterator[tuple[str, int, bool]]:
+    """Yield (call_id, timestamp_ms, is_whole_word) for each matching input event. Count the `unreadable` calls."""
+    get_key = get_key_reader(log)
     for partition in log.partitions:
         history = log.partition(partition)
         for topic, decode in zip(log.facts.input_topics, build_event_decoders(log.lookup), strict=True):
             for _, timestamp_ms, key, value in history.read(topic, *fetch_offset_bounds(history, topic, within)):
-                if value is not None and matcher.may_match(value.lower()) and (event := decode(key, value)) is not None:
-                    haystack = b"\0".join(list_searchable_fields(event)).lower()
-                    if match := matcher.find(haystack):
+                is_candidate = value is not None and (matcher.may_match(value.lower()) or may_have_ciphertext(value))
+                if is_candidate and (event := decode(key, value)) is not None:
+                    event = decrypt_event(event, get_key)
+                    if isinstance(event, ToolCall):
+                        unreadable[describe_unreadable(event.arguments)] += 1
+                    if match := matcher.find(b"\0".join(list_searchable_fields(event)).lower()):
                         yield event.call_id, timestamp_ms, match is Match.WHOLE_WORD
 
 
@@ -185,14 +200,19 @@ def list_searchable_fields(event: Event) -> list[bytes]:
         return []
     if isinstance(event, ToolCall):
         labels = (value if name in RESERVED_LABELS else f"{name}={value}" for name, value in event.labels.items())
-        arguments = event.arguments or b""
+        arguments = _omit_unreadable(event.arguments)
         # Strip the MCP proxy's envelope, whose own ids would cause false matches.
         if b'"request":' in arguments:
             arguments = format_body(decode_call_arguments(arguments)).encode()
         return [*map(str.encode, (event.call_id, event.tool, event.idempotency_key, *labels)), arguments]
     if isinstance(event, Result | Compensation):
-        return [event.payload or b"", *map(str.encode, parse_event_reason(event.event_id))]
+        return [_omit_unreadable(event.payload), *map(str.encode, parse_event_reason(event.event_id))]
     return []
+
+
+def _omit_unreadable(body: bytes | None) -> bytes:
+    """Ciphertext would match a short text by chance."""
+    return b"" if body is None or describe_unreadable(body) else body
 
 
 def read_tool_names(log: LogSource) -> set[str]:

@@ -11,15 +11,16 @@ from typing import NamedTuple
 
 from epochfence.audit.live_sources import ClusterSource
 from epochfence.audit.summaries import build_summaries, fetch_input_events
+from epochfence.conventions.relations import parse_success_seq
 from epochfence.errors import EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.kafka.point_lookup import PointLookup
 from epochfence.log.snapshots import LocatedSnapshot, fetch_snapshot_work
-from epochfence.protocol.conventions.relations import is_undo, parse_success_seq
 from epochfence.protocol.decisions import Decision
 from epochfence.stories import State
 from epochfence.stories.call_view import CallView
-from epochfence.stories.story import CallSummary
+from epochfence.stories.story import Story
+from epochfence.wire.call_names import is_undo
 from epochfence.wire.routing import partition_for_key
 
 
@@ -29,7 +30,7 @@ class SnapshotEscalations(NamedTuple):
     `calls_to_reload` has the id and a timestamp of each that could not be summarized. The caller must scan for those.
     """
 
-    summaries: list[CallSummary]
+    summaries: list[Story]
     calls_to_reload: dict[str, int]
     next_offset: int
     decisions: list[Decision]
@@ -64,7 +65,7 @@ def _summarize_calls(
     partition: int,
     located: LocatedSnapshot,
     calls: list[list[CommittedDecision]],
-) -> dict[str, CallSummary]:
+) -> dict[str, Story]:
     """Return a summary by call_id, leaving out the calls whose history cannot be fetched."""
     decisions: list[Decision] = []
     for call_decisions in calls:
@@ -100,7 +101,7 @@ def _fetch_full_history(point_lookup: PointLookup, call_decisions: list[Committe
     return [committed.decision for committed in earlier + call_decisions]
 
 
-def _merge_with_undo_target(log: ClusterSource, point_lookup: PointLookup, undo: CallSummary) -> CallSummary | None:
+def _merge_with_undo_target(log: ClusterSource, point_lookup: PointLookup, undo: Story) -> Story | None:
     """A success is rolled back by a separate undo call. Merge the two. Return None if the success is not found."""
     seq = parse_success_seq(undo.labels)
     if not seq or undo.undoes is None:

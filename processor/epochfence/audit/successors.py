@@ -20,14 +20,15 @@ from typing import NamedTuple
 from epochfence.audit.archive import LogSource
 from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS, read_summaries
 from epochfence.audit.time_ranges import TimeRange, fetch_offset_bounds
+from epochfence.conventions.relations import KEY_LABEL, get_conversation
 from epochfence.errors import AccessError
 from epochfence.log.interface import SearchableHistory, fetch_readable_bounds
-from epochfence.protocol.conventions.relations import KEY_LABEL, get_conversation, is_undo, to_undo_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import ToolCall
 from epochfence.stories import State
 from epochfence.stories.bodies import list_request_identities
-from epochfence.stories.story import CallSummary
+from epochfence.stories.story import Story
+from epochfence.wire.call_names import is_undo, to_undo_id
 from epochfence.wire.codec import build_event_decoders
 
 _MAX_CANDIDATES = 100
@@ -45,12 +46,12 @@ class _Request(NamedTuple):
     identity: str
 
 
-def read_successors(log: LogSource, summaries: Sequence[CallSummary]) -> list[CallSummary]:
+def read_successors(log: LogSource, summaries: Sequence[Story]) -> list[Story]:
     """Return the summaries, with the `successor` of each escalated call that has one. Raises like `read_summaries`."""
     return with_successors(summaries, SuccessorIndex(log).update(summaries))
 
 
-def with_successors(summaries: Iterable[CallSummary], successors: Successors) -> list[CallSummary]:
+def with_successors(summaries: Iterable[Story], successors: Successors) -> list[Story]:
     return [
         replace(summary, successor=successors[_to_ref(summary)]) if _to_ref(summary) in successors else summary
         for summary in summaries
@@ -67,14 +68,14 @@ class SuccessorIndex:
         self._escalated: dict[_CallRef, set[_Request]] = {}
         self._candidates: dict[_Request, dict[str, int]] = {}
         """The ids of the calls that made a request, with their timestamps."""
-        self._successes: dict[str, list[CallSummary]] = {}
+        self._successes: dict[str, list[Story]] = {}
         """The successful incarnations of each candidate that has not changed since it was read."""
         self._undo_targets: dict[str, str] = {}
 
     def note(self, decision: Decision) -> None:
         self._successes.pop(self._undo_targets.get(decision.call_id, decision.call_id), None)
 
-    def update(self, summaries: Iterable[CallSummary]) -> Successors:
+    def update(self, summaries: Iterable[Story]) -> Successors:
         """Return the successors of the escalated calls among `summaries`, and forget all other calls."""
         calls = {_to_ref(call): call for call in summaries if call.state is State.NEEDS_A_PERSON and call.has_tool}
         since_ms = min((call.began_ms for ref, call in calls.items() if ref not in self._escalated), default=None)
@@ -124,7 +125,7 @@ class SuccessorIndex:
                     yield call, record.timestamp_ms
         self._positions[partition] = end
 
-    def _read_successes(self) -> dict[_Request, list[CallSummary]]:
+    def _read_successes(self) -> dict[_Request, list[Story]]:
         times_ms = {call_id: at_ms for calls in self._candidates.values() for call_id, at_ms in calls.items()}
         for call_id, _ in self._escalated:  # no success, and each retry of its undo would have it read again
             times_ms.pop(call_id, None)
@@ -135,17 +136,17 @@ class SuccessorIndex:
         for summary in read_summaries(self._log, unread, since_ms):
             if summary.is_success and summary.call_id in unread:
                 self._successes[summary.call_id].append(summary)
-        by_request: dict[_Request, list[CallSummary]] = {}
+        by_request: dict[_Request, list[Story]] = {}
         for summary in chain.from_iterable(self._successes.values()):
             for request in _list_requests(summary):  # its own, because the id may belong to another request
                 by_request.setdefault(request, []).append(summary)
         return by_request
 
 
-def _to_ref(summary: CallSummary) -> _CallRef:
+def _to_ref(summary: Story) -> _CallRef:
     return summary.call_id, summary.incarnation
 
 
-def _list_requests(call: ToolCall | CallSummary) -> set[_Request]:
+def _list_requests(call: ToolCall | Story) -> set[_Request]:
     scope = call.labels.get(KEY_LABEL) or get_conversation(call.call_id, call.labels)
     return {_Request(call.tool, scope, identity) for identity in list_request_identities(call.arguments)}

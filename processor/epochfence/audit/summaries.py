@@ -21,16 +21,18 @@ from urllib.parse import quote
 
 from epochfence.audit.archive import LogSource, read_checkpointed_records, read_records_at, require_decision
 from epochfence.audit.call_history import fetch_events
+from epochfence.audit.decrypting import decrypt_pair
 from epochfence.audit.time_ranges import TimeRange, fetch_offset_bounds
+from epochfence.conventions.relations import get_conversation, parse_undo_order
 from epochfence.errors import AccessError
 from epochfence.log.interface import SearchableHistory
 from epochfence.log.replay.sealed_runs import decode_logged_decision
-from epochfence.protocol.conventions.relations import get_conversation, is_undo, parse_undo_order, to_undo_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.vocabulary import EventType, Outcome, Verdict
 from epochfence.stories import State
-from epochfence.stories.story import CallSummary
+from epochfence.stories.story import Story
+from epochfence.wire.call_names import is_undo, to_undo_id
 from epochfence.wire.codec import OutputDecoder, build_event_decoders
 from epochfence.wire.routing import key_of, partition_for_key
 
@@ -41,7 +43,7 @@ _MAX_NESTING_DEPTH = 4
 
 def read_summaries(
     log: LogSource, call_ids: Collection[str], since_ms: int | None = None, last_seqs: Mapping[int, int] | None = None
-) -> list[CallSummary]:
+) -> list[Story]:
     """Read the summaries of these calls, ordered by start time. A call's id or its undo call's id both select it.
 
     `since_ms` selects only calls with a decision since then, but their full history is still read. `last_seqs` cuts the
@@ -53,7 +55,7 @@ def read_summaries(
     return load_outer_states(partial(read_unmerged, log), _merge_with_undo_targets(log, summaries))
 
 
-def refresh_rollback_status(log: LogSource, summaries: Iterable[CallSummary]) -> Iterator[CallSummary]:
+def refresh_rollback_status(log: LogSource, summaries: Iterable[Story]) -> Iterator[Story]:
     """Yield updated summaries for the successful calls that may have been rolled back since."""
     successes = {summary.call_id: summary for summary in summaries if summary.is_success}
     since_ms = max(0, min((summary.changed_at_ms for summary in successes.values()), default=0) - MAX_CLOCK_SKEW_MS)
@@ -65,7 +67,7 @@ def refresh_rollback_status(log: LogSource, summaries: Iterable[CallSummary]) ->
             yield summary
 
 
-def without_bodies(summary: CallSummary) -> CallSummary:
+def without_bodies(summary: Story) -> Story:
     """Return a copy without the call's arguments and result."""
     # `uuid` is derived from the idempotency key, unless the bodies show that the tool received no UUID.
     # In that case clear the key too, so that removing the bodies does not make a UUID appear.
@@ -73,14 +75,14 @@ def without_bodies(summary: CallSummary) -> CallSummary:
     return replace(summary, arguments=None, answer=None, idempotency_key=key)
 
 
-def _merge_with_undo_targets(log: LogSource, selected: list[CallSummary]) -> list[CallSummary]:
+def _merge_with_undo_targets(log: LogSource, selected: list[Story]) -> list[Story]:
     """Like `merge_undos`, but first read the calls that are rolled back by a selected undo call and are missing.
 
     A search since Tuesday, for example, selects the undo call without its target, Monday's booking.
     """
     selected_keys = {(summary.call_id, summary.incarnation) for summary in selected}
 
-    def is_selected(summary: CallSummary) -> bool:
+    def is_selected(summary: Story) -> bool:
         return (summary.call_id, summary.incarnation) in selected_keys
 
     # A trial merge leaves exactly those undo calls unmatched whose target is missing.
@@ -91,16 +93,14 @@ def _merge_with_undo_targets(log: LogSource, selected: list[CallSummary]) -> lis
     return [summary for summary in merged if summary.undo_call_id or is_selected(summary)]
 
 
-def load_outer_states(
-    read_calls: Callable[[set[str], int], list[CallSummary]], summaries: list[CallSummary]
-) -> list[CallSummary]:
+def load_outer_states(read_calls: Callable[[set[str], int], list[Story]], summaries: list[Story]) -> list[Story]:
     """Set `outer_state` on each successful call that has an ancestor being undone or waiting for an operator.
 
     Such a call's own decisions say only "done", which would hide that it may be about to be undone.
     Each iteration reads one level of ancestors for all summaries at once. `read_calls` is like `read_unmerged`.
     """
     pending = [(summary, summary.outer) for summary in summaries if summary.is_success and summary.outer is not None]
-    ancestors: list[CallSummary] = []
+    ancestors: list[Story] = []
     fetched_ids: set[str] = set()
     for _ in range(_MAX_NESTING_DEPTH):
         if not pending:
@@ -109,7 +109,7 @@ def load_outer_states(
         new_ids = {call_id for _, outer in pending for call_id in (outer, to_undo_id(outer))} - fetched_ids
         fetched_ids |= new_ids
         ancestors += read_calls(new_ids, since_ms)
-        by_id: dict[str, list[CallSummary]] = {}
+        by_id: dict[str, list[Story]] = {}
         for summary in merge_undos(ancestors):
             by_id.setdefault(summary.call_id, []).append(summary)
         next_level = []
@@ -125,9 +125,9 @@ def load_outer_states(
     return summaries
 
 
-def merge_undos(summaries: Iterable[CallSummary]) -> list[CallSummary]:
+def merge_undos(summaries: Iterable[Story]) -> list[Story]:
     """Merge each undo call into the successful call that it rolls back, and sort by start time."""
-    by_undo_id: dict[str, list[CallSummary]] = {}
+    by_undo_id: dict[str, list[Story]] = {}
     unmatched_undos = []
     # Undo calls sort last, so that all possible targets are indexed before the first one is looked up.
     for summary in sorted(summaries, key=lambda summary: (is_undo(summary.call_id), summary.began_ms)):
@@ -144,7 +144,7 @@ def merge_undos(summaries: Iterable[CallSummary]) -> list[CallSummary]:
     return sorted(merged, key=lambda summary: (summary.began_ms, summary.outer is not None))
 
 
-def _find_undo_target(undo: CallSummary, calls: Sequence[CallSummary]) -> CallSummary | None:
+def _find_undo_target(undo: Story, calls: Sequence[Story]) -> Story | None:
     """Pick the incarnation that an undo call rolls back. If its labels do not name one, go by its start time."""
     target_ref = parse_undo_order(undo.labels)
     if target_ref is None:
@@ -152,7 +152,7 @@ def _find_undo_target(undo: CallSummary, calls: Sequence[CallSummary]) -> CallSu
     return next((call for call in calls if call.incarnation == target_ref.incarnation), None)
 
 
-def _find_incarnation_at(timestamp_ms: int, oldest_first: Sequence[CallSummary]) -> CallSummary | None:
+def _find_incarnation_at(timestamp_ms: int, oldest_first: Sequence[Story]) -> Story | None:
     """Return the incarnation that was current at `timestamp_ms`, allowing for clock skew."""
     started = [call for call in oldest_first if call.began_ms <= timestamp_ms]
     if started:
@@ -160,16 +160,16 @@ def _find_incarnation_at(timestamp_ms: int, oldest_first: Sequence[CallSummary])
     return next((call for call in oldest_first if call.began_ms <= timestamp_ms + MAX_CLOCK_SKEW_MS), None)
 
 
-def build_summaries(decisions_and_events: Iterable[tuple[Decision, Event | None]]) -> list[CallSummary]:
+def build_summaries(decisions_and_events: Iterable[tuple[Decision, Event | None]]) -> list[Story]:
     """Build one summary per incarnation from a partition's decisions."""
-    summaries: list[CallSummary] = []
-    latest_by_id: dict[str, CallSummary] = {}
+    summaries: list[Story] = []
+    latest_by_id: dict[str, Story] = {}
     for decision, event in decisions_and_events:
         if decision.status is None:  # the decision carries no call state
             continue
         summary = latest_by_id.get(decision.call_id)
         if summary is None or not summary.is_continued_by(decision):
-            summary = latest_by_id[decision.call_id] = CallSummary(decision.call_id)
+            summary = latest_by_id[decision.call_id] = Story(decision.call_id)
             summaries.append(summary)
         summary.take(decision, event)
     return summaries
@@ -177,21 +177,21 @@ def build_summaries(decisions_and_events: Iterable[tuple[Decision, Event | None]
 
 def read_unmerged(
     log: LogSource, call_ids: Collection[str], since_ms: int | None, last_seqs: Mapping[int, int] | None = None
-) -> list[CallSummary]:
+) -> list[Story]:
     """Read the summaries of exactly these ids, without merging undo calls. For the limits, see `read_summaries`."""
     keys_by_partition: dict[int, set[bytes]] = {}
     for key in map(str.encode, call_ids):
         keys_by_partition.setdefault(partition_for_key(key, log.facts.partition_count), set()).add(key)
-    summaries: list[CallSummary] = []
+    summaries: list[Story] = []
     for partition in keys_by_partition.keys() & log.partitions.keys():
-        decisions = _read_full_histories(log, partition, keys_by_partition[partition], since_ms)
+        decisions = read_full_histories(log, partition, keys_by_partition[partition], since_ms)
         if last_seqs is not None:
             decisions = [decision for decision in decisions if decision.seq <= last_seqs[partition]]
         summaries += build_summaries(fetch_input_events(log, partition, decisions))
     return [summary for summary in summaries if summary.has_state]
 
 
-def _read_full_histories(log: LogSource, partition: int, keys: set[bytes], since_ms: int | None) -> list[Decision]:
+def read_full_histories(log: LogSource, partition: int, keys: set[bytes], since_ms: int | None) -> list[Decision]:
     """Return all decisions, including older ones, of the incarnations that have a decision since `since_ms`."""
     recent = list(read_decisions_by_key(log, partition, keys, since_ms))
     opened_in_range = {decision.incarnation for decision in recent if decision.call_seq == 1}  # a call's first decision
@@ -234,7 +234,7 @@ def fetch_input_events(
     """Pair each decision with its input event, or with None if that is not needed, deleted or denied by ACLs."""
     events = fetch_events(log, partition, list(filter(_needs_event, decisions)), ignore=(AccessError,))
     for decision in decisions:
-        yield decision, events.get((decision.input.topic, decision.input.offset))
+        yield decrypt_pair(log, decision, events.get((decision.input.topic, decision.input.offset)))
 
 
 def _needs_event(decision: Decision) -> bool:
@@ -244,7 +244,7 @@ def _needs_event(decision: Decision) -> bool:
     return decision.opens_call or decision.outcome is Outcome.FAILED
 
 
-def read_conversation(log: LogSource, conversation: str, within: TimeRange) -> list[CallSummary]:
+def read_conversation(log: LogSource, conversation: str, within: TimeRange) -> list[Story]:
     """Read the summaries of a conversation's calls that opened in the range. Raises like `read_summaries`.
 
     This scans `tool-calls` for their ids first. A ToolCall names its conversation in a label or as part of its call id.
@@ -278,7 +278,7 @@ def read_conversation(log: LogSource, conversation: str, within: TimeRange) -> l
     return _filter_incarnations(offsets, summaries)
 
 
-def _filter_incarnations(offsets: dict[str, list[int]], summaries: list[CallSummary]) -> list[CallSummary]:
+def _filter_incarnations(offsets: dict[str, list[int]], summaries: list[Story]) -> list[Story]:
     """Keep only the incarnations to which the conversation's ToolCalls, at `offsets`, belong.
 
     Reading by call_id also finds uses of the id in other conversations or at other times. If an id was opened at

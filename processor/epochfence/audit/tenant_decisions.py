@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 from epochfence.audit.archive import Decided, LogSource, read_decisions, read_records_at
 from epochfence.audit.time_ranges import TimeRange
-from epochfence.protocol.conventions.tenants import parse_tenant
+from epochfence.conventions.arguments import parse_tenant
 from epochfence.protocol.events import ToolCall
 from epochfence.protocol.vocabulary import Verdict
 from epochfence.wire.codec import build_event_decoders

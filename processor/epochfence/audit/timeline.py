@@ -26,18 +26,19 @@ from epochfence.audit.call_history import (
     has_last_decision,
     read_call_decisions,
 )
+from epochfence.audit.decrypting import decrypt_pair
 from epochfence.audit.erasure import is_marked_erased
 from epochfence.audit.render.messages import explain_decision, format_dispatch
 from epochfence.audit.successors import read_successors
 from epochfence.audit.summaries import build_summaries, refresh_rollback_status, without_bodies
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.errors import LogError
-from epochfence.protocol.conventions.reason_codes import parse_event_reason
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.vocabulary import Cause, EventType
-from epochfence.stored.pickles import unpickle_with_defaults
-from epochfence.stories.story import CallSummary
+from epochfence.stored.classes import unpickle_with_defaults
+from epochfence.stories.story import Story
+from epochfence.wire.event_ids import parse_event_reason
 from epochfence.wire.jsonl import to_json
 from epochfence.wire.routing import partition_for_key
 
@@ -140,7 +141,7 @@ class Timeline:
     """Describes a missing decision after the last moment, which may have been about this call."""
     decided: tuple[Decision, ...] = ()
     """All decisions read for this call_id, including status queries."""
-    story: CallSummary | None = None
+    story: Story | None = None
     """The summary of the latest incarnation, or None if no decision shows its state."""
 
     @property
@@ -234,9 +235,9 @@ def read_timelines(
     decisions, gap = read_call_decisions(archive, partition, {call_id.encode() for call_id in call_ids}, within)
     events = fetch_events(archive, partition, [decision for _, decision in decisions])
     moments_by_call: dict[str, list[Moment]] = {}
-    for record, decision in decisions:
-        position = decision.input.topic, decision.input.offset
-        event = events.get(position)
+    for record, stored in decisions:
+        position = stored.input.topic, stored.input.offset
+        decision, event = decrypt_pair(archive, stored, events.get(position))
         lost = None
         if event is None:
             lost = "it does not decode" if position in events else "it was deleted"
@@ -272,7 +273,7 @@ def read_timelines(
     return timelines
 
 
-def _summarize_latest_incarnation(moments: Iterable[Moment]) -> CallSummary | None:
+def _summarize_latest_incarnation(moments: Iterable[Moment]) -> Story | None:
     summaries = build_summaries((moment.decision, moment.event) for moment in moments)
     return summaries[-1] if summaries and summaries[-1].has_state else None
 

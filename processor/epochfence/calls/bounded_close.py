@@ -9,15 +9,15 @@ import asyncio
 from contextlib import AsyncExitStack
 
 from epochfence.calls.monitoring.monitor import Monitor
-from epochfence.calls.runtime import CallRuntime
-from epochfence.system.abandoned_tasks import abandon
+from epochfence.calls.runtime import Calls
+from epochfence.system.tasks import abandon
 from epochfence.system.thread_pool import limit_wait_at_exit
 
 UNWIND_TIMEOUT_S = 0.5
 """How long abandoned tasks get to unwind."""
 
 
-async def close_within(timeout_s: float, exit_stack: AsyncExitStack, runtime: CallRuntime, monitor: Monitor) -> None:
+async def close_within(timeout_s: float, exit_stack: AsyncExitStack, runtime: Calls, monitor: Monitor) -> None:
     """Close `exit_stack`. Abandon the remaining work at the timeout, or immediately if cancelled."""
     limit_wait_at_exit(timeout_s)
     runtime.plan_close(round(timeout_s * 1000))

@@ -11,9 +11,9 @@ from epochfence.clients.outcomes import (
     Permit,
     Unknown,
 )
+from epochfence.conventions.endings import NoEffectKind, parse_no_effect_reason
 from epochfence.errors import ClusterError
-from epochfence.protocol.conventions.ledgers import CallRef
-from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
+from epochfence.wire.call_names import CallRef
 
 OpenedState = (
     Permit

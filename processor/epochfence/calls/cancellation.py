@@ -10,12 +10,12 @@ import asyncio
 from epochfence.calls.attempts.attempt_ledger import AttemptLedger
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState, OpenedState, is_settled, require_known, to_call_ref
+from epochfence.calls.ledgers.attempts import IMPLICIT_FIRST_LEASE, AttemptOutcome, Attempts
 from epochfence.clients.call_state import CallSubscription
 from epochfence.clients.outcomes import Committed, Compensating, Failed, Permit
 from epochfence.clients.round_trip import new_id
+from epochfence.conventions.endings import uses_forward_recovery
 from epochfence.errors import ClusterError
-from epochfence.protocol.conventions.attempts import IMPLICIT_FIRST_LEASE, AttemptOutcome, Attempts
-from epochfence.protocol.conventions.finishing import uses_forward_recovery
 from epochfence.protocol.events import Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause
 

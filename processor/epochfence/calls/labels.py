@@ -2,8 +2,8 @@
 
 from collections.abc import Mapping
 
+from epochfence.conventions.relations import RESERVED_LABELS
 from epochfence.errors import UsageError
-from epochfence.protocol.conventions.relations import RESERVED_LABELS
 from epochfence.protocol.events import MAX_LABEL_BYTES, MAX_LABEL_NAME_BYTES
 
 MAX_USER_LABELS = 8

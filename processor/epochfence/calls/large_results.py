@@ -6,8 +6,8 @@ Otherwise the log would reject the result, and a successful call would time out.
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.locks.state_history import add_after, get_after
 from epochfence.calls.tools import Tool
-from epochfence.clients.cluster_retries import retry
-from epochfence.clients.connections.log_reader import as_log_reader
+from epochfence.clients.connections.interface import as_log_reader
+from epochfence.clients.round_trip import retry
 from epochfence.logger import Logger
 
 log = Logger()

@@ -7,11 +7,12 @@ whichever process is to run the undo escalates the call instead. The flag is an 
 
 from functools import partial
 
+from epochfence.calls import ledgers
 from epochfence.calls.call_log import CallLog
+from epochfence.calls.ledgers import UNDO_KEEP_MS
 from epochfence.calls.run_state import ToolExecution
-from epochfence.clients.cluster_retries import retry
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import UNDO_KEEP_MS, CallRef
+from epochfence.clients.round_trip import retry
+from epochfence.wire.call_names import CallRef
 
 UNDO_REFUSAL_REASON = 'the tool was told "already exists", so its undo could delete an older record'
 

@@ -27,7 +27,7 @@ from epochfence.calls.call_log import CallLog
 from epochfence.calls.run_state import ToolExecution
 from epochfence.calls.tools import Tool
 from epochfence.errors import ClusterError
-from epochfence.system.asyncio_compat import TimeLimit
+from epochfence.system.tasks import TimeLimit
 
 Value = TypeVar("Value")
 

@@ -17,7 +17,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
-from epochfence.text.printable import printable
+from epochfence.text.formatting import printable
 
 MAX_LINE_WIDTH = 100
 _DEFAULT_ID_WIDTH = 36

@@ -15,6 +15,7 @@ from typing import Annotated
 import typer
 
 from epochfence.audit.archive import LogSource
+from epochfence.audit.decrypting import with_keys
 from epochfence.audit.export_reading import attach_archive, open_export
 from epochfence.audit.live_sources import open_source_log
 from epochfence.audit.time_ranges import TIME_FORMATS_HELP, TimeRange, parse_time_ms
@@ -27,10 +28,9 @@ from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.logger import configure_logs, configure_logs_lazily
 from epochfence.settings import Settings, load_settings
 from epochfence.stories.sentences import matches_tool_name
-from epochfence.text.formatting import pluralize
+from epochfence.text.formatting import pluralize, shell_quote
 from epochfence.text.input import CONFIG_VARIABLE, expand_home
 from epochfence.text.local_paths import disambiguate
-from epochfence.text.printable import shell_quote
 from epochfence.text.setting_sources import get_settings_path
 
 _LOG_LOCATION_VARIABLES = ("EPOCHFENCE_LOG", "EPOCHFENCE_BOOTSTRAP_SERVERS", "EPOCHFENCE_TOPIC_PREFIX")
@@ -128,10 +128,10 @@ def open_log(bootstrap_servers: str | None, prefix: str | None, from_dir: str | 
         notify(backup.describe_damage())
     if backup.warning:
         notify(backup.warning)
-    return backup
+    return with_keys(backup)
 
 
-def open_live_log(bootstrap_servers: str | None, prefix: str | None) -> LogSource:
+def open_live_log(bootstrap_servers: str | None, prefix: str | None, *, decrypts: bool = True) -> LogSource:
     """Open the configured Kafka or file log, including any archived records."""
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     address = find_log(settings)
@@ -139,7 +139,8 @@ def open_live_log(bootstrap_servers: str | None, prefix: str | None) -> LogSourc
         configure_logs_lazily(logging.INFO, stream=None)
     else:
         configure_logs()  # not lazily, because librdkafka emits its own messages
-    return attach_archive(open_source_log(settings, address))
+    log = attach_archive(open_source_log(settings, address))
+    return with_keys(log, settings) if decrypts else log
 
 
 def fetch_tools_without_undo(

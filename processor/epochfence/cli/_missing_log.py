@@ -1,6 +1,5 @@
 """Completes an error about a missing log, topic or cluster: which value was in effect, and where it was set."""
 
-import re
 from typing import Any
 
 from epochfence.errors import Missing, UsageError
@@ -34,8 +33,7 @@ def explain_location(missing: Missing | None, arguments: dict[str, Any]) -> str:
         if (value := getattr(settings, name)) is None:
             continue
         origin = describe_origin(name) if typed[name] is None else f"from {_OPTION_BY_SETTING[name]}"
-        redacted = re.sub(r"^(?!file:).*@", "***@", value)
-        text += f". The {name} setting is {redacted!r} ({origin})"
+        text += f". The {name} setting is {value!r} ({origin})"
     if missing == "log_file" and settings.log is None:
         text += ". No log is configured: use --log file:PATH, or set EPOCHFENCE_BOOTSTRAP_SERVERS for Kafka"
     return text

@@ -37,7 +37,7 @@ Prefix = Annotated[
 def _check_tenant(name: str | None) -> str | None:
     if name is None:
         return None
-    from epochfence.protocol.conventions.tenants import MAX_TENANT_BYTES, is_valid_tenant  # slow to import
+    from epochfence.conventions.arguments import MAX_TENANT_BYTES, is_valid_tenant  # slow to import
 
     if not is_valid_tenant(name):
         raise UsageError(f"--tenant takes a tenant's exact name, of 1 to {MAX_TENANT_BYTES} bytes")
@@ -56,7 +56,7 @@ OutcomeOption = Annotated[
     typer.Option(
         "--outcome",
         metavar="WORD",
-        help="Only calls that are running, done, failed, being-undone, undone, kept or needs-a-person.",
+        help="Only calls that are running, done, failed, error, being-undone, undone, kept or needs-a-person.",
     ),
 ]
 NoBodies = Annotated[bool, typer.Option("--no-bodies", help="Redact arguments and results, for sharing.")]

@@ -29,7 +29,7 @@ from epochfence.cli._styles import STATE_STYLES
 from epochfence.protocol.vocabulary import Verdict
 from epochfence.stories import State
 from epochfence.stories.commands import format_command
-from epochfence.text.printable import printable
+from epochfence.text.formatting import printable
 
 _MAX_CALLS = 10
 _MAX_TOOL_WARNINGS = 3

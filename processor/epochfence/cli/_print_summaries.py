@@ -13,8 +13,8 @@ from epochfence.cli._streams import print_json
 from epochfence.cli._styles import STATE_STYLES
 from epochfence.stories.bodies import format_body
 from epochfence.stories.commands import suggest_commands
-from epochfence.stories.story import CallSummary
-from epochfence.text.printable import printable
+from epochfence.stories.story import Story
+from epochfence.text.formatting import printable
 
 _LABEL_WIDTH = 13
 _BRIEF_BODY_WIDTH = 200
@@ -22,7 +22,7 @@ _DETAILED_BODY_WIDTH = 2_000
 
 
 def print_summaries(
-    summaries: Iterable[CallSummary], log_options: str, *, as_json: bool, show_conversation: bool = True
+    summaries: Iterable[Story], log_options: str, *, as_json: bool, show_conversation: bool = True
 ) -> None:
     """Print a paragraph, or a line of JSON, for each call."""
     printer = LinePrinter()
@@ -37,7 +37,7 @@ def print_summaries(
         printer.print_lines([*fields, *render_suggested_commands(summary), ""])
 
 
-def render_fields(summary: CallSummary, *, show_conversation: bool = True, detailed: bool = False) -> Iterator[Text]:
+def render_fields(summary: Story, *, show_conversation: bool = True, detailed: bool = False) -> Iterator[Text]:
     """Yield the conversation, labels, arguments and result. `detailed` adds the tool and key, and truncates less."""
     max_width = _DETAILED_BODY_WIDTH if detailed else _BRIEF_BODY_WIDTH
     for name, value, kind in iter_summary_fields(summary, detailed=detailed, conversation=show_conversation):
@@ -46,7 +46,7 @@ def render_fields(summary: CallSummary, *, show_conversation: bool = True, detai
             yield _render_field(name, text)
 
 
-def render_suggested_commands(summary: CallSummary) -> Iterator[Text]:
+def render_suggested_commands(summary: Story) -> Iterator[Text]:
     for suggestion in suggest_commands(summary):
         yield Text(f"  {suggestion.when}:")
         yield no_wrap(f"    {suggestion.command}")

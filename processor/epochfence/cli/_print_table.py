@@ -19,13 +19,12 @@ from epochfence.cli._streams import notify, print_json_line
 from epochfence.cli._styles import STATE_STYLES, STATE_WIDTH, STATUS_STYLES, UNSETTLED_STYLE
 from epochfence.clients.reading.epoch_table import LocatedCall, StatusKey, TablePartition, to_status_key
 from epochfence.operations.table_listing import UndoStates, get_outcome
-from epochfence.protocol.conventions.relations import get_group_kind, is_undo
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
 from epochfence.stories import State
 from epochfence.stories.sentences import format_state_counts
-from epochfence.text.formatting import pluralize
-from epochfence.text.printable import printable
+from epochfence.text.formatting import pluralize, printable
+from epochfence.wire.call_names import get_group_kind, is_undo
 from epochfence.wire.jsonl import to_json
 
 STATUSES = tuple(status for status in Status if status is not Status.UNRECOGNIZED)
@@ -45,7 +44,7 @@ _NOTE_BY_ALERT = {
 _ID_SAMPLE_SIZE = 100  # call ids that are measured to size the id column
 
 
-def encode_call_json(call: LocatedCall, undos: UndoStates | None = None, **more: str | None) -> bytes:
+def encode_call_json(call: LocatedCall, undos: UndoStates | None = None, **more: object) -> bytes:
     values = {"type": "call_record", "partition": call.partition, **to_json(call.record)}
     values["outcome"] = get_outcome(call.record, undos)
     return json.dumps(values | more, ensure_ascii=False).encode() + b"\n"

@@ -26,8 +26,8 @@ from epochfence.cli._line_printer import format_utc_time, get_output_width, trun
 from epochfence.cli._print_summaries import render_fields, render_suggested_commands
 from epochfence.cli._styles import STATE_STYLES, STATUS_STYLES, UNSETTLED_STYLE, VERDICT_STYLES
 from epochfence.protocol.vocabulary import Status
-from epochfence.stories.story import CallSummary
-from epochfence.text.printable import printable
+from epochfence.stories.story import Story
+from epochfence.text.formatting import printable
 
 _LABEL_WIDTH = 12
 _MAX_SENDER_WIDTH = 48
@@ -44,7 +44,7 @@ def render_timeline(timeline: Timeline) -> Iterator[Text]:
         yield from _render_event(row)
 
 
-def _render_summary(summary: CallSummary) -> Iterator[Text]:
+def _render_summary(summary: Story) -> Iterator[Text]:
     yield Text(summary.sentence, "bold")
     yield Text(f"  {'outcome':<13}").append(summary.headline, STATE_STYLES[summary.state])
     yield from (*render_fields(summary, detailed=True), *render_suggested_commands(summary), Text(""))

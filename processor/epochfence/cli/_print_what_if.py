@@ -25,7 +25,7 @@ from epochfence.audit.report import format_verdict
 from epochfence.audit.what_if import CAVEAT, CallDifference, ComparedFields, DecisionDifference, FinalState
 from epochfence.cli._line_printer import LinePrinter, format_utc_time, get_output_width, truncate
 from epochfence.cli._streams import print_json
-from epochfence.text.printable import printable
+from epochfence.text.formatting import printable
 
 _MAX_SHOWN_CALLS = 20
 _ID_WIDTH = 40

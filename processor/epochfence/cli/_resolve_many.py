@@ -31,7 +31,7 @@ from epochfence.clients.operator import Operator
 from epochfence.clients.reading.epoch_table import LocatedCall
 from epochfence.errors import EpochfenceError
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.operations.call_names import find_unknown_names
+from epochfence.operations.call_names import LATER_RUNS, find_unknown_names, list_backend_uuids
 from epochfence.operations.call_selection import (
     CallFilter,
     CallSelection,
@@ -56,9 +56,8 @@ from epochfence.stories import State, state_after
 from epochfence.stories.causes import describe_escalation
 from epochfence.stories.commands import format_tenant_option, format_tool_option
 from epochfence.stories.resolutions import describe_resolution
-from epochfence.stories.story import CallSummary
-from epochfence.text.formatting import pluralize
-from epochfence.text.printable import printable, shell_quote
+from epochfence.stories.story import Story
+from epochfence.text.formatting import pluralize, printable, shell_quote
 from epochfence.wire.jsonl import encode_decision_line
 
 _ANSWER_TIMEOUT_MS = 30_000
@@ -67,10 +66,15 @@ _MAX_SHOWN_IDS = 20
 _PROGRESS_INTERVAL_S = 2.0
 _APPLY_DESCRIPTIONS = {
     ResolveAction.UNDO_AGAIN: "retries their undos",
-    ResolveAction.DONE: "records that none of them has an effect any more",
+    ResolveAction.NO_EFFECT: "records that none of them has an effect any more",
     ResolveAction.KEEP: "records that their effects stay",
 }
-_RESOLUTION_FLAGS = {ResolveAction.UNDO_AGAIN: "", ResolveAction.DONE: "--done", ResolveAction.KEEP: "--keep"}
+_RERUN_ADVICE = (
+    "a call may have run again after the recovery point, under another UUID. Before you use --no-effect, search the "
+    f"backend for each of the `uuids` of --json, which cover a key's next {LATER_RUNS} runs. Without a key, search by "
+    "arguments"
+)
+_RESOLUTION_FLAGS = {ResolveAction.UNDO_AGAIN: "", ResolveAction.NO_EFFECT: "--no-effect", ResolveAction.KEEP: "--keep"}
 
 
 class ResolveRequest(NamedTuple):
@@ -180,7 +184,7 @@ def _describe_outcome(decision: Decision) -> str:
     if state in (State.UNDONE, State.KEPT):
         return describe_resolution(decision)
     outcome = "still being undone" if state is State.BEING_UNDONE else str(state or "not resolved")
-    error = CallSummary.of(decision.call_id, [decision]).undo_error
+    error = Story.of(decision.call_id, [decision]).undo_error
     return f"{outcome}. The undo failed: {error}" if error else outcome
 
 
@@ -246,8 +250,8 @@ def _report_totals(resolved: BulkResolveResult, target_state: State, tools_witho
 
 def _format_no_undo_advice(tools: set[str]) -> str:
     return printable(
-        f"there is no undo for {', '.join(sorted(tools))}: close these calls with --done if the effect is gone, or "
-        "with --keep if it stays"
+        f"there is no undo for {', '.join(sorted(tools))}: close these calls with --no-effect if the effect is gone, "
+        "or with --keep if it stays"
     )
 
 
@@ -287,7 +291,8 @@ def _print_dry_run(
     calls = selection.calls
     if request.as_json:
         for call in calls:
-            print_json_line(encode_call_json(LocatedCall(call.partition, call.record), uuid=call.summary.uuid))
+            located, uuids = LocatedCall(call.partition, call.record), list_backend_uuids(call.summary)
+            print_json_line(encode_call_json(located, uuid=call.summary.uuid, uuids=uuids))
     elif calls:
         _print_calls(printer, calls, request.resolution, tools_without_undo)
     elif call_filter.tenant is not None and not call_filter.ids:
@@ -297,6 +302,8 @@ def _print_dry_run(
     print_message = notify if request.as_json else printer.print_text
     for line in _explain_omissions(selection):
         print_message(line)
+    if any(call.summary.is_outcome_lost and call.summary.uuid for call in calls):
+        print_message(_RERUN_ADVICE)
     if problem := describe_ambiguous_tool(call_filter.tool, (call.record for call in calls)):
         print_message(printable(problem))  # instead of a command that would be refused
         return
@@ -304,7 +311,9 @@ def _print_dry_run(
     if not can_resolve_any:
         return
     if request.resolution is ResolveAction.UNDO_AGAIN:
-        print_message("if an undo cannot work: remove the effect by hand and add --done, or add --keep to let it stay")
+        print_message(
+            "if an undo cannot work: remove the effect by hand and add --no-effect, or add --keep to let it stay"
+        )
     action = _APPLY_DESCRIPTIONS[request.resolution]
     print_message(f"nothing was changed. This command {action}, and touches no other call:")
     if request.as_json:
@@ -335,12 +344,12 @@ def _print_calls(
         printer.print_text(format_manual_undo_advice(manual_undo_count))
     if tools_without_undo:
         printer.print_text(_format_no_undo_advice(tools_without_undo))
-    if resolution is ResolveAction.DONE:
+    if resolution is ResolveAction.NO_EFFECT:
         printer.print_lines(_describe_effects([call.summary for call in calls]))
 
 
-def _describe_effects(summaries: Sequence[CallSummary]) -> Iterator[str]:
-    """Warn --done users of possible effects. Unlike a `CallRecord`, a summary tells a late success from an error."""
+def _describe_effects(summaries: Sequence[Story]) -> Iterator[str]:
+    """Warn of possible effects. Unlike a `CallRecord`, a summary tells a late success from an error."""
     if succeeded := sum(summary.tool_outcome is Outcome.SUCCESS for summary in summaries):
         yield f"the tool has reported a success for {succeeded:,} of them: `epochfence audit find` shows which"
     if in_doubt := sum(not summary.is_answered for summary in summaries):

@@ -17,8 +17,8 @@ from functools import cache
 from typing import Any, ClassVar
 
 from epochfence.errors import EpochfenceError, UsageError
+from epochfence.text.formatting import printable, printable_json
 from epochfence.text.input import LineInput, iter_lines
-from epochfence.text.printable import printable, printable_json
 
 _ENCODING_ERROR_HANDLER = "epochfence.legible"
 _ASCII_FALLBACKS = str.maketrans("…─━│┃╷╵╶╴┼╇╪▁▂▃▄▅▆▇█→–’‘“”", "~--||||--+++12345678>-''\"\"")

@@ -23,6 +23,7 @@ STATE_STYLES = {
     State.RUNNING: "cyan",
     State.DONE: "green",
     State.FAILED: "dim",
+    State.ERROR: "dark_orange",
     State.BEING_UNDONE: "yellow",
     State.UNDONE: "blue",
     State.KEPT: "magenta",

@@ -20,7 +20,7 @@ from epochfence.operations.archiving.file import FileArchiver, make_command_send
 from epochfence.operations.archiving.segments import ArchiveResult
 from epochfence.settings import load_settings
 from epochfence.system.clock import wall_clock_ms
-from epochfence.text.printable import printable
+from epochfence.text.formatting import printable
 
 _HOUR_MS = 3_600_000  # clock jumps and cutoff differences of up to an hour are not reported
 
@@ -58,7 +58,7 @@ def archive(
         bool, typer.Option("--start-over", help="Give up a lost archive, and start a new one in an empty DIR.")
     ] = False,
 ) -> None:
-    """Move old calls to an archive directory to shrink the log. Their keys no longer deduplicate.
+    """Move old calls to an archive directory to shrink the log. They can no longer be rolled back.
 
     Runs online, and is safe to interrupt and rerun. `audit` still finds the calls.
 
@@ -120,7 +120,7 @@ def _format_summary(result: ArchiveResult, directory: Path, *, is_applied: bool,
     if is_applied:
         yield f"archived {description}"
     else:
-        yield f"--apply would archive {description}. The log forgets their calls and keys"
+        yield f"--apply would archive {description}. Their calls can then no longer be rolled back"
     if without_bodies:
         erased = "erased" if is_applied else "it would erase for ever"
         yield f"{erased} the arguments, answers, labels and error texts of all archived calls from before that time"

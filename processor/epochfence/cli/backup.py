@@ -20,8 +20,7 @@ from epochfence.operations.backing_up.run import BackupResult, back_up
 from epochfence.operations.backing_up.service import DEFAULT_ADDRESS, BackupStatus, back_up_continuously
 from epochfence.operations.status_endpoint import serve_statuses
 from epochfence.settings import load_settings
-from epochfence.text.formatting import pluralize
-from epochfence.text.printable import printable
+from epochfence.text.formatting import pluralize, printable
 
 
 def register(app: typer.Typer) -> None:

@@ -9,7 +9,7 @@ from epochfence.log.discovery import find_log
 from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.operations import compaction
 from epochfence.settings import load_settings
-from epochfence.text.printable import printable
+from epochfence.text.formatting import printable
 
 
 def register(app: typer.Typer) -> None:

@@ -28,7 +28,7 @@ from epochfence.protocol.vocabulary import Cause, EventType, Reason, Status
 from epochfence.settings import load_settings
 from epochfence.stories import state_after
 from epochfence.stories.sentences import describe_orphan, matches_tool_name
-from epochfence.text.printable import printable
+from epochfence.text.formatting import printable
 from epochfence.wire.jsonl import encode_decision_line
 
 _PARTITION_WIDTH = 3

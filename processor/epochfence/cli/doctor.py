@@ -11,7 +11,7 @@ from epochfence.log.discovery import find_log
 from epochfence.operations.diagnostics.doctor import run_checks
 from epochfence.operations.diagnostics.findings import DiagnosisKind
 from epochfence.settings import load_settings
-from epochfence.text.printable import printable, printable_json
+from epochfence.text.formatting import printable, printable_json
 
 
 def register(app: typer.Typer) -> None:

@@ -15,9 +15,8 @@ from epochfence.errors import EpochfenceError, UsageError
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.vocabulary import RULES_VERSION, Reason
 from epochfence.simulation.jsonl_fold import LineFold
-from epochfence.text.formatting import pluralize
+from epochfence.text.formatting import pluralize, printable
 from epochfence.text.input import TextError
-from epochfence.text.printable import printable
 from epochfence.wire.jsonl import encode_decision_line
 
 RetentionMs = Annotated[

@@ -1,6 +1,6 @@
 """`epochfence import`: restores a backup or an export into an empty log."""  # noqa: N999 - named after the subcommand
 
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, closing, nullcontext
 from pathlib import Path
 from typing import Annotated
 
@@ -8,6 +8,7 @@ import typer
 
 from epochfence.audit.backups.reading import BackupSource, is_backup, open_backup
 from epochfence.audit.backups.stores import Store, open_store
+from epochfence.audit.export_manifest import read_manifest
 from epochfence.cli._log_options import format_current_options
 from epochfence.cli._options import BootstrapServers, Prefix
 from epochfence.cli._progress import show_progress
@@ -19,12 +20,12 @@ from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.operations.importing.source import ImportSource
 from epochfence.operations.importing.to_cluster import ClusterImport
 from epochfence.operations.importing.to_file import import_to_file, require_empty_log, require_unpruned, reserve_path
+from epochfence.operations.importing.workers import Workers, choose_worker_count
 from epochfence.protocol.admission import Parameters
 from epochfence.settings import load_settings
 from epochfence.system.gc_tuning import reduce_gc_frequency
-from epochfence.text.formatting import pluralize
+from epochfence.text.formatting import pluralize, printable
 from epochfence.text.input import expand_home
-from epochfence.text.printable import printable
 
 
 def register(app: typer.Typer) -> None:
@@ -44,6 +45,10 @@ def import_command(
     point: Annotated[
         int | None,
         typer.Option(min=1, metavar="N", help="With --accept-loss: restore this point of a backup, and lose the rest."),
+    ] = None,
+    workers: Annotated[
+        int | None,
+        typer.Option(min=1, metavar="N", help="Partitions to work on at once. Default: one per core, for a large log."),
     ] = None,
     bootstrap_servers: BootstrapServers = None,
     prefix: Prefix = None,
@@ -77,11 +82,13 @@ def import_command(
     reduce_gc_frequency()
     with reservation, show_progress() as progress:
         backup = None if store is None else _open_restorable(store, cluster_import, point, accept_loss=accept_loss)
-        source = ImportSource(backup or directory, settings.topic_prefix, progress, parameters)
-        if cluster_import is None:
-            import_to_file(source, resolve_log_path(address))
-        else:
-            cluster_import.run(source)
+        manifest = read_manifest(directory if backup is None else backup.directory)
+        with closing(Workers(choose_worker_count(manifest, workers), progress)) as pool:
+            source = ImportSource(backup or directory, settings.topic_prefix, progress, parameters, pool)
+            if cluster_import is None:
+                import_to_file(source, resolve_log_path(address))
+            else:
+                cluster_import.run(source)
     for call_id, tool in source.escalated_calls:
         typer.echo(f"escalated\t{printable(tool)}\t{printable(call_id)}")
     typer.echo(printable(f"imported {source.call_count:,} calls into {address}. Do not use the old log again."))

@@ -21,7 +21,7 @@ from epochfence.cli._parser_errors import report_parser_errors
 from epochfence.cli._shared_options import HELP_OPTIONS, move_shared_options
 from epochfence.cli._streams import ReaderLeftError, flush_output, install_streams
 from epochfence.errors import EpochfenceError
-from epochfence.text.printable import printable
+from epochfence.text.formatting import printable
 
 COMMAND_GROUPS = {
     "Inspect calls": {
@@ -35,8 +35,12 @@ COMMAND_GROUPS = {
         "resolve": "Resolve escalated calls (`needs a person`): retry the undo, or record that the effect is "
         "gone or stays.",
         "undo": "Roll back calls in any state, including successful ones, newest first.",
+        "erase": "Make a tenant's values unreadable for good, in the log and in all its copies.",
     },
-    "Fence an MCP server": {"mcp": "Fence the tools of an MCP server."},
+    "Fence tools without Python": {
+        "serve": "Run tools and undos that are HTTP handlers, and take calls over HTTP, until SIGTERM or Ctrl-C.",
+        "mcp": "Fence the tools of an MCP server.",
+    },
     "Set up and check the system": {
         "doctor": "Diagnose the cluster, topics, processor and calls, and suggest remedies.",
         "broker": "Start, stop or inspect a local single-node Apache Kafka.",
@@ -45,10 +49,11 @@ COMMAND_GROUPS = {
     },
     "Maintain the log": {
         "backup": "Copy what is new in the log to a folder or a bucket, as a recovery point that `import` restores.",
-        "archive": "Move old calls to an archive directory to shrink the log. Their keys no longer deduplicate.",
+        "archive": "Move old calls to an archive directory to shrink the log. They can no longer be rolled back.",
         "import": "Restore a backup or a full export into a new file or empty topics.",
         "compact": "Migrate a 0.2.0 file log to the compact format. No record is lost, but 0.2.0 can no "
         "longer open it.",
+        "keyring": "List the keys, wrap them with a new master key, or copy one for an auditor.",
         "repair": "Diagnose a partition on which the processor cannot start, and repair it with --apply.",
     },
     "Connect other programs": {

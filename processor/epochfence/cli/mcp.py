@@ -17,12 +17,12 @@ from typer.core import TyperGroup
 
 from epochfence.cli._streams import notify, print_json
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
-from epochfence.text.printable import printable
+from epochfence.text.formatting import printable
 
 if TYPE_CHECKING:
     from epochfence.mcp_proxy.authoring.check import ToolAssessment
-    from epochfence.mcp_proxy.authoring.probe import ProbeStep
     from epochfence.mcp_proxy.status import ConfigStatus
+    from epochfence.testing.probing.mcp.probe import ProbeStep
 
 
 _SERVER_META_KEY = "epochfence.mcp.server"
@@ -315,9 +315,9 @@ def probe(
     - 1: an undo is wrong or has failed, an error is misread, or the server failed.
     """
     from epochfence.logger import WARNING, configure_logs
-    from epochfence.mcp_proxy.authoring.probe import McpProbe
-    from epochfence.mcp_proxy.authoring.undo_trial import WrongUndoError
     from epochfence.mcp_proxy.fence.undo_plan import ToolRequest
+    from epochfence.testing.probing.mcp.probe import McpProbe
+    from epochfence.testing.probing.mcp.target import WrongUndoError
 
     configure_logs(WARNING)
     reads = [ToolRequest(*_parse_read(spec)) for spec in read or []]

@@ -12,6 +12,7 @@ from epochfence.errors import UsageError
 from epochfence.log.discovery import find_cluster
 from epochfence.logger import configure_logs
 from epochfence.operations.publishing import publisher
+from epochfence.operations.publishing.shards import ONLY_SHARD, Shard
 from epochfence.operations.publishing.status import DEFAULT_ADDRESS
 from epochfence.settings import load_settings
 from epochfence.system.gc_tuning import reduce_gc_frequency
@@ -50,6 +51,10 @@ def publish(
     no_outcomes: Annotated[
         bool, typer.Option("--no-outcomes", help="With --decisions: do not write the topic `outcomes`.")
     ] = False,
+    shard: Annotated[
+        str | None,
+        typer.Option(metavar="I/N", help="Write only shard I of N of the outcomes. Run all, from 0/N. I is modulo N."),
+    ] = None,
     state: Annotated[
         Path | None,
         typer.Option(
@@ -92,6 +97,8 @@ def publish(
         raise UsageError("--answers is for outcomes, so it does not work with --no-outcomes. Use --bodies")
     if no_outcomes and (archive or republish):
         raise UsageError("--archive and --republish are for outcomes, so they do not work with --no-outcomes")
+    if no_outcomes and shard is not None:
+        raise UsageError("--shard is for outcomes, so it does not work with --no-outcomes")
     if archive is not None and not archive.is_dir():
         raise UsageError(f"{archive} is not a directory: --archive takes the one that `epochfence archive` writes")
     configure_logs()
@@ -117,6 +124,7 @@ def publish(
         archive=archive,
         skip_archived=skip_archived,
         republish=republish,
+        shard=ONLY_SHARD if shard is None else Shard.parse(shard),
     )
     should_stop = StopFlag()
     counts_by_topic = publisher.publish_topics(settings, find_cluster(settings), options, should_stop)

@@ -12,7 +12,7 @@ from epochfence.log.file.paths import is_file_address, resolve_log_path
 from epochfence.operations.repair import ClusterRepairer, RepairPlan
 from epochfence.operations.repair_file import FileRepairer
 from epochfence.settings import load_settings
-from epochfence.text.printable import printable
+from epochfence.text.formatting import printable
 
 
 def register(app: typer.Typer) -> None:
@@ -25,6 +25,13 @@ def repair(
     bootstrap_servers: BootstrapServers = None,
     prefix: Prefix = None,
     as_json: Annotated[bool, typer.Option("--json", help="Print each partition as one line of JSON.")] = False,
+    skip_large_batch: Annotated[
+        bool,
+        typer.Option(
+            "--skip-large-batch",
+            help="On Kafka, give up a topic's undecided events up to a batch that unpacks to over 64 MiB.",
+        ),
+    ] = False,
 ) -> None:
     """Diagnose a partition on which the processor cannot start, and repair it with --apply.
 
@@ -44,7 +51,7 @@ def repair(
     if is_file_address(address):
         repairer = FileRepairer(settings, resolve_log_path(address))
     else:
-        repairer = ClusterRepairer(settings, address)
+        repairer = ClusterRepairer(settings, address, skip_large_batch=skip_large_batch)
     if apply:
         _print_plans(repairer.repair(partition, lambda line: typer.echo(line, err=True)), as_json, applied=True)
         return

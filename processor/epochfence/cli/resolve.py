@@ -38,8 +38,9 @@ from epochfence.protocol.decisions import Decision
 from epochfence.settings import Settings, load_settings
 from epochfence.stories import State, state_after
 from epochfence.stories.commands import format_command, suggest_search
+from epochfence.text.formatting import printable
 from epochfence.text.input import read_file
-from epochfence.text.printable import printable
+from epochfence.text.key_masking import is_alias
 from epochfence.wire.jsonl import encode_decision_line
 
 
@@ -58,8 +59,8 @@ def resolve(
     apply: Annotated[
         bool, typer.Option("--apply", help="Resolve the selected calls. The default is a dry run.")
     ] = False,
-    done: Annotated[
-        bool, typer.Option("--done", help="Record that there is no effect, or that you have undone it yourself.")
+    no_effect: Annotated[
+        bool, typer.Option("--no-effect", help="Record that there is no effect, or that you have undone it yourself.")
     ] = False,
     as_json: Annotated[
         bool, typer.Option("--json", help="Print each decision, or each chosen call, as one line of JSON.")
@@ -68,7 +69,7 @@ def resolve(
     prefix: Prefix = None,
     keep: Annotated[bool, typer.Option("--keep", help="Record that the effect stays. Nothing is undone.")] = False,
     note: Annotated[
-        str | None, typer.Option(metavar="TEXT", help="With --keep or --done: the reason, for later readers.")
+        str | None, typer.Option(metavar="TEXT", help="With --keep or --no-effect: the reason, for later readers.")
     ] = None,
     cause: Annotated[
         str | None, typer.Option(metavar="KEY", help="Only calls with this cause. A dry run and the console list them.")
@@ -93,12 +94,12 @@ def resolve(
 
     --since and --until look at the time when the last epoch of a call began, or when its late result arrived.
 
-    A retry needs a running agent or compensator for the tool. --done and --keep do not, and record your user name with
-    the note.
+    A retry needs a running agent or compensator for the tool. --no-effect and --keep do not, and record your user
+    name with the note.
 
     Exit codes:
 
-    - 0: the calls are compensated again, or --done or --keep is recorded.
+    - 0: the calls are compensated again, or --no-effect or --keep is recorded.
     - 1: a call is unknown, has nothing to undo, or could not be resolved. Without CALL_ID: a call is not closed, or
       a line of --ids names no call.
     - 2: the log has no call of the tool.
@@ -114,17 +115,19 @@ def resolve(
         raise UsageError(
             "CALL_ID cannot be combined with --tool, --tenant, --cause, --ids, --since, --until or --reviewed"
         )
-    if done and keep:
-        raise UsageError("--done says that the effect is gone, and --keep that it stays: give one of them")
-    if force and (done or keep):
-        raise UsageError("--force runs the undo, and --done and --keep close the call without it: give one of them")
+    if no_effect and keep:
+        raise UsageError("--no-effect says that the effect is gone, and --keep that it stays: give one of them")
+    if force and (no_effect or keep):
+        raise UsageError(
+            "--force runs the undo, and --no-effect and --keep close the call without it: give one of them"
+        )
     if force and call_id is None:
         raise UsageError("--force overwrites somebody's edit, so it takes one call at a time: give a CALL_ID")
-    if note is not None and not done and not keep:
-        raise UsageError("--note needs --keep or --done")
+    if note is not None and not no_effect and not keep:
+        raise UsageError("--note needs --keep or --no-effect")
     resolution = ResolveAction.UNDO_AGAIN
-    if done or keep:
-        resolution = ResolveAction.DONE if done else ResolveAction.KEEP
+    if no_effect or keep:
+        resolution = ResolveAction.NO_EFFECT if no_effect else ResolveAction.KEEP
     configure_logs()
     require_existing_log(settings)
     request = ResolveRequest(resolution, note or "", as_json, bootstrap_servers, prefix, ids_file, force)
@@ -171,7 +174,9 @@ async def _resolve_one(settings: Settings, request: ResolveRequest, id_or_uuid: 
     if not request.as_json:
         state = state_after(decision) or request.resolution.value
         message = "the call still needs a person" if state is State.NEEDS_A_PERSON else f"the call is {state}"
-        if request.resolution is ResolveAction.DONE and sys.stdout.isatty():  # a pipe has had the decision's sentence
+        if (
+            request.resolution is ResolveAction.NO_EFFECT and sys.stdout.isatty()
+        ):  # a pipe has had the decision's sentence
             message = f"recorded on your word, without an undo or a check: {message}"
         LinePrinter().print_text(message)
     if is_retry:
@@ -214,7 +219,7 @@ async def _resolve_by_id_or_uuid(resolver: Resolver, connection: Connection, id_
         call_id = await find_call_id(connection, id_or_uuid)
         if call_id is None:
             raise
-        notify(f"this is the UUID of call {call_id}")
+        notify(f"this is the {'alias' if is_alias(id_or_uuid) else 'UUID'} of call {call_id}")
         return call_id, await resolver.resolve(call_id)
 
 
@@ -227,5 +232,5 @@ def _warn_of_pending_undo(call_id: str, tools_without_undo: set[str], options: s
     for name in tools_without_undo:
         notify(
             f"{printable(name)} had no undo at its last attempt. If it still has none, the effect stays. "
-            "Then close it with --done or --keep"
+            "Then close it with --no-effect or --keep"
         )

@@ -16,8 +16,8 @@ from epochfence.simulation.policies import LEGEND, compare_policies, format_narr
 from epochfence.simulation.simulate import TraceResult, as_json, format_report
 from epochfence.simulation.simulate import simulate as run_trace
 from epochfence.simulation.traces import ALL_TRACES, DEFAULT_TRACES, TEMPLATE, NamedTrace, from_chunks, get_trace
+from epochfence.text.formatting import printable
 from epochfence.text.input import iter_chunks
-from epochfence.text.printable import printable
 
 _DEFAULT_SEED = 1
 _DEFAULT_CALLS = 5_000

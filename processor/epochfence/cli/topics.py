@@ -29,7 +29,7 @@ from epochfence.operations.acls import (
 )
 from epochfence.operations.shared_cluster import derive_user_prefix, explain_overlap, explain_user_names
 from epochfence.settings import Settings, load_settings
-from epochfence.text.printable import printable
+from epochfence.text.formatting import printable
 
 topics = typer.Typer(no_args_is_help=True, help="Create, check or print the topics, and print the ACLs of each role.")
 
@@ -161,6 +161,9 @@ def print_topics(
     decisions: Annotated[
         bool, typer.Option("--decisions", help="Also print the topic of `epochfence publish --decisions`.")
     ] = False,
+    shards: Annotated[
+        bool, typer.Option("--shards", help="Also print the topic that `epochfence publish --shard` needs.")
+    ] = False,
     strimzi_cluster: Annotated[
         str, typer.Option(metavar="NAME", help="With --for strimzi: name of the Kafka cluster resource.")
     ] = _DEFAULT_STRIMZI_CLUSTER,
@@ -176,7 +179,7 @@ def print_topics(
     """
     settings = load_settings(bootstrap_servers=bootstrap_servers, topic_prefix=prefix)
     definitions = topic_definitions.build_topic_definitions(
-        settings, partitions, replication, outcomes=outcomes, decisions=decisions
+        settings, partitions, replication, outcomes=outcomes, decisions=decisions, shards=shards
     )
     _warn_of_unused_options("--for", tool, strimzi_cluster, command_config)
     if tool is TopicTool.STRIMZI:

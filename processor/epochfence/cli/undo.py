@@ -17,7 +17,7 @@ from epochfence.calls.call_log import CallLog, parse_json_object
 from epochfence.calls.rollback.operator_rollback import OperatorRollback
 from epochfence.calls.rollback.reports import NotUndoneReason, format_complete_since
 from epochfence.calls.rollback.rollbacks import UnknownConversationError
-from epochfence.calls.rollback.status_lines import (
+from epochfence.calls.rollback.undo_forecast import (
     CANNOT_UNDO,
     ESCALATED,
     NO_PROCESS,
@@ -31,16 +31,19 @@ from epochfence.cli._log_options import format_current_options
 from epochfence.cli._options import BootstrapServers, Prefix, TenantOption
 from epochfence.cli._print_columns import CallRow, render_columns
 from epochfence.cli._streams import notify, print_json
+from epochfence.clients.connections.interface import require_keyring_if_encrypted
 from epochfence.clients.connections.opening import connect
+from epochfence.clients.encryption.detection import get_encryption
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.file.paths import resolve_log_path
 from epochfence.logger import configure_logs
+from epochfence.operations.call_names import find_call_id
 from epochfence.operations.resolving import get_user_name
-from epochfence.protocol.conventions.relations import is_undo
 from epochfence.settings import Settings, load_settings
 from epochfence.stories.commands import format_command, suggest_search
-from epochfence.text.formatting import ellipsize, pluralize
-from epochfence.text.printable import printable, shell_quote
+from epochfence.text.formatting import ellipsize, pluralize, printable, shell_quote
+from epochfence.text.key_masking import is_alias
+from epochfence.wire.call_names import is_undo
 
 _RESPONSE_TIMEOUT_MS = 30_000
 _MAX_ARGUMENT_CHARS = 200
@@ -117,6 +120,11 @@ async def _run_rollback(
     printer = LinePrinter()
     already_requested = False
     async with connect(settings) as connection:
+        require_keyring_if_encrypted(connection)
+        if selection.call_id is not None and is_alias(selection.call_id):
+            selection = selection._replace(
+                call_id=await find_call_id(connection, selection.call_id) or selection.call_id
+            )
         rollback = OperatorRollback(CallLog(connection, f"operator {get_user_name()}", _RESPONSE_TIMEOUT_MS))
         await _select_calls(rollback, selection)
         if selection.tenant is not None and await rollback.fetch_tenant() != selection.tenant:
@@ -124,6 +132,8 @@ async def _run_rollback(
                 f"the log does not show this as the tenant {selection.tenant!r}'s, so nothing was undone. "
                 "For what began before the agent had tenants, omit --tenant"
             )
+        if (encryption := get_encryption(connection)) is not None:
+            await encryption.keys.require_not_erased(await rollback.fetch_tenant())
         statuses = await rollback.preview()
         if selection.call_id and [status.reason for status in statuses] == [NotUndoneReason.EXPIRED.value]:
             notify(
@@ -184,7 +194,7 @@ def _suggest_next_step(stuck: UndoStatusLine, options: str) -> str:
     if stuck.state != ESCALATED:
         return hint
     resolve_command = format_command("resolve", stuck.call_id, options)
-    return f"{hint}. `{resolve_command}` retries it, or closes it with --done or --keep"
+    return f"{hint}. `{resolve_command}` retries it, or closes it with --no-effect or --keep"
 
 
 def _print_preview(printer: LinePrinter, statuses: list[UndoStatusLine], as_json: bool) -> None:

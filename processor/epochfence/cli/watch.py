@@ -108,7 +108,7 @@ def watch(
             printer.print_text(no_wrap(format_alert_text(subject)))
         printer.flush()
 
-    log = open_live_log(bootstrap_servers, prefix)
+    log = open_live_log(bootstrap_servers, prefix, decrypts=False)
     escalated_calls = EscalatedCalls(log)
     alerter = AlertDispatcher(
         escalated_calls,

@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from epochfence.clients.round_trip import CallConflictError, CallRefusedError, NoSuchCallError
     from epochfence.clients.token import FenceToken
     from epochfence.clients.tool_errors.classification import is_refusal
-    from epochfence.clients.tool_errors.error_results import is_doubtful_result, is_error_result
+    from epochfence.clients.tool_errors.returned_errors import is_doubtful_result, is_error_result
 
 __all__ = [
     "CallConflictError",
@@ -112,7 +112,7 @@ _NAMES = {
     "round_trip": "CallConflictError CallRefusedError NoSuchCallError",
     "token": "FenceToken",
     "tool_errors.classification": "is_refusal",
-    "tool_errors.error_results": "is_doubtful_result is_error_result",
+    "tool_errors.returned_errors": "is_doubtful_result is_error_result",
 }
 
 if not TYPE_CHECKING:

@@ -20,8 +20,9 @@ from urllib.parse import urlsplit
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.rejections import RejectionGroup
 from epochfence.stories import State
-from epochfence.stories.story import CallSummary, derive_dedup_key
-from epochfence.text.printable import printable
+from epochfence.stories.story import Story, derive_dedup_key, strip_messages
+from epochfence.text.formatting import printable
+from epochfence.text.key_masking import mask_keys
 
 RECEIVER_TIMEOUT_S = 30.0
 _MAX_ENV_VALUE_LENGTH = 10_000
@@ -36,7 +37,7 @@ class RejectionAlert:
     group: RejectionGroup
     log_options: str = ""  # the CLI options that select this log
     log_id: str = ""
-    tool: str = ""  # this and the next two exist only to match `CallSummary`
+    tool: str = ""  # this and the next two exist only to match `Story`
     tenant: None = None
     conversation: None = None
 
@@ -56,7 +57,7 @@ class RejectionAlert:
     @property
     def cause(self) -> str:
         """The reason, the sender and the fix."""
-        return f"{self.group}."
+        return mask_keys(f"{self.group}.", *self.group.call_ids)
 
     @property
     def command(self) -> str:
@@ -70,10 +71,10 @@ class RejectionAlert:
         timestamp_ms = self.group.newest.timestamp_ms
         state = {"outcome": str(State.NEEDS_A_PERSON), "opened_at_ms": timestamp_ms, "changed_at_ms": timestamp_ms}
         shared = {name: getattr(self, name) for name in ("call_id", "tool", "conversation", "cause", "command")}
-        return CallSummary(self.call_id).to_json() | state | shared | self.group.to_json()
+        return Story(self.call_id).to_json() | state | shared | self.group.to_json()
 
 
-AlertSubject = CallSummary | RejectionAlert
+AlertSubject = Story | RejectionAlert
 Receiver = Callable[[AlertSubject], None]
 """Delivers one alert, or raises NotTakenError."""
 
@@ -90,6 +91,11 @@ def get_alert_type(subject: AlertSubject) -> str:
     return "attention" if subject.state.is_open else "all_clear"
 
 
+def without_messages(subject: AlertSubject) -> AlertSubject:
+    """A receiver passes alerts on to other services, and an error's message may repeat an argument."""
+    return strip_messages(subject) if isinstance(subject, Story) else subject
+
+
 def format_alert_text(subject: AlertSubject) -> str:
     alert_type = get_alert_type(subject)
     if alert_type == "overdue":
@@ -102,9 +108,21 @@ def encode_alert_json(subject: AlertSubject) -> bytes:
     # Escape "<", because chat apps display `text` and interpret <...> as a mention or link.
     text = format_alert_text(subject).replace("<", "&lt;")
     fields = {"type": get_alert_type(subject), "text": text, **subject.to_json(), "dedup_key": subject.dedup_key}
-    if isinstance(subject, CallSummary) and subject.due_at_ms is not None:
+    if isinstance(subject, Story) and subject.due_at_ms is not None:
         fields["due_at_ms"] = subject.due_at_ms
-    return json.dumps(fields, ensure_ascii=False).encode() + b"\n"
+    return json.dumps(_mask_keys(fields, subject), ensure_ascii=False).encode() + b"\n"
+
+
+def _mask_keys(value: Any, subject: AlertSubject) -> Any:
+    if isinstance(value, dict):
+        return {name: _mask_keys(item, subject) for name, item in value.items()}
+    if isinstance(value, list | tuple):
+        return [_mask_keys(item, subject) for item in value]
+    if not isinstance(value, str):
+        return value
+    if isinstance(subject, RejectionAlert):
+        return mask_keys(value, *subject.group.call_ids)
+    return mask_keys(value, subject.call_id, subject.undo_call_id, subject.outer)
 
 
 def _build_variables(subject: AlertSubject) -> dict[str, str]:
@@ -125,7 +143,7 @@ def find_command_fault(command: str) -> str | None:
     """Say why a shell command cannot pass an alert on, or return None. Never quotes it: it may hold a secret."""
     if command.startswith(("http://", "https://")):
         return "takes a shell command, not a URL. Write: curl -fsS -H 'Content-Type: application/json' -d @- URL"
-    provided = _build_variables(CallSummary(""))
+    provided = _build_variables(Story(""))
     assigned = re.findall(r"(\w+)=", command)
     for bare, braced in re.findall(r"\$(CALL_\w+)|\$\{(CALL_\w+)\}", command, re.IGNORECASE):
         name = bare or braced
@@ -143,7 +161,8 @@ class CommandReceiver:
         self._command = command
 
     def __call__(self, subject: AlertSubject) -> None:
-        variables = _build_variables(subject)
+        subject = without_messages(subject)
+        variables = _mask_keys(_build_variables(subject), subject)
         env = os.environ | {name: printable(text)[:_MAX_ENV_VALUE_LENGTH] for name, text in variables.items()}
         try:
             process = subprocess.Popen(
@@ -190,7 +209,7 @@ class WebhookReceiver:
     def __call__(self, subject: AlertSubject) -> None:
         headers = {"Content-Type": "application/json", "User-Agent": "epochfence"}
         try:
-            request = urllib.request.Request(self._url, encode_alert_json(subject), headers)
+            request = urllib.request.Request(self._url, encode_alert_json(without_messages(subject)), headers)
             self._opener.open(request, timeout=RECEIVER_TIMEOUT_S).close()
         except urllib.error.HTTPError as error:
             error.close()

@@ -10,6 +10,8 @@ those before its start, and the receiver deduplicates. The compensator, which co
 3. `start_delivery` whenever it has caught up. Until then, an unread decision may have closed the call.
 4. `hold_back_positions` before it saves its offsets.
 
+An alert is held while the call's request can still land, because a delivery receipt may end the doubt by then.
+
 An *all-clear* reports that an escalated call has closed (its effect was undone or kept). It is opt-in
 (`with_all_clear`), because a plain callback would mistake it for an alert. Sent alerts are not stored, so a call that
 closes after the saved offsets gets an all-clear in three cases:
@@ -19,13 +21,13 @@ closes after the saved offsets gets an all-clear in three cases:
 3. This process has skipped its escalation. Only the call's history can show that.
 """
 
+import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 
-from epochfence.clients.alert_queue import AlertOutcome, AlertQueue
-from epochfence.clients.connections.interface import Connection
-from epochfence.clients.connections.log_reader import Batch, as_log_reader
+from epochfence.clients.alert_tracker import AlertTracker
+from epochfence.clients.connections.interface import Batch, Connection, as_log_reader
 from epochfence.clients.function_runner import call_function
 from epochfence.errors import EpochfenceError, require_callable
 from epochfence.log.committed_decision import CommittedDecision
@@ -35,14 +37,15 @@ from epochfence.protocol.vocabulary import Action, EventType
 from epochfence.stories.call_view import CallView
 from epochfence.stories.commands import format_command
 from epochfence.stories.states import State, state_after
-from epochfence.stories.story import CallSummary
-from epochfence.system.asyncio_compat import timeout
+from epochfence.stories.story import Story
+from epochfence.system.tasks import cancel_and_wait, timeout, wait_for_event
 
 log = Logger()
 
-AttentionFunction = Callable[[CallSummary], object]
+AttentionFunction = Callable[[Story], object]
 """A coroutine function, or a plain function, which runs in a thread."""
 
+_BATCH_SIZE = 16
 _HISTORY_TIMEOUT_S = 30.0
 _CALLBACK_TIMEOUT_S = 60.0
 
@@ -52,7 +55,7 @@ class _WithAllClear:
     on_attention: AttentionFunction
     on_all_clear: AttentionFunction
 
-    async def __call__(self, summary: CallSummary) -> None:
+    async def __call__(self, summary: Story) -> None:
         await call_function(self.on_attention if summary.state.is_open else self.on_all_clear, summary)
 
 
@@ -97,15 +100,19 @@ class AlertNotifier:
         self._connection = connection
         self._callback = callback
         self._handles_tool = handles_tool
-        self._queue = AlertQueue(self._deliver, on_done=on_delivered)
+        self._on_delivered = on_delivered
+        self._tracker = AlertTracker[str, CommittedDecision]()  # by call_id, the decision that causes the message
+        self._delivery: asyncio.Task[None] | None = None
+        self._wake = asyncio.Event()
+        self._batch_attempted = asyncio.Event()
         self._view_by_call_id: dict[str, CallView] = {}  # each call from its escalation until it closes
         self._escalations: dict[str, CommittedDecision] = {}  # of the calls that need an operator now
         self._unannounced: set[str] = set()  # those of them whose tool was not handled
+        self._held: dict[str, asyncio.TimerHandle] = {}  # those of them whose request can still land
         self._pending_error_logs: dict[str, str] = {}  # call_id -> tool, for `start_delivery` to log
         self._sends_all_clears = isinstance(callback, _WithAllClear)
         self._saved_positions: Mapping[int, int] = {}  # at startup
         self._has_caught_up = False
-        self._alerted_calls: set[str] = set()  # cases 1 and 2 of the module's docstring
         self._fully_observed_calls: set[str] = set()
         """Calls seen since their first undo attempt. No escalation precedes that, so case 3 cannot apply."""
 
@@ -153,19 +160,23 @@ class AlertNotifier:
 
     def _on_state_change(self, view: CallView, committed: CommittedDecision) -> None:
         call_id = view.call_id
+        if held := self._held.pop(call_id, None):
+            held.cancel()
         if view.state is State.NEEDS_A_PERSON:
             self._escalations[call_id] = committed
+            if (hold_ms := view.lands_until_ms - self._connection.now_ms()) > 0:
+                self._held[call_id] = asyncio.get_running_loop().call_later(hold_ms / 1000, self._release, call_id)
             self._announce(call_id)
             return
         # The call has closed, or its undo is being retried, so an undelivered alert is obsolete.
         self._escalations.pop(call_id, None)
         self._unannounced.discard(call_id)
         self._pending_error_logs.pop(call_id, None)
-        self._queue.discard(call_id)
+        self._tracker.discard(call_id)
         if not view.state.is_open:
             del self._view_by_call_id[call_id]
             self._fully_observed_calls.discard(call_id)
-            if call_id in self._alerted_calls:
+            if call_id in self._tracker.uncleared:
                 self._enqueue_all_clear(committed)
 
     def announce_open(self, *, again: bool) -> None:
@@ -173,7 +184,15 @@ class AlertNotifier:
         for call_id in list(self._escalations if again else self._unannounced):
             self._announce(call_id)
 
+    def _release(self, call_id: str) -> None:
+        self._held.pop(call_id).cancel()
+        self._announce(call_id)
+        if self._has_caught_up:
+            self.start_delivery()
+
     def _announce(self, call_id: str) -> None:
+        if call_id in self._held:
+            return
         tool = self._view_by_call_id[call_id].tool
         if not self._handles_tool(tool):
             self._unannounced.add(call_id)
@@ -181,15 +200,15 @@ class AlertNotifier:
         self._unannounced.discard(call_id)
         self._pending_error_logs[call_id] = tool
         if self._may_owe_all_clears and not self._has_caught_up:
-            self._alerted_calls.add(call_id)  # case 2
+            self._tracker.uncleared.add(call_id)  # case 2
         if self._callback is not None:
-            self._queue.put(self._escalations[call_id])
+            self._tracker.put(call_id, self._escalations[call_id])
 
     def _enqueue_all_clear(self, closing: CommittedDecision) -> None:
         if closing.offset >= self._saved_positions.get(closing.partition, 0):
-            self._queue.put(closing)
+            self._tracker.put(closing.decision.call_id, closing)
         else:  # a previous process has delivered it
-            self._alerted_calls.discard(closing.decision.call_id)
+            self._tracker.uncleared.discard(closing.decision.call_id)
 
     def start_delivery(self) -> None:
         self._has_caught_up = True
@@ -198,12 +217,15 @@ class AlertNotifier:
             advice = "check its effect, then close it with `epochfence resolve`"
             log.error("a call needs a person", tool=tool, call_id=call_id, what_to_do=advice, see=audit_command)
         self._pending_error_logs.clear()
-        self._queue.start()
+        if self._tracker.has_unattempted:
+            self._wake.set()  # cuts any backoff short
+            if self._delivery is None or self._delivery.done():
+                self._delivery = asyncio.get_running_loop().create_task(self._deliver_pending())
 
     def hold_back_positions(self, positions: Mapping[int, int]) -> dict[int, int]:
         """Return the offsets to save: before every undelivered all-clear, and after those of previous processes."""
         safe_positions = dict(positions)
-        for committed in self._queue:
+        for committed in self._tracker.pending.values():
             if committed.decision.call_id not in self._escalations:
                 partition = committed.partition
                 safe_positions[partition] = min(committed.offset, safe_positions.get(partition, committed.offset))
@@ -213,41 +235,73 @@ class AlertNotifier:
         }
 
     async def flush(self) -> None:
-        """Wait until every pending notification has had one delivery attempt."""
-        await self._queue.flush()
+        """Wait until every pending notification has had one delivery attempt. A held one cannot wait any longer."""
+        for call_id in list(self._held):
+            self._release(call_id)
+        while self._tracker.has_unattempted and self._delivery is not None and not self._delivery.done():
+            self._batch_attempted.clear()
+            await self._batch_attempted.wait()
 
     async def close(self) -> None:
         """Stop delivering. Pending notifications are delivered after a restart."""
-        await self._queue.close()
+        for held in self._held.values():
+            held.cancel()
+        self._held.clear()
+        await cancel_and_wait([] if self._delivery is None else [self._delivery])
 
-    async def _deliver(self, committed: CommittedDecision) -> AlertOutcome:
+    async def _deliver_pending(self) -> None:
+        tracker = self._tracker
+        tracker.reset_backoff()
+        try:
+            while tracker.pending:
+                self._wake.clear()
+                call_ids = (tracker.list_unattempted() or tracker.list_retries())[:_BATCH_SIZE]
+                have_ended = await asyncio.gather(*(self._attempt(tracker.pending[call_id]) for call_id in call_ids))
+                self._batch_attempted.set()
+                if not all(have_ended) and not tracker.has_unattempted:
+                    await wait_for_event(self._wake, tracker.back_off())
+        finally:
+            self._batch_attempted.set()
+
+    async def _attempt(self, committed: CommittedDecision) -> bool:
+        """Make one attempt. Return False if the callback has raised."""
         call_id = committed.decision.call_id
+        if not self._is_pending(committed):
+            return True
         has_closed = call_id not in self._view_by_call_id
         try:
-            return await (self._deliver_all_clear(committed) if has_closed else self._deliver_alert(committed))
+            await (self._deliver_all_clear(committed) if has_closed else self._deliver_alert(committed))
         except Exception as error:  # noqa: BLE001 - the function is the user's
             log.error("on_attention raised, and is called again later", call_id=call_id, error=type(error).__name__)
-            return AlertOutcome.RETRY
+            if self._is_pending(committed):
+                self._tracker.record_failure(call_id)
+            return False
+        if self._is_pending(committed):
+            self._tracker.discard(call_id)
+            self._on_delivered()
+        return True
 
-    async def _deliver_alert(self, committed: CommittedDecision) -> AlertOutcome:
+    def _is_pending(self, committed: CommittedDecision) -> bool:
+        """A newer decision can make a message obsolete during any await."""
+        return self._tracker.pending.get(committed.decision.call_id) is committed
+
+    async def _deliver_alert(self, committed: CommittedDecision) -> None:
         if self._sends_all_clears:
-            self._alerted_calls.add(committed.decision.call_id)  # case 1
+            self._tracker.uncleared.add(committed.decision.call_id)  # case 1
         await self._invoke_callback(await fetch_summary(self._connection, committed))
-        return AlertOutcome.DELIVERED
 
-    async def _deliver_all_clear(self, committed: CommittedDecision) -> AlertOutcome:
+    async def _deliver_all_clear(self, committed: CommittedDecision) -> None:
         call_id = committed.decision.call_id
         summary = await fetch_summary(self._connection, committed)
-        was_escalated = call_id in self._alerted_calls or summary.has_needed_a_person
+        was_escalated = call_id in self._tracker.uncleared or summary.has_needed_a_person
         if summary.state.is_open or not was_escalated:
-            return AlertOutcome.UNNECESSARY
+            return
         await self._invoke_callback(summary)
         is_escalated_again = call_id in self._view_by_call_id
         if not is_escalated_again:
-            self._alerted_calls.discard(call_id)
-        return AlertOutcome.DELIVERED
+            self._tracker.uncleared.discard(call_id)
 
-    async def _invoke_callback(self, summary: CallSummary) -> None:
+    async def _invoke_callback(self, summary: Story) -> None:
         assert self._callback is not None
         async with timeout(_CALLBACK_TIMEOUT_S):
             await call_function(self._callback, summary)
@@ -263,10 +317,10 @@ def log_options(connection: Connection) -> str:
     return str(getattr(connection, "log_options", ""))
 
 
-async def fetch_summary(connection: Connection, committed: CommittedDecision) -> CallSummary:
+async def fetch_summary(connection: Connection, committed: CommittedDecision) -> Story:
     """Summarize a call up to this decision. The summary is partial if earlier records cannot be read in time."""
     call_id = committed.decision.call_id
-    summary = CallSummary(call_id, log_options=log_options(connection), log_id=connection.decisions_topic_id)
+    summary = Story(call_id, log_options=log_options(connection), log_id=connection.decisions_topic_id)
     tool_call_offset = committed.decision.incarnation
     with suppress(EpochfenceError, TimeoutError):
         async with timeout(_HISTORY_TIMEOUT_S):

@@ -15,9 +15,6 @@ Example:
 """
 
 import asyncio
-import queue
-import selectors
-import threading
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Coroutine, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import wraps
@@ -36,13 +33,16 @@ from epochfence.clients.misuse import require_attribute
 from epochfence.clients.planner import Terms
 from epochfence.clients.reading import decision_reader
 from epochfence.clients.reading.decision_filter import EVERY_DECISION, DecisionFilter
-from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.clients.tool_errors.declaration import NoEffectOption
 from epochfence.errors import MisplacedError
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.system.event_loops import LoopThread, find_running_loop, wait_for_coroutine
-from epochfence.system.lazy_types import lazy_type
-from epochfence.system.thread_pool import ThreadPool, start_spare_threads
+from epochfence.system.event_loops import (
+    event_loop,
+    find_running_loop,
+    wait_for_coroutine,
+)
+from epochfence.system.interrupts import BlockInterrupter
+from epochfence.system.introspection import lazy_type
 
 if TYPE_CHECKING:
     from sqlalchemy import Engine
@@ -54,11 +54,10 @@ else:
     Handler = lazy_type("epochfence.clients.reading.sql_view", "Handler")
     Settings = lazy_type("epochfence.settings", "Settings")
 
+_INTERRUPT_DELAY_S = 0.5
+
 Value = TypeVar("Value")
 Parameters = ParamSpec("Parameters")
-
-_DEFAULT_THREADS = 32
-"""Size of the executor for `asyncio.to_thread` and DNS lookups. Equal to asyncio's own maximum."""
 
 
 class BlockingConnection:
@@ -108,41 +107,6 @@ def connect(settings: "Settings | str | None" = None) -> Iterator[BlockingConnec
         finally:
             if connection.home.is_current_process:  # not in a forked child
                 asyncio.run_coroutine_threadsafe(context_manager.__aexit__(None, None, None), loop).result()
-
-
-@contextmanager
-def event_loop() -> Iterator[asyncio.AbstractEventLoop]:
-    """Run an event loop in a background thread for the duration of the block, even at interpreter shutdown.
-
-    Raises MisplacedError if gevent or eventlet has monkey-patched the program.
-    """
-    _require_real_threads()
-    start_spare_threads()  # closing at exit needs threads, and Python may refuse to start any by then
-    thread = LoopThread("epochfence-clients")
-    loop = thread.loop
-    loop.set_default_executor(ThreadPool(_DEFAULT_THREADS, "epochfence-asyncio"))
-    owner_loop = OwnerLoop(loop)
-    try:
-        yield loop
-    finally:
-        if owner_loop.is_current_process:
-            # Cancelling the remaining tasks unblocks any threads that are waiting for them.
-            thread.run(_cancel_other_tasks())
-            thread.close()
-
-
-def _require_real_threads() -> None:
-    """Reject monkey-patched threading: the loop would share the caller's OS thread, which asyncio forbids."""
-    for primitive in (threading.get_ident, queue.SimpleQueue, selectors.DefaultSelector):
-        if (name := primitive.__module__.partition(".")[0]) in ("gevent", "eventlet"):
-            raise MisplacedError(
-                f"{name} has patched this program, and a fence or a blocking client needs real threads: run the "
-                "program without the patches, for example in a worker with threads or processes"
-            )
-
-
-async def _cancel_other_tasks() -> None:
-    await cancel_and_wait(task for task in asyncio.all_tasks() if task is not asyncio.current_task())
 
 
 def _unwrap(connection: BlockingConnection) -> Connection:
@@ -206,18 +170,35 @@ class Planner:
 
 
 class _DispatchClient:
-    """A gateway or a compensator. It runs in the connection's thread while the `with` block runs."""
+    """A gateway or a compensator. It runs in the connection's thread while the `with` block runs.
+
+    If it fails, it interrupts a block in the main thread, and the `with` statement raises its error. Other threads
+    cannot be interrupted, so use `run` there.
+    """
 
     def __init__(self, connection: BlockingConnection, client: DispatchLoop) -> None:
         self._connection = connection
         self._client = client
+        self._interrupter = BlockInterrupter()
 
     def __enter__(self) -> Self:
-        self._connection.wait_for(self._client.__aenter__())
+        self._connection.wait_for(self._start())
+        self._interrupter.arm()
         return self
+
+    async def _start(self) -> None:
+        await self._client.__aenter__()
+        run_task = self._client.tasks[0]
+        run_task.add_done_callback(self._interrupt_if_failed)
+
+    def _interrupt_if_failed(self, run_task: "asyncio.Task[None]") -> None:
+        if not run_task.cancelled() and run_task.exception() is not None:
+            # The delay lets a failure at the start wait until the block has begun.
+            run_task.get_loop().call_later(_INTERRUPT_DELAY_S, self._interrupter.interrupt)
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
         """Stop the client, and re-raise its error if it failed."""
+        self._interrupter.disarm()
         if self._connection.home.is_current_process:
             self._connection.wait_for(self._client.__aexit__(kind, error, at))
 
@@ -248,6 +229,7 @@ class _GatewayOptions(_DispatchOptions, total=False):
 
 
 class _CompensatorOptions(_DispatchOptions, total=False):
+    settle_ms: int | Mapping[str, int] | None
     retry_first_ms: int
     retry_max_ms: int
     is_ours: Callable[[str], bool] | None

@@ -6,7 +6,8 @@ values must serialize identically in every process, even after a round trip thro
 
 import inspect
 import json
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence, Set
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence, Set
+from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from datetime import date, timedelta
 from decimal import Decimal
@@ -14,15 +15,14 @@ from enum import Enum
 from functools import cache, partial
 from numbers import Number
 from types import SimpleNamespace, UnionType
-from typing import Any, Union, cast, get_args, get_origin, get_type_hints
+from typing import Any, NamedTuple, Union, cast, get_args, get_origin, get_type_hints
 from uuid import UUID
 from weakref import WeakSet
 
-from epochfence.clients.dumped_parts import DumpedPart, iter_dumped_parts
 from epochfence.clients.misuse import require_attribute, require_run_parameter
 from epochfence.errors import UsageError, require_callable
-from epochfence.system.annotations import get_raw_annotations
-from epochfence.wire.jsonl import canonical_json, ordered_json
+from epochfence.system.introspection import get_raw_annotations
+from epochfence.text.formatting import canonical_json, ordered_json
 
 _LEAF_TYPES = (str, int, float, Decimal, UUID, date, Enum)
 
@@ -123,6 +123,67 @@ def _json_default(value: Any) -> Any:
     if isinstance(value, Sequence) and not isinstance(value, bytes | bytearray | memoryview):
         return list(value)
     return dump_with_pydantic(value)
+
+
+class DumpedPart(NamedTuple):
+    """A part of a value, with its part in the JSON that Pydantic has dumped.
+
+    A dump shows neither which lists were sets, nor which fields its keys stand for. An alias may even come from an
+    enclosing model. So a model is dumped once more by field names: both dumps have their keys in the same order.
+    """
+
+    value: Any
+    dumped: dict[str, Any] | list[Any]
+    path: tuple[str | int, ...]
+    """The keys and indexes that lead to `dumped`."""
+    name_by_key: Mapping[str, Any]
+    """The field or dict key behind each key of `dumped`."""
+
+
+def iter_dumped_parts(
+    value: Any, dumped: Any, by_name: Any = None, path: tuple[str | int, ...] = ()
+) -> Iterator[DumpedPart]:
+    """Yield each dict and list of a dump, inner ones first, so that the caller may change them in place.
+
+    `dumped` must have its keys and items in their original order. A part that a serializer has reshaped is skipped.
+    """
+    from pydantic import BaseModel, RootModel  # slow to import
+
+    if not isinstance(dumped, dict | list):
+        return
+    if isinstance(value, BaseModel) and by_name is None:
+        with suppress(Exception):  # the user's serializers run here
+            by_name = value.__pydantic_serializer__.to_python(value, mode="json", by_alias=False, warnings=False)
+    if isinstance(value, RootModel):
+        yield from iter_dumped_parts(value.root, dumped, by_name, path)
+        return
+    if type(by_name) is not type(dumped) or len(by_name) != len(dumped):
+        by_name = None
+    if isinstance(dumped, dict):
+        name_by_key = _find_names(value, dumped, by_name)
+        named_items = [None] * len(dumped) if by_name is None else by_name.values()
+        for (key, item), named_item in zip(dumped.items(), named_items, strict=True):
+            if isinstance(item, dict | list):
+                name = name_by_key[key]
+                child = value.get(name) if isinstance(value, Mapping) else getattr(value, name, None)
+                yield from iter_dumped_parts(child, item, named_item, (*path, key))
+        yield DumpedPart(value, dumped, path, name_by_key)
+    elif isinstance(value, Sequence | Set):
+        if len(value) == len(dumped):
+            for index, child in enumerate(value):
+                named_item = None if by_name is None else by_name[index]
+                yield from iter_dumped_parts(child, dumped[index], named_item, (*path, index))
+        yield DumpedPart(value, dumped, path, {})
+
+
+def _find_names(value: Any, dumped: dict[str, Any], by_name: dict[str, Any] | None) -> dict[str, Any]:
+    if isinstance(value, Mapping) and len(value) == len(dumped) and not all(isinstance(key, str) for key in value):
+        return dict(zip(dumped, value, strict=True))  # the dump has the keys as text, in the same order
+    if by_name is not None:
+        return dict(zip(dumped, by_name, strict=True))
+    fields = getattr(type(value), "__pydantic_fields__", {})
+    name_by_alias = {field.serialization_alias: name for name, field in fields.items()}
+    return {key: key if key in fields else name_by_alias.get(key, key) for key in dumped}
 
 
 def dump_with_pydantic(value: Any, edit: Callable[[DumpedPart], None] | None = None) -> Any:

@@ -16,13 +16,13 @@ A decision may carry a *dispatch*, an order to run the tool or its undo. A call'
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from itertools import count, takewhile
 from typing import NamedTuple
 
-from epochfence.clients.connections.interface import Connection
-from epochfence.clients.connections.log_reader import as_log_reader
+from epochfence.clients.connections.interface import Connection, as_log_reader
 from epochfence.clients.outcomes import (
     Cancelled,
     Committed,
@@ -37,11 +37,11 @@ from epochfence.clients.outcomes import (
     Unknown,
 )
 from epochfence.clients.round_trip import CallConflictError, CallRefusedError, NoSuchCallError, new_id, submit_event
+from epochfence.conventions.endings import Closer, parse_resolution
 from epochfence.errors import ClusterError, EpochfenceError, LogError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Logger
 from epochfence.protocol.admission import Parameters, find_fault
-from epochfence.protocol.conventions.reason_codes import parse_event_reason
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.events import Event
 from epochfence.protocol.vocabulary import (
@@ -55,8 +55,10 @@ from epochfence.protocol.vocabulary import (
     Verdict,
 )
 from epochfence.stories.call_view import CallView
+from epochfence.stories.progress import ends_call
 from epochfence.stories.states import State
-from epochfence.system.asyncio_compat import timeout
+from epochfence.system.tasks import timeout
+from epochfence.wire.event_ids import parse_event_reason
 
 log = Logger()
 
@@ -268,7 +270,7 @@ async def _fetch_final_outcome(
         if view.state is State.KEPT and view.kept_answer_seq is not None:
             late_result = await _fetch_late_result(connection, record, view.kept_answer_seq)
             return KeptAnswer(call_id, incarnation, epoch, late_result, seq=closing_seq)
-        if view.state is State.KEPT:
+        if view.state in (State.KEPT, State.ERROR) or (decision.kept and view.kept_answer_seq is None):
             return Kept(call_id, incarnation, decision.live_epoch, await cache.find_abort_reason())
     if closed_by is CommittedBy.COMPENSATION:
         return Compensated(call_id, incarnation, epoch, has_pending_undo, await cache.find_abort_reason())
@@ -431,3 +433,40 @@ def _strip_large_bodies(record: CommittedDecision) -> CommittedDecision:
 
 def _dispatches_undo(record: CommittedDecision) -> bool:
     return record.decision.dispatch is not None and record.decision.dispatch.action is Action.COMPENSATE
+
+
+async def find_last_transition(connection: Connection, later: CommittedDecision) -> Decision | None:
+    """Return the last decision before `later` that closed its committed call or started a new epoch.
+
+    Only that decision records who closed the call, and whether its effect was undone or kept.
+
+    Returns None if that decision cannot be found any more. Raises ClusterError if a retry may succeed.
+    """
+    state = later.decision
+    assert state.commit_seq is not None, "the call is committed"
+    if state.live_epoch == state.committed_epoch:
+        with suppress(LogError):
+            return (await connection.decision(later.partition, state.commit_seq)).decision
+        return None
+    # The undo of a late effect, or an operator, started another epoch after the commit. Only a search can find it. On a
+    # busy log the search times out every time, so its errors are not worth a retry.
+    with suppress(EpochfenceError):
+        earlier = await as_log_reader(connection).decisions_before(later, lambda _: False)  # never stop early
+        for committed in reversed(earlier):
+            decision = committed.decision
+            if decision.dispatch is not None or decision.starts_epoch_by_hand or ends_call(decision):
+                return decision
+    return None
+
+
+async def may_be_kept_by_operator(connection: Connection, later: CommittedDecision) -> bool:
+    """Return True if an operator kept the call's effect before `later`, or if that cannot be determined."""
+    if later.decision.commit_seq is None:
+        return False
+    transition = await find_last_transition(connection, later)
+    if transition is None:
+        return True
+    if transition.event is not EventType.COMPENSATION:
+        return False
+    closing = parse_resolution(transition)
+    return closing.is_effect_kept and closing.closed_by is Closer.PERSON

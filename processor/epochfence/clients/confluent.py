@@ -12,18 +12,22 @@ import json
 import time
 import uuid
 from collections.abc import Collection, Mapping
+from dataclasses import replace
 from functools import cached_property
 from typing import Any, Self
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, TopicPartition
 from confluent_kafka.serialization import Deserializer, SerializationContext, SerializationError, Serializer
 
+from epochfence.clients.encryption.event_encryptor import EventEncryptor
+from epochfence.clients.encryption.key_reader import KeyReader
+from epochfence.clients.encryption.records import decrypt_committed, decrypt_decision, decrypt_event
 from epochfence.clients.misuse import (
     require_attribute,
     require_settings,
 )
 from epochfence.clients.option_rules import check_options
-from epochfence.errors import LogError, UsageError
+from epochfence.errors import ClusterError, LogError, UsageError
 from epochfence.log.committed_decision import CommittedDecision, decode_committed
 from epochfence.log.discovery import find_cluster
 from epochfence.log.gap_watch import lost_decisions_error
@@ -33,12 +37,14 @@ from epochfence.log.kafka.exit_guard import guard_token_callback
 from epochfence.log.kafka.first_connection import open_admin
 from epochfence.log.kafka.fork_guard import ClientOwner
 from epochfence.log.kafka.group_exit import ReportLimit, close_after_callbacks
-from epochfence.log.kafka.options import sender_config, user_consumer_config
+from epochfence.log.kafka.options import reader_config, sender_config, user_consumer_config
 from epochfence.log.kafka.reader import FetchedBatch, to_committed_record
-from epochfence.log.kafka.schemas import TopicSchemaLookup
+from epochfence.log.kafka.schemas import TopicSchemaLookup, read_schemas
 from epochfence.log.kafka.topic_metadata import connect_and_fetch_metadata
+from epochfence.log.restores import Restore, get_last_old_seq, parse_restores
 from epochfence.log.sealed_records import SealFilter
-from epochfence.log.topics import DECISIONS, topic_name
+from epochfence.log.topics import DECISIONS, SCHEMAS, topic_name
+from epochfence.logger import Logger
 from epochfence.protocol.admission import Parameters, find_fault
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event
@@ -52,6 +58,8 @@ from epochfence.wire.jsonl import LineError, parse_event_line
 from epochfence.wire.routing import key_of, partition_for_key
 from epochfence.wire.schemas import EVENT_SCHEMAS, INPUT_TOPICS, TOPIC_BY_EVENT_CLASS
 
+log = Logger()
+
 _GAP_POLL_S = 1.0
 _SECURITY_PREFIXES = ("security.", "sasl.", "ssl.", "https.", "enable.ssl.", "enable.sasl.", "oauth_cb")
 _REBALANCE_ERRORS = (
@@ -61,6 +69,23 @@ _REBALANCE_ERRORS = (
     KafkaError.STALE_MEMBER_EPOCH,
     KafkaError._ASSIGNMENT_LOST,
 )
+_OUTAGE_ERRORS = (
+    KafkaError.COORDINATOR_LOAD_IN_PROGRESS,
+    KafkaError.COORDINATOR_NOT_AVAILABLE,
+    KafkaError.NOT_COORDINATOR,
+    KafkaError.LEADER_NOT_AVAILABLE,
+    KafkaError.NOT_LEADER_FOR_PARTITION,
+    KafkaError.NETWORK_EXCEPTION,
+    KafkaError.REQUEST_TIMED_OUT,
+    KafkaError._ALL_BROKERS_DOWN,
+    KafkaError._DESTROY_BROKER,
+    KafkaError._RESOLVE,
+    KafkaError._TIMED_OUT,
+    KafkaError._TIMED_OUT_QUEUE,
+    KafkaError._TRANSPORT,
+    KafkaError._WAIT_COORD,
+)
+"""What a request can get while a broker restarts."""
 
 
 def producer_config(settings: Settings | None = None) -> dict[str, Any]:
@@ -115,10 +140,14 @@ class EventSerializer(Serializer):
 
     A dict follows docs/reference/cli.md, except that `arguments` and `payload` may also be bytes. By default,
     `type` is inferred from the topic, `event_id` and `execution_id` are random, and `occurred_at_ms` is now.
+
+    If the settings name a keyring, it encrypts the event, for which it connects to the log. It may then also raise
+    TenantErasedError and ClusterError.
     """
 
-    def __init__(self, source: str = "") -> None:
+    def __init__(self, source: str = "", settings: Settings | None = None) -> None:
         self._source = source
+        self._encrypt = EventEncryptor(settings)
 
     def __call__(self, obj: Event | Mapping[str, Any], ctx: SerializationContext | None = None) -> bytes:
         """Encode the event. Raises SerializationError if it is malformed or belongs to another topic."""
@@ -138,7 +167,8 @@ class EventSerializer(Serializer):
         # Size and age limits depend on the processor's settings, so they are not enforced here.
         if violation is not None and violation.reason is Reason.MALFORMED:
             raise SerializationError(violation.message)
-        return value
+        stored = self._encrypt(event)
+        return value if stored is event else encode_event(stored)
 
     def _from_fields(self, values: Mapping[str, Any], topic: str | None) -> Event:
         fields = {"event_id": uuid.uuid4().hex, "source": self._source, **values}
@@ -196,11 +226,13 @@ class _LazySchemaLookup:
 class RecordDeserializer(Deserializer):
     """Deserializes a value of `decisions` or of a topic of events. Without a context it expects a decision.
 
-    A single decision may be void. To act on decisions, read them with `SealedConsumer`.
+    A single decision may be void. To act on decisions, read them with `SealedConsumer`. Both decrypt, if the
+    settings name a keyring.
     """
 
     def __init__(self, settings: Settings | None = None) -> None:
         lookup = _LazySchemaLookup(settings)
+        self._get_key = KeyReader(settings)
         schemas = {DECISIONS: "decision", **EVENT_SCHEMAS}
         self._decoders = {topic: ValueDecoder(schema, lookup) for topic, schema in schemas.items()}
 
@@ -214,7 +246,9 @@ class RecordDeserializer(Deserializer):
             decoded: Decision | Event = self._decoders[topic].decode(value)
         except DecodeError as error:
             raise SerializationError(f"not a record of {topic}: {error}") from None
-        return decoded
+        if isinstance(decoded, Decision):
+            return decrypt_decision(decoded, self._get_key)
+        return decrypt_event(decoded, self._get_key)
 
 
 def _adopt_cluster(settings: Settings, config: Mapping[str, Any]) -> Settings:
@@ -241,6 +275,19 @@ def _complete_config(config: Mapping[str, Any], settings: Settings) -> dict[str,
     return guard_token_callback(completed)
 
 
+def _is_outage(error: KafkaException) -> bool:
+    return error.args[0].code() in _OUTAGE_ERRORS or bool(error.args[0].retriable())
+
+
+def _fetch_restores(settings: Settings) -> list[Restore]:
+    bootstrap = find_cluster(settings)
+    topic = topic_name(settings.topic_prefix, SCHEMAS)
+    try:
+        return parse_restores(read_schemas(open_admin(settings, bootstrap), reader_config(settings, bootstrap), topic))
+    except ClusterError as error:
+        raise KafkaException(KafkaError(KafkaError._TIMED_OUT, str(error))) from None  # an outage like any other
+
+
 class _HeldConsumer(ClientOwner):
     def __init__(self, consumer: Consumer) -> None:
         super().__init__()
@@ -253,9 +300,15 @@ class SealedConsumer:
     Pass a config with a `group.id`, such as `consumer_config(group_id)`. Auto commit is off, so call `commit`. Raises
     UsageError if the config asks for auto commit or uncommitted records, and for a `Consumer`, whose config cannot be
     read.
+
+    In a restored log, the decisions from before the recovery point come without their dispatches, which were served
+    from the old log. A reader that acts on none may ask for them with `old_dispatches=True`.
     """
 
-    def __init__(self, config: Mapping[str, Any], settings: Settings | None = None) -> None:
+    def __init__(
+        self, config: Mapping[str, Any], settings: Settings | None = None, *, old_dispatches: bool = False
+    ) -> None:
+        check_options(old_dispatches=old_dispatches)
         require_attribute(config, "items", "config", 'consumer_config("GROUP_ID"). SealedConsumer creates the Consumer')
         settings = _adopt_cluster(_resolve_settings(settings), config)
         self._reports = ReportLimit()
@@ -264,6 +317,10 @@ class SealedConsumer:
         self._held = _HeldConsumer(consumer)
         self._topic = topic_name(settings.topic_prefix, DECISIONS)
         self._decoder = OutputDecoder(_LazySchemaLookup(settings))
+        self._settings = settings
+        self._get_key = KeyReader(settings)
+        self._keeps_old_dispatches = old_dispatches
+        self._restores: list[Restore] | None = None
         self._filters: dict[int, SealFilter] = {}
         self._offsets_to_commit: dict[int, int] = {}
         self._first_polled_offsets: dict[int, int] = {}
@@ -275,14 +332,18 @@ class SealedConsumer:
     def poll(self, timeout: float = 1.0) -> list[CommittedDecision]:
         """Return the next decisions of one partition, in order, or [] after `timeout` seconds (-1: no limit).
 
-        Raises KafkaException for a consumer error, LogError if decisions are missing or unreadable, and ClusterError if
-        a schema lookup fails. An error never skips a decision: the next call reads it again.
+        Returns [] while brokers restart. Raises KafkaException for any other consumer error, LogError if decisions are
+        missing or unreadable, and ClusterError if a schema lookup or the keyring fails. An error never skips a
+        decision: the next call reads it again.
         """
         try:
             return self._poll(timeout)
-        except BaseException:
+        except BaseException as error:
             self._synced_partitions.clear()  # an interrupt may have dropped a message
             self._has_just_raised = True
+            if isinstance(error, KafkaException) and _is_outage(error):
+                log.warning("decisions cannot be read at the moment", why=error.args[0].name())
+                return []
             raise
 
     def _poll(self, timeout: float) -> list[CommittedDecision]:
@@ -340,14 +401,16 @@ class SealedConsumer:
     def commit(self) -> bool:
         """Commit `offsets()` synchronously. Raises KafkaException.
 
-        Returns False if a rebalance prevented the commit, in which case the decisions may be redelivered.
+        Returns False if a rebalance or an outage prevented the commit, in which case the decisions may be redelivered.
         """
         offsets = self.offsets()
         try:
             if offsets:
                 self._consumer.commit(offsets=offsets, asynchronous=False)
         except KafkaException as error:
-            if error.args[0].code() not in _REBALANCE_ERRORS:
+            # A broker that has just started may not know the topic yet. If it is really gone, `poll` says so.
+            passing_codes = (*_REBALANCE_ERRORS, KafkaError.UNKNOWN_TOPIC_OR_PART)
+            if error.args[0].code() not in passing_codes and not _is_outage(error):
                 raise
             return False
         return True
@@ -368,6 +431,7 @@ class SealedConsumer:
 
     def _on_assign(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
         self._reset_partitions(consumer, partitions)
+        self._restores = None  # the topics may have been created again
         self._synced_partitions.update(tp.partition for tp in partitions)
 
     def _reset_partitions(self, consumer: Consumer, partitions: list[TopicPartition]) -> None:
@@ -411,10 +475,21 @@ class SealedConsumer:
                 return []
         records = self._filters[partition].add(record)
         sealed = [decode_committed(self._topic, encoded, self._decoder) for encoded in records]
+        sealed = [decrypt_committed(self._drop_old_dispatch(committed), self._get_key) for committed in sealed]
         self._synced_partitions.add(partition)
         if sealed:
             self._offsets_to_commit[partition] = record.offset + 1
         return [committed for committed in sealed if not is_ledger_decision(committed.decision)]
+
+    def _drop_old_dispatch(self, committed: CommittedDecision) -> CommittedDecision:
+        decision = committed.decision
+        if decision.dispatch is None or self._keeps_old_dispatches:
+            return committed
+        if self._restores is None:  # `import` writes its record before the first decision
+            self._restores = _fetch_restores(self._settings)
+        if decision.seq > get_last_old_seq(self._restores, committed.partition):
+            return committed
+        return committed._replace(decision=replace(decision, dispatch=None))
 
     def _create_filter(self, partition: int) -> int:
         """Create the partition's filter, and return the offset from which it must be fed.

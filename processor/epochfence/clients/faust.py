@@ -34,8 +34,12 @@ from typing import Any, TypeVar, cast
 from confluent_kafka import KafkaError, TopicCollection
 from confluent_kafka.admin import AdminClient
 
+from epochfence.clients.encryption.event_encryptor import EventEncryptor
+from epochfence.clients.encryption.key_reader import KeyReader
+from epochfence.clients.encryption.records import decrypt_committed, has_ciphertext
 from epochfence.clients.faust_consumer import has_committed_consumer, install_consumer
 from epochfence.clients.faust_internals import require_overridden_methods
+from epochfence.clients.round_trip import retry
 from epochfence.errors import ClusterError, UsageError, extra, tag_not_found
 from epochfence.log.committed_decision import CommittedDecision, decode_committed
 from epochfence.log.interface import CommittedRecord
@@ -48,7 +52,15 @@ from epochfence.logger import Logger
 from epochfence.protocol.events import Compensation, Event, Result, Timeout, ToolCall
 from epochfence.settings import Settings, load_settings
 from epochfence.system.threads import run_in_thread
-from epochfence.wire.codec import FRAME_BYTES, NoLookup, OutputDecoder, SealFields, encode_event, get_frame
+from epochfence.wire.codec import (
+    FRAME_BYTES,
+    EventDecoder,
+    NoLookup,
+    OutputDecoder,
+    SealFields,
+    encode_event,
+    get_recent_decision_frames,
+)
 from epochfence.wire.routing import key_of, partition_for_key
 from epochfence.wire.schemas import TOPIC_BY_EVENT_CLASS
 
@@ -71,8 +83,8 @@ def event_topic(app: faust.App, event_type: type[Sent], settings: Settings | Non
     The key and partition are derived from the event. Result and Compensation report the outcome of a dispatch, so they
     require an exactly-once app, as in `acting_on_dispatches`.
 
-    `settings` defaults to `load_settings()`. Only its topic prefix and `[kafka]` are used; the brokers come from the
-    app. Raises UsageError if the app has a custom partitioner or does not use aiokafka.
+    `settings` defaults to `load_settings()`. Only its topic prefix, keyring and `[kafka]` are used; the brokers come
+    from the app. Raises UsageError if the app has a custom partitioner or does not use aiokafka.
     """
     if event_type not in TOPIC_BY_EVENT_CLASS:
         names = ", ".join(event_class.__name__ for event_class in TOPIC_BY_EVENT_CLASS)
@@ -176,6 +188,8 @@ class EventTopic(_FencedTopic):
         kwargs |= {"acts": event_type in (Result, Compensation), "name": TOPIC_BY_EVENT_CLASS[event_type]}
         kwargs |= {"key_serializer": "raw", "value_serializer": "raw"}
         super().__init__(app, settings=settings, **kwargs)
+        self._encryptor: EventEncryptor | None = None
+        self._encryption_order = asyncio.Lock()
 
     def _clone_args(self) -> Any:
         return {**super()._clone_args(), "event_type": self.event_type}
@@ -202,10 +216,23 @@ class EventTopic(_FencedTopic):
     async def publish_message(self, fut: FutureMessage, wait: bool = False) -> Any:
         """Send the message to its call's partition. Raises UsageError if the topic is missing."""
         await self.declare()
+        if self.settings.keyring is not None:
+            async with self._encryption_order:
+                value = await run_in_thread(self._encrypt, cast(bytes, fut.message.key), cast(bytes, fut.message.value))
+            fut.message = fut.message._replace(value=value)
         if self._partition_count is not None:
             partition = partition_for_key(cast(bytes, fut.message.key), self._partition_count)
             fut.message = fut.message._replace(partition=partition)
         return await super().publish_message(fut, wait)
+
+    def _encrypt(self, key: bytes, value: bytes) -> bytes:
+        """It blocks, so `as_future_message` cannot do it."""
+        if self._encryptor is None:
+            location = {"bootstrap_servers": self._get_bootstrap_servers(), "log": None}
+            self._encryptor = EventEncryptor(self.settings.model_copy(update=location))
+        event = EventDecoder(self._name, NoLookup())(key, value)
+        assert event is not None, "`as_future_message` has encoded it"
+        return encode_event(self._encryptor(event))
 
     async def _get_producer(self) -> Any:
         """Bypass Faust's transaction manager if the consumer has no metadata about this topic.
@@ -229,6 +256,7 @@ class DecisionsTopic(_FencedTopic):
         self._current_schema_decoder = OutputDecoder(NoLookup())
         self._other_schema_decoder: OutputDecoder | None = None
         self._schema_lookup: TopicSchemaLookup | None = None
+        self._get_key = KeyReader(settings)
         install_consumer(app, DecisionsTopic)
         app.transport.decision_topics[self.get_topic_name()] = self
 
@@ -243,6 +271,8 @@ class DecisionsTopic(_FencedTopic):
         timestamp_ms = round(message.timestamp * 1000)
         record = CommittedRecord(message.partition, message.offset, timestamp_ms, message.key, message.value)
         committed = await self._decode_with_schema(message, partial(decode_committed, message.topic, record))
+        if has_ciphertext(committed.decision):
+            committed = await retry(partial(run_in_thread, decrypt_committed, committed, self._get_key))
         return self.app.create_event(message.key, committed, message.headers, message)
 
     async def glance(self, record: Any) -> SealFields:
@@ -251,7 +281,7 @@ class DecisionsTopic(_FencedTopic):
 
     async def _decode_with_schema(self, record: Any, decode: Callable[[OutputDecoder], Value]) -> Value:
         """Call `decode` with a decoder for the record's schema, retrying while the schema cannot be fetched."""
-        if (record.value or b"")[:FRAME_BYTES] == get_frame("decision"):
+        if (record.value or b"")[:FRAME_BYTES] in get_recent_decision_frames():
             return decode(self._current_schema_decoder)
         while True:
             try:

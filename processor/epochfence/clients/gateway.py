@@ -16,7 +16,6 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Literal
 
 from epochfence.clients.bodies import validate_tool_functions
-from epochfence.clients.cluster_retries import retry
 from epochfence.clients.compensator_check import MissingCompensatorCheck
 from epochfence.clients.connections.interface import Connection
 from epochfence.clients.dispatch_loop import DispatchLoop
@@ -26,20 +25,24 @@ from epochfence.clients.journal.interfaces import Entry, Journal, RecordedAnswer
 from epochfence.clients.misuse import require_async_connection, require_attribute
 from epochfence.clients.open_dispatches import OpenDispatch
 from epochfence.clients.option_rules import check_options
-from epochfence.clients.round_trip import new_id
+from epochfence.clients.round_trip import new_id, retry
 from epochfence.clients.token import FenceToken
 from epochfence.clients.tool_errors.declaration import NoEffectDeclaration, NoEffectOption, parse_error_matchers
-from epochfence.clients.tool_errors.error_results import is_doubtful_result
-from epochfence.clients.tool_errors.returned_errors import ResultDeclaration, ResultPredicate, require_predicate
-from epochfence.errors import FencedError, UsageError
+from epochfence.clients.tool_errors.returned_errors import (
+    ResultDeclaration,
+    ResultPredicate,
+    is_doubtful_result,
+    require_predicate,
+)
+from epochfence.conventions.encrypted import ENCRYPTED, ERASED, describe_unreadable
+from epochfence.errors import FencedError, TooLargeError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.log.interface import TooLargeError
 from epochfence.logger import Logger
-from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.events import Result
 from epochfence.protocol.vocabulary import Action, EventType, Outcome, Reason
 from epochfence.system.threads import run_in_thread
+from epochfence.wire.event_ids import ReasonCode, strip_detail
 
 log = Logger()
 
@@ -143,7 +146,7 @@ class ToolGateway(DispatchLoop):
         self._compensator_check = None if compensated_elsewhere else MissingCompensatorCheck(connection)
         self._interrupted: dict[tuple[str, FenceToken], Start] = {}  # may have run before a crash or journal failover
         self._pending_reruns: dict[tuple[str, FenceToken], Start] = {}  # those from a crash whose tools are idempotent
-        self._undecided_results: dict[str, tuple[Start, RecordedAnswer]] = {}  # by event_id
+        self._undecided_results: dict[str, tuple[Start, RecordedAnswer]] = {}  # by event_id, less its detail
         self._settled: list[Start] = []  # since the last save
         self._pruned_at_ms = 0
 
@@ -166,7 +169,7 @@ class ToolGateway(DispatchLoop):
             if result is None:
                 self._interrupted[start.call_id, start.token] = start
             else:
-                self._undecided_results[result.event_id] = start, result
+                self._undecided_results[strip_detail(result.event_id)] = start, result
         return await run_in_thread(self._start_journal.positions)
 
     def _needs_finished_calls(self) -> bool:
@@ -216,10 +219,14 @@ class ToolGateway(DispatchLoop):
             self._warn_unknown_tool(open_dispatch.tool)
             return
         dispatch = await self._load_dispatch(open_dispatch)
+        unreadable = describe_unreadable(dispatch.arguments)
+        if unreadable == ENCRYPTED:  # another gateway may have the key
+            log.error("the keyring lacks a call's key, so this gateway leaves the call", call_id=open_dispatch.call_id)
+            return
         start = Start(open_dispatch.call_id, open_dispatch.token, new_id(), open_dispatch.decided_at_ms)
         if not await self._claim_start(start, open_dispatch):
             return
-        if not self._is_dispatch_open(open_dispatch.call_id, open_dispatch.token):
+        if unreadable == ERASED or not self._is_dispatch_open(open_dispatch.call_id, open_dispatch.token):
             await self._report_not_run(start)
             return
         run = ToolRun(
@@ -290,6 +297,8 @@ class ToolGateway(DispatchLoop):
 
     async def _report_outcome(self, start: Start, outcome: Outcome, payload: bytes | None, reason: str = "") -> None:
         result = RecordedAnswer(new_id(reason), outcome, payload)  # the id carries the reason for an unknown outcome
+        stored = await self._encrypt_for_journal(self._build_event(start, result))
+        result = RecordedAnswer(stored.event_id, outcome, stored.payload)
         fenced_error: FencedError | None = None
         try:
             await self._result_writer.submit((start, result))
@@ -301,8 +310,8 @@ class ToolGateway(DispatchLoop):
         if fenced_error is not None:
             raise fenced_error
 
-    async def _send(self, start: Start, result: RecordedAnswer) -> None:
-        event = Result(
+    def _build_event(self, start: Start, result: RecordedAnswer) -> Result:
+        return Result(
             event_id=result.event_id,
             call_id=start.call_id,
             epoch=start.token.epoch,
@@ -313,7 +322,10 @@ class ToolGateway(DispatchLoop):
             source=self.name,
             occurred_at_ms=self._connection.now_ms(),
         )
-        self._undecided_results[result.event_id] = start, result
+
+    async def _send(self, start: Start, result: RecordedAnswer) -> None:
+        event = self._build_event(start, result)
+        self._undecided_results[strip_detail(result.event_id)] = start, result
         try:
             await retry(lambda: self._connection.append(event))
         except TooLargeError as error:
@@ -324,7 +336,7 @@ class ToolGateway(DispatchLoop):
 
     async def _report_without_payload(self, start: Start, result: RecordedAnswer) -> None:
         """Replace an oversized result. A success becomes UNKNOWN and is undone, since the planner cannot get it."""
-        self._undecided_results.pop(result.event_id, None)
+        self._undecided_results.pop(strip_detail(result.event_id), None)
         if result.outcome is Outcome.SUCCESS:
             await self._report_outcome(start, Outcome.UNKNOWN, payload=None, reason=ReasonCode.RESULT_TOO_LARGE)
         else:
@@ -332,13 +344,15 @@ class ToolGateway(DispatchLoop):
 
     def _on_decision(self, committed: CommittedDecision) -> None:
         decision = committed.decision
-        undecided = self._undecided_results.get(decision.input.event_id)
-        if undecided is None or decision.event is not EventType.RESULT:
+        if decision.event is not EventType.RESULT:
+            return
+        event_id = strip_detail(decision.input.event_id)  # ours may have it encrypted
+        if (undecided := self._undecided_results.get(event_id)) is None:
             return
         start, result = undecided
         if decision.call_id != start.call_id:  # an event_id is unique only within its call
             return
-        del self._undecided_results[decision.input.event_id]
+        del self._undecided_results[event_id]
         if decision.reason is Reason.OVERSIZED:
             log.warning("an answer is larger than max_body_bytes", call_id=start.call_id)
             self._start_background_task(self._report_without_payload(start, result))

@@ -18,6 +18,7 @@ from epochfence.clients.bodies import NoBodyError
 from epochfence.errors import UsageError
 
 _MAX_ITEMS = 1_000_000
+_SCALARS = (str, int, float, bool, type(None))
 _MAX_DEPTH = 3
 """How deep to search lists, dicts and dataclasses for coroutines and generators."""
 
@@ -88,7 +89,8 @@ def _find_lazy_values(value: Any, depth: int = _MAX_DEPTH) -> Iterator[object]:
         yield value
     elif depth:
         for item in _get_children(value):
-            yield from _find_lazy_values(item, depth - 1)
+            if type(item) not in _SCALARS:
+                yield from _find_lazy_values(item, depth - 1)
 
 
 def _get_children(value: Any) -> Iterable[object]:

@@ -3,11 +3,11 @@
 Errors keep the class that Python raises for the same mistake. An argument that is only suspicious gets one warning.
 """
 
-import inspect
 from functools import lru_cache
 
 from epochfence.errors import UsageError
 from epochfence.logger import Logger
+from epochfence.system.introspection import accepts_arguments
 
 log = Logger()
 
@@ -35,19 +35,6 @@ def require_settings(settings: object) -> None:
 @lru_cache(maxsize=256)
 def warn_of_argument(problem: str) -> None:
     log.warning("an argument looks wrong", what_to_do=problem)
-
-
-def is_mock(value: object) -> bool:
-    return type(value).__module__ == "unittest.mock"
-
-
-def accepts_arguments(function: object, count: int) -> bool:
-    """False if a plain function cannot take `count` arguments. `inspect.signature` would be too slow for every call."""
-    if not inspect.isfunction(function):
-        return True
-    code = function.__code__
-    takes_fewer = code.co_argcount < count and not code.co_flags & inspect.CO_VARARGS
-    return not takes_fewer and code.co_argcount - len(function.__defaults__ or ()) <= count
 
 
 def require_run_parameter(tool: str, function: object) -> None:

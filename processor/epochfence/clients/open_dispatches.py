@@ -87,6 +87,11 @@ class OpenDispatches:
         if (open_dispatch := self.get(call_id, token)) is not None:
             self._drop(open_dispatch)
 
+    def renew(self, call_id: str) -> None:
+        """Let `pop_new` yield the call's open dispatch again, if it has one."""
+        if (open_dispatch := self._by_call_id.get(call_id)) is not None:
+            self._new[call_id] = open_dispatch
+
     def _add(self, committed: CommittedDecision, dispatch: Dispatch) -> None:
         fits_in_cache = self._cached_bytes + _body_bytes(dispatch) <= self._max_cached_bytes
         open_dispatch = OpenDispatch(
@@ -143,3 +148,60 @@ class OpenDispatches:
 def _body_bytes(dispatch: Dispatch) -> int:
     """The size of the parts of a dispatch that a sender can make large."""
     return len(dispatch.arguments or b"") + len(dispatch.evidence or b"") + len(dispatch.idempotency_key)
+
+
+class RecoveryPolicy:
+    """Hooks that customize how a `Compensator` treats open dispatches: retry delays, alerts and shutdown.
+
+    This base class adds no work, and leaves escalated calls to an operator. A `Fence` uses a subclass that also
+    recovers the calls of other processes. The hooks run in the compensator's event loop, and stand in lifecycle order.
+    """
+
+    positions_suffix = ""
+    """Appended to the compensator's name to form the journal key of its read positions."""
+    refuses_unreadable_calls = False
+    """Whether the undo function itself refuses a call that could not be decrypted. Otherwise it never gets one."""
+    has_dependent_undos = False
+    """Whether undos can depend on each other. If so, new undos still start during shutdown."""
+
+    def tool_prefix(self) -> str:
+        """Return the name prefix of the relevant tools. Decisions about other tools may be skipped."""
+        return ""
+
+    def apply(self, committed: CommittedDecision) -> None:
+        """Called for every decision, in order within each partition."""
+
+    def on_caught_up(self) -> None:
+        """Called after each batch of decisions, once the reader has caught up."""
+
+    def on_start(self, unhandled: list[OpenDispatch]) -> None:
+        """Called before the first undo, with the pending undos for which the compensator has no function."""
+
+    def backoff_ms(self, open_dispatch: OpenDispatch, head_start_ms: int, default_backoff_ms: int) -> int:
+        """Return the delay before an attempt. `head_start_ms` lets the process that made the call go first."""
+        return min(head_start_ms + default_backoff_ms, open_dispatch.timeout_ms)
+
+    def is_responsible_for(self, tool: str) -> bool:
+        """Whether a missing undo function for this tool deserves a warning. False for another agent's tool."""
+        return True
+
+    def also_alerts_for(self, tool: str) -> bool:
+        """Whether to send the alerts of a tool for which the compensator has no function."""
+        return False
+
+    def hold_back_positions(self, positions: Mapping[int, int]) -> Mapping[int, int]:
+        """Return the read positions to save, rewound to any decision that a restart must read again."""
+        return positions
+
+    async def before_stopping(self) -> None:
+        """Send any final events that may trigger an undo."""
+
+    def on_stopping(self) -> None:
+        """Called once the compensator has chosen which undos to finish before shutdown."""
+
+    def can_leave_pending(self, call_id: str) -> bool:
+        """Whether the compensator may shut down without undoing this call."""
+        return False
+
+    async def close(self) -> None:
+        """Called at shutdown, after the last undo has finished."""

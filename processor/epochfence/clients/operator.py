@@ -1,8 +1,8 @@
 """Let a human operator resolve aborted calls whose effect may still be standing.
 
 Suppose a `charge` times out, and the bank refuses every attempt to compensate for it with a refund. The operator finds
-the call among those still `standing`, and can `compensate_again`, report the refund as `done` by hand, or `keep` the
-charge. A call needs this in three states:
+the call among those still `standing`, and can `compensate_again`, report `no_effect` after a refund by hand, or `keep`
+the charge. A call needs this in three states:
 
     escalated    still open, and out of compensation attempts
     unsettled    closed, but its tool succeeded late, and compensating for that has not succeeded yet
@@ -14,25 +14,21 @@ accepted, so each action begins with a state query.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from contextlib import suppress
 from itertools import islice
 from typing import NamedTuple
 
-from epochfence.clients.closing_search import find_last_transition
-from epochfence.clients.connections.interface import Connection, Watch
-from epochfence.clients.connections.log_reader import as_log_reader
+from epochfence.clients.call_state import find_last_transition
+from epochfence.clients.connections.interface import Connection, Watch, as_log_reader
+from epochfence.clients.landing import require_landed
+from epochfence.clients.operator_actions import action
 from epochfence.clients.operator_watches import ChangeTrackingWatch, IdleTimer
 from epochfence.clients.option_rules import check_options
-from epochfence.clients.round_trip import NoSuchCallError, build_state_query, cancel_and_wait, new_id, submit_event
-from epochfence.errors import ClusterError, EpochfenceError, UsageError, require_text
+from epochfence.clients.round_trip import NoSuchCallError, build_state_query, new_id, submit_event
+from epochfence.conventions.endings import format_operator_note, parse_lands_until_ms, prepares_manual_resolution
+from epochfence.errors import ClusterError, EpochfenceError, LogError, UsageError, require_text
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.protocol.conventions.reason_codes import MAX_DETAIL_CHARS, ReasonCode
-from epochfence.protocol.conventions.resolutions import (
-    KEPT_EXECUTION_ID,
-    format_operator_note,
-    prepares_manual_resolution,
-)
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Compensation, Timeout
 from epochfence.protocol.records import CallRecord
@@ -41,6 +37,8 @@ from epochfence.stories import State, state_after
 from epochfence.stories.progress import ends_call
 from epochfence.stories.resolutions import describe_resolution
 from epochfence.stories.sentences import matches_tool_name
+from epochfence.system.tasks import cancel_and_wait
+from epochfence.wire.event_ids import KEPT_EXECUTION_ID, MAX_DETAIL_CHARS, ReasonCode
 
 _OPEN_STATE_BY_STATUS: dict[Status | None, str] = {
     Status.INFLIGHT: State.RUNNING,
@@ -82,7 +80,8 @@ class Resolved(NamedTuple):
 class Operator:
     """Resolves calls that have run out of compensation attempts, or whose tool succeeded late.
 
-    `name` is recorded as the events' source, and is not authenticated.
+    `name` is recorded as the events' source, and is not authenticated. A method that yields can also be awaited, and
+    then returns a list. If it is neither awaited nor iterated, it sends nothing, and warns.
 
     Methods raise NoSuchCallError for an unknown call, and NothingToResolveError if it needs no operator. They raise
     ClusterError if no decision arrives within `answer_timeout_ms`; the request may still take effect later.
@@ -103,8 +102,7 @@ class Operator:
                     await planner.settled("order/42", within_ms=30_000)
                 operator = Operator(connection, "support")
                 assert [call.call_id for call in await operator.standing()] == ["order/42"]
-                async for response in operator.done("order/42"):  # refunded by hand
-                    print(response.decision.verdict)
+                await operator.no_effect("order/42", "refunded by hand")
                 assert await operator.standing() == []
 
         asyncio.run(main())
@@ -143,7 +141,8 @@ class Operator:
             records = [record for record in records if record.tool == tool]
         return sorted(records, key=_waiting_since_ms)
 
-    async def compensate_again(self, call_id: str, *, force: bool = False) -> AsyncIterator[CommittedDecision]:
+    @action
+    async def compensate_again(self, call_id: str, *, force: bool = False) -> AsyncGenerator[CommittedDecision, None]:
         """Request another compensation attempt, even if the call has used up its epochs. Yields the decision.
 
         With `force`, the undo of a fenced overwrite runs even if its resource was changed outside the fence.
@@ -152,7 +151,7 @@ class Operator:
         with self._connection.watch(call_id) as watch:
             state_response = await self._query_resolvable_state(watch, call_id)
             epoch_response = await self._requests.start_epoch(watch, state_response.decision, reason_code)
-            await self._raise_if_nothing_to_resolve(epoch_response)
+            await self._requests.raise_if_nothing_to_resolve(epoch_response)
             yield epoch_response
 
     async def leave_to_a_person(self, again: Decision) -> CommittedDecision:
@@ -162,9 +161,10 @@ class Operator:
         """
         return await self._requests.escalate(again)
 
+    @action
     async def compensate_all_again(
         self, call_ids: Iterable[str], *, silence_ms: int = 10_000
-    ) -> AsyncIterator[Resolved]:
+    ) -> AsyncGenerator[Resolved, None]:
         """Retry the compensations of many calls, and yield each call once it is closed or escalated again.
 
         If the log is silent about all of them for `silence_ms`, the rest are yielded in their current states. A call
@@ -187,7 +187,7 @@ class Operator:
             try:
                 state_response = await self._query_resolvable_state(watch, call_id)
                 epoch_response = await self._requests.start_epoch(tracker, state_response.decision)
-                await self._raise_if_nothing_to_resolve(epoch_response)
+                await self._requests.raise_if_nothing_to_resolve(epoch_response)
             except EpochfenceError as error:
                 if tracker.last_change is not None and ends_call(tracker.last_change.decision):
                     return Resolved(call_id, tracker.last_change)  # another client closed it first
@@ -201,25 +201,28 @@ class Operator:
                 newest = tracker.last_change or response
             return Resolved(call_id, newest)
 
-    async def done(
+    @action
+    async def no_effect(
         self, call_id: str, note: str = "", *, reviewed: CallRecord | None = None
-    ) -> AsyncIterator[CommittedDecision]:
+    ) -> AsyncGenerator[CommittedDecision, None]:
         """Declare that the call's effect no longer exists, and close the call. Yields each decision.
 
         The last decision gives the call's state. It stems from another client's event if someone else closed the call
         first, or if a late result arrived meanwhile.
 
         Pass a record from `standing` as `reviewed` to get CallChangedError if the call has since had a late
-        result or a new epoch. Raises UsageError if the note is too long.
+        result or a new epoch. Raises TooEarlyError if the call has no undo and its request can still land, and
+        UsageError if the note is too long.
         """
         reason = self._requests.format_reason(ReasonCode.UNDONE_BY_HAND, note)
         async for response in self._send_resolution(call_id, reason, new_id(), reviewed):
             yield response
 
+    @action
     async def keep(
         self, call_id: str, note: str = "", *, reviewed: CallRecord | None = None
-    ) -> AsyncIterator[CommittedDecision]:
-        """Declare that the call's effect stays, and close the call. Yields and raises like `done`."""
+    ) -> AsyncGenerator[CommittedDecision, None]:
+        """Declare that the call's effect stays, and close the call. Yields and raises like `no_effect`."""
         reason = self._requests.format_reason(ReasonCode.KEPT, note)
         async for response in self._send_resolution(call_id, reason, KEPT_EXECUTION_ID, reviewed):
             yield response
@@ -227,17 +230,6 @@ class Operator:
     async def _send_resolution(
         self, call_id: str, reason: str, execution_id: str, reviewed: CallRecord | None
     ) -> AsyncIterator[CommittedDecision]:
-        """Send requests until the call closes, at most `_MAX_REQUESTS`, and yield each response.
-
-        Each epoch accepts one `done` or `keep`, which covers only the effects from before that epoch. So it takes:
-
-            an escalated or unsettled call              close_call
-            any other closed call                       start_epoch, close_call
-            a late result during the current epoch      close_call, start_epoch, close_call
-
-        Reuse an open epoch, so that of two concurrent operators the first wins, as the call's record will show.
-        Reaching the limit raises nothing: the last response then shows that the call is unresolved.
-        """
         with self._connection.watch(call_id) as watch:
             state_response = await self._query_resolvable_state(watch, call_id)
             state = state_response.decision
@@ -245,40 +237,10 @@ class Operator:
                 closing = await _describe_closing(self._connection, state_response)
                 detail = f" ({closing})" if closing else ""
                 raise CallChangedError(f"call {call_id!r} has changed since it was listed{detail}")
-            has_open_epoch = await self._has_open_epoch(state_response)
-            tracker = ChangeTrackingWatch(watch)
-            for _ in range(_MAX_REQUESTS):
-                if has_open_epoch:
-                    response = await self._requests.close_call(tracker, state, reason, execution_id)
-                    # This epoch is used up, but another client may have started the next one.
-                    has_open_epoch = response.decision.live_epoch != state.live_epoch
-                else:
-                    # OPERATOR_EPOCH tells the clients that run compensations to ignore this epoch.
-                    response = await self._requests.start_epoch(tracker, state, ReasonCode.OPERATOR_EPOCH)
-                    has_open_epoch = True
-                if tracker.closing_or_late_effect is not None:
-                    yield response
-                    if tracker.closing_or_late_effect is not response:  # another client's event came first
-                        yield tracker.closing_or_late_effect
-                    return
-                await self._raise_if_nothing_to_resolve(response)
+            if execution_id != KEPT_EXECUTION_ID:
+                require_landed(await _fetch_lands_until_ms(self._connection, state_response), state.input.timestamp_ms)
+            async for response in self._requests.close_by_hand(watch, state_response, reason, execution_id):
                 yield response
-                state = response.decision
-
-    async def _has_open_epoch(self, state_response: CommittedDecision) -> bool:
-        """Whether the call still awaits compensation, or an operator has started an epoch and not yet closed it."""
-        state = state_response.decision
-        if _is_escalated_or_unsettled(state):
-            return True
-        if state.live_epoch == state.committed_epoch:  # no epoch has started since it closed
-            return False
-        transition = await find_last_transition(self._connection, state_response)
-        return transition is not None and prepares_manual_resolution(transition)
-
-    async def _raise_if_nothing_to_resolve(self, response: CommittedDecision) -> None:
-        if response.decision.reason is Reason.ALREADY_COMMITTED:
-            closing = await _describe_closing(self._connection, response)
-            raise NothingToResolveError(_explain_nothing_to_resolve(response.decision, closing))
 
     async def _query_resolvable_state(self, watch: Watch, call_id: str) -> CommittedDecision:
         """A resolved call can pass this check. The processor then rejects the next request as ALREADY_COMMITTED."""
@@ -328,6 +290,56 @@ class OperatorRequests:
             occurred_at_ms=self._connection.now_ms(),
         )
         return await self._submit(watch, event)
+
+    async def close_by_hand(
+        self, watch: Watch, state_response: CommittedDecision, reason: str, execution_id: str
+    ) -> AsyncIterator[CommittedDecision]:
+        """Send requests until the call closes, at most `_MAX_REQUESTS`, and yield each response.
+
+        Each epoch accepts one `no_effect` or `keep`, which covers only the effects from before that epoch. So it takes:
+
+            an escalated or unsettled call              close_call
+            any other closed call                       start_epoch, close_call
+            a late result during the current epoch      close_call, start_epoch, close_call
+
+        Reuse an open epoch, so that of two concurrent operators the first wins, as the call's record will show.
+        Reaching the limit raises nothing: the last response then shows that the call is unresolved.
+        """
+        state = state_response.decision
+        has_open_epoch = await self._has_open_epoch(state_response)
+        tracker = ChangeTrackingWatch(watch)
+        for _ in range(_MAX_REQUESTS):
+            if has_open_epoch:
+                response = await self.close_call(tracker, state, reason, execution_id)
+                # This epoch is used up, but another client may have started the next one.
+                has_open_epoch = response.decision.live_epoch != state.live_epoch
+            else:
+                # With OPERATOR_EPOCH, the processor dispatches no undo.
+                response = await self.start_epoch(tracker, state, ReasonCode.OPERATOR_EPOCH)
+                has_open_epoch = True
+            if tracker.closing_or_late_effect is not None:
+                yield response
+                if tracker.closing_or_late_effect is not response:  # another client's event came first
+                    yield tracker.closing_or_late_effect
+                return
+            await self.raise_if_nothing_to_resolve(response)
+            yield response
+            state = response.decision
+
+    async def _has_open_epoch(self, state_response: CommittedDecision) -> bool:
+        """Whether the call still awaits compensation, or an operator has started an epoch and not yet closed it."""
+        state = state_response.decision
+        if state.status is Status.COMPENSATING or _is_escalated_or_unsettled(state):
+            return True
+        if state.live_epoch == state.committed_epoch:  # no epoch has started since it closed
+            return False
+        transition = await find_last_transition(self._connection, state_response)
+        return transition is not None and prepares_manual_resolution(transition)
+
+    async def raise_if_nothing_to_resolve(self, response: CommittedDecision) -> None:
+        if response.decision.reason is Reason.ALREADY_COMMITTED:
+            closing = await _describe_closing(self._connection, response)
+            raise NothingToResolveError(_explain_nothing_to_resolve(response.decision, closing))
 
     async def escalate(self, state: Decision) -> CommittedDecision:
         """Report a timeout, as the processor's watchdog would. With no epochs left, that escalates the call."""
@@ -381,6 +393,21 @@ def _has_changed(reviewed: CallRecord, state: Decision) -> bool:
     if state.incarnation != reviewed.incarnation:  # the id now belongs to another call
         return True
     return state.live_epoch != reviewed.live_epoch or (state.unsettled and not reviewed.unsettled)
+
+
+async def _fetch_lands_until_ms(connection: Connection, later: CommittedDecision) -> int:
+    """Return the time that the call's escalation has stated, or 0."""
+
+    def has_escalated(committed: CommittedDecision) -> bool:
+        decision = committed.decision
+        return decision.verdict is Verdict.ESCALATE and decision.live_epoch == later.decision.live_epoch
+
+    if later.decision.status is not Status.ESCALATED:
+        return 0
+    with suppress(LogError):  # retention has deleted the escalation, so it is long past
+        earlier = await as_log_reader(connection).decisions_before(later, has_escalated)
+        return max((parse_lands_until_ms(committed.decision) for committed in earlier), default=0)
+    return 0
 
 
 async def _describe_closing(connection: Connection, later: CommittedDecision) -> str:

@@ -6,7 +6,7 @@ from epochfence.clients.connections.interface import Watch
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.stories import state_after
 from epochfence.stories.progress import ends_call
-from epochfence.system.asyncio_compat import timeout
+from epochfence.system.tasks import timeout
 
 
 class ChangeTrackingWatch(Watch):
@@ -29,7 +29,8 @@ class ChangeTrackingWatch(Watch):
         committed = await self._watch.next()
         if state_after(committed.decision) is not None:  # None: the decision changed nothing
             self.last_change = committed
-            if ends_call(committed.decision) or committed.decision.orphaned_effect:
+            is_closed = ends_call(committed.decision) and not committed.decision.reported
+            if is_closed or committed.decision.orphaned_effect:
                 self.closing_or_late_effect = committed
         return committed
 

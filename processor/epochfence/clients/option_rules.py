@@ -4,8 +4,8 @@ from collections.abc import Callable, Container, Iterable, Mapping
 from numbers import Number
 from typing import Any, NamedTuple
 
-from epochfence.clients.misuse import accepts_arguments, is_mock
 from epochfence.errors import UsageError
+from epochfence.system.introspection import accepts_arguments, is_mock
 
 Predicate = Callable[[Any], bool]
 
@@ -39,6 +39,10 @@ def _is_offsets(value: object) -> bool:
     return isinstance(value, Mapping) and all(isinstance(item, Number) for item in (*value, *value.values()))
 
 
+def _is_duration(value: object) -> bool:
+    return isinstance(value, int | float) and not isinstance(value, bool) and 0 <= value < float("inf")
+
+
 def _is_timestamp_ms(value: Any) -> bool:
     return hasattr(value, "__float__") and not 1e9 < value < 1e10  # in seconds, that range is the years 2001 to 2286
 
@@ -57,6 +61,7 @@ _RULES = {
     "idempotent": OptionRule(_is_names, "a list of tool names", '["ship"]', allows_none=False),
     "is_ours": OptionRule(_takes(1), "a function of one argument", "lambda call_id: call_id in local_ids"),
     "occurred_at_ms": _TIMESTAMP,
+    "old_dispatches": _FLAG,
     "on_attention": OptionRule(_takes(1), "a function of one argument", "lambda story: print(story)"),
     "orphaned_effect": _FLAG,
     "policy": OptionRule(_has_any("backoff_ms"), "a call's policy in the planner's Terms, and none here", "None"),
@@ -64,6 +69,7 @@ _RULES = {
     "retry_first_ms": _BACKOFF,
     "retry_max_ms": _BACKOFF,
     "runner": OptionRule(_is_a(str), "one name", '"gateway"', allows_none=False),
+    "settle_ms": OptionRule(_is_duration, "0 or more milliseconds, or None if the undo is final", "10_000"),
     "since_ms": _TIMESTAMP,
     "start": OptionRule(_is_offsets, "None for the beginning, or offsets by partition number", "{0: 42}"),
     "statuses": OptionRule(_is_a(Container), "a set", "{Status.COMPENSATING}"),

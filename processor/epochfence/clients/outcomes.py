@@ -14,9 +14,9 @@ may need another undo, during which even a final state is `unsettled`.
 from dataclasses import dataclass, field
 
 from epochfence.clients.token import FenceToken
-from epochfence.stored.pickles import unpickle_with_defaults
+from epochfence.stored.classes import unpickle_with_defaults
 from epochfence.stories.states import State
-from epochfence.wire.call_uuid import HasUuid
+from epochfence.wire.call_names import HasUuid
 
 
 @dataclass(frozen=True, slots=True)

@@ -18,7 +18,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 from epochfence.clients.bodies import Body, as_bytes, as_payload, validate_tool_functions
 from epochfence.clients.call_ids import mint
 from epochfence.clients.call_state import CallSubscription
-from epochfence.clients.connections.interface import Connection, get_owner_loop, require_write_access
+from epochfence.clients.connections.interface import Connection, get_owner_loop, require_decrypted, require_write_access
 from epochfence.clients.function_runner import LoopBoundFunction, ToolFunction, with_result_check
 from epochfence.clients.misuse import (
     require_async_connection,
@@ -43,8 +43,12 @@ from epochfence.clients.planner_call import (
     wait_for_decision,
 )
 from epochfence.clients.round_trip import build_state_query, new_id
-from epochfence.clients.tool_errors.error_results import is_doubtful_result
-from epochfence.clients.tool_errors.returned_errors import ResultDeclaration, ResultPredicate, require_predicate
+from epochfence.clients.tool_errors.returned_errors import (
+    ResultDeclaration,
+    ResultPredicate,
+    is_doubtful_result,
+    require_predicate,
+)
 from epochfence.errors import ClusterError, UsageError, require_callable, require_text, require_type
 from epochfence.protocol.events import MAX_MAX_EPOCHS, MAX_TIMEOUT_MS, MIN_MAX_EPOCHS, Event, Result, Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
@@ -139,6 +143,7 @@ class Planner:
     - CallRefusedError if a value is out of range, too large or too old
     - NoSuchCallError if the call was never opened, or has expired
     - LogError if the log is inconsistent
+    - TenantErasedError if there is a keyring, and the call's tenant is erased
 
     Example:
 
@@ -262,7 +267,7 @@ class Planner:
     @_in_connection_loop
     async def resume(self, call_id: str) -> PermitOrOutcome:
         """Return a call's state by id, for example after a crash, without changing it or scanning the log."""
-        return await self._submit(self._build_state_query(call_id))
+        return self._require_readable(await self._submit(self._build_state_query(call_id)))
 
     @_in_connection_loop
     async def wait(self, permit: Permit) -> CallOutcome:
@@ -271,10 +276,10 @@ class Planner:
         with CallSubscription(self._connection, permit.call_id) as subscription:
             state = await subscription.submit(self._build_state_query(permit.call_id), self._decision_timeout_ms)
             if not isinstance(state, Permit):
-                return state
+                return self._require_readable(state)
             if state.token != permit.token:  # a newer epoch is live, with a deadline of its own
                 permit = state
-            return await self._create_driver(subscription).wait_for_outcome(permit)
+            return self._require_readable(await self._create_driver(subscription).wait_for_outcome(permit))
 
     @_in_connection_loop
     async def settled(self, call_id: str, within_ms: int) -> CallOutcome | Permit:
@@ -296,7 +301,7 @@ class Planner:
                         state = await subscription.resolve_state(committed)
             except ClusterError as error:
                 return Unknown(call_id, str(error))
-            return state
+            return self._require_readable(state)
 
     # ---- complete calls ----------------------------------------------------------------------------------------------
 
@@ -317,9 +322,9 @@ class Planner:
         call = self._build_tool_call(tool, arguments, call_id, timeout_ms, idempotency_key, runner, terms, labels)
         with CallSubscription(self._connection, call.call_id) as subscription:
             state = await subscription.submit(call, self._decision_timeout_ms)
-            if not isinstance(state, Permit):
-                return state
-            return await self._create_driver(subscription).wait_for_outcome(state)
+            if isinstance(state, Permit):
+                state = await self._create_driver(subscription).wait_for_outcome(state)
+            return self._require_readable(state)
 
     async def run(
         self,
@@ -340,7 +345,7 @@ class Planner:
         A tool that overruns its deadline keeps running; its late result is sent, rejected and recorded. If this method
         is cancelled, the call still opens, the tool runs, and the deadline is enforced.
 
-        The same call_id does not run twice (see `protocol.conventions.start_election`). If another planner may have
+        The same call_id does not run twice (see `clients.start_election`). If another planner may have
         started the tool, even one that has since died, this method waits and requests a fence at the deadline. With
         `idempotent`, it runs the tool again instead.
 
@@ -392,7 +397,12 @@ class Planner:
         self, driver: CallDriver, call: ToolCall, function: ToolFunction, idempotent: bool
     ) -> CallOutcome:
         state = await driver.open(call, function, idempotent=idempotent)
-        return await driver.wait_for_outcome(state) if isinstance(state, Permit) else state
+        return self._require_readable(await driver.wait_for_outcome(state) if isinstance(state, Permit) else state)
+
+    def _require_readable(self, state: Value) -> Value:
+        if isinstance(state, Committed | Failed):
+            require_decrypted(self._connection, state.payload)
+        return state
 
     def _create_driver(self, subscription: CallSubscription) -> CallDriver:
         return CallDriver(self._connection, subscription, self.name, self._decision_timeout_ms, self._tools)

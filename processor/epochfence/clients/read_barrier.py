@@ -10,8 +10,7 @@ This lets a newly started or lagging replica see everything that another replica
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 
-from epochfence.clients.connections.interface import ConnectionClosedError
-from epochfence.clients.connections.log_reader import Batch
+from epochfence.clients.connections.interface import Batch, ConnectionClosedError
 
 
 class ReadBarrier:

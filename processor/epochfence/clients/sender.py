@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from confluent_kafka import KafkaError, KafkaException, Message
 
 from epochfence.clients.connections.interface import Acknowledged
+from epochfence.clients.encryption.event_encryptor import EventEncryptor
 from epochfence.errors import ClusterError, EpochfenceError, UsageError, get_missing, tag_not_found
 from epochfence.log.file.options import ProcessorOptions
 from epochfence.log.file.paths import is_file_address, resolve_log_path
@@ -25,9 +26,8 @@ from epochfence.protocol.events import Event
 from epochfence.protocol.vocabulary import Reason
 from epochfence.settings import Settings
 from epochfence.system.clock import wall_clock_ms
-from epochfence.text.formatting import pluralize
+from epochfence.text.formatting import pluralize, printable
 from epochfence.text.input import LINE_MAX_BYTES, LineInput, TextError
-from epochfence.text.printable import printable
 from epochfence.wire.errors import EncodeError
 from epochfence.wire.jsonl import LineError, parse_event_line
 
@@ -218,6 +218,12 @@ class JsonLinesSender:
         if is_file_address(bootstrap):
             self._parameters = ProcessorOptions.from_settings(settings).parameters
         self._sender = self._create_sender(settings, bootstrap)
+        location = (
+            {"log": bootstrap, "bootstrap_servers": None}
+            if is_file_address(bootstrap)
+            else {"log": None, "bootstrap_servers": bootstrap}
+        )
+        self._encrypt = EventEncryptor(settings.model_copy(update=location))
         self._failure: tuple[int, EpochfenceError] | None = None
         self._lines_read = 0
         self.acknowledged: Counter[str] = Counter()
@@ -264,7 +270,7 @@ class JsonLinesSender:
             violation = find_fault(event, now_ms, self._parameters)
             if violation is not None and violation.reason is Reason.MALFORMED:
                 raise TextError(violation.message)
-            self._sender.send(self._lines_read, event)
+            self._sender.send(self._lines_read, self._encrypt(event))
             if violation is not None:
                 self._on_warning(self._lines_read, violation.message)
         except LineError as error:

@@ -7,10 +7,9 @@ from collections.abc import Callable, Coroutine
 from dataclasses import replace
 from typing import Any
 
-from epochfence.clients.cluster_retries import retry
 from epochfence.clients.connections.interface import Connection
-from epochfence.clients.round_trip import new_id
-from epochfence.log.interface import TooLargeError
+from epochfence.clients.round_trip import new_id, retry
+from epochfence.errors import TooLargeError
 from epochfence.logger import Logger
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Compensation

@@ -12,8 +12,7 @@ from functools import partial
 from types import TracebackType
 
 from epochfence.clients.compensator import CompensationRun, Compensator
-from epochfence.clients.connections.interface import Appended, Connection, Watch
-from epochfence.clients.connections.log_reader import Batch
+from epochfence.clients.connections.interface import Appended, Batch, Connection, Watch
 from epochfence.clients.connections.opening import connect
 from epochfence.clients.function_runner import ToolRun
 from epochfence.clients.gateway import ToolGateway
@@ -28,7 +27,7 @@ from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.topics import DECISIONS
 from epochfence.protocol.events import Compensation, Event, Result, Timeout, ToolCall
 from epochfence.protocol.vocabulary import Orphans
-from epochfence.system.asyncio_compat import timeout
+from epochfence.system.tasks import timeout
 
 _POLL_INTERVAL_S = 0.02
 
@@ -49,7 +48,7 @@ async def run_fenced_calls(context: ScenarioContext) -> None:
         connection = _RecordingConnection(raw_connection, context)
         tool = _SeatTool(context)
         gateway = ToolGateway(connection, {story.TOOL: tool.reserve}, journal=client_journal)
-        compensator = _QuietCompensator(connection, tool.free, journal=client_journal)
+        compensator = _QuietCompensator(connection, tool.free, journal=client_journal, settle_ms=None)
         async with gateway, compensator, Planner(connection) as planner, _run_application(connection, context):
             try:
                 await _request_seat(planner, story.ON_TIME_CALL)

@@ -15,7 +15,7 @@ from epochfence.demo.journal import ScenarioStep, StepStyle
 from epochfence.demo.scenarios import collect_evidence, run_fenced_scenario, run_naive_scenario
 from epochfence.demo.signals import interruptible
 from epochfence.engine.process.temporary_processor import TemporaryProcessor, temporary_topics
-from epochfence.settings import Settings
+from epochfence.settings import Settings, without_keyring
 
 WIDTH = 100
 _MIN_TABLE_WIDTH = 77  # without the column "record written"
@@ -86,7 +86,7 @@ def run_demo(settings: Settings, *, keep: bool, as_json: bool) -> int:
     """Return exit code 0 if all checks pass, otherwise 1. Raises EpochfenceError or Interrupted."""
     printer = DemoPrinter(quiet=as_json)
     with interruptible(), provide_cluster(settings, printer.print_progress) as cluster:
-        evidence = _run_scenarios(settings, cluster, keep, printer)
+        evidence = _run_scenarios(without_keyring(settings), cluster, keep, printer)
         printer.print_progress("cleaning up")
     if as_json:
         print(json.dumps(evidence.to_json()))

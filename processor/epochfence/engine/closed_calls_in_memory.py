@@ -61,7 +61,7 @@ class _SlotIndex:
     def add(self, call_id: str, body: bytes, closed_at_ms: int) -> int:
         """Allocate a slot for a call that is not in the index."""
         key_hash = hash(call_id) & _HASH_MASK
-        if self._free_slots:
+        if len(self._free_slots):
             slot = self._free_slots.pop()
             self.bodies[slot], self.closed_at_ms[slot], self._hashes[slot] = body, closed_at_ms, key_hash
         else:
@@ -196,7 +196,7 @@ class MemoryCallStore:
         return sorted(expired)
 
     def _schedule_or_release(self, slot: int) -> None:
-        if not self._slots.bodies[slot]:
+        if len(self._slots.bodies[slot]) == 0:
             self._slots.release(slot)
             return
         period = int(self._slots.closed_at_ms[slot]) // _PERIOD_MS

@@ -240,7 +240,7 @@ class StoredTable:
             # Deleting the checkpoint makes the next startup refill the store.
             self._store.delete_range(self._state_key, _get_prefix_end(self._state_key))
             raise StoreError(
-                f"the store has no valid record of a call: {error}. Restart the processor to rebuild the store"
+                f"the store has no valid record of a call: {error}. The next start rebuilds the store"
             ) from None
         if is_ledger_key(call_id):
             key = call_id.encode()

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from operator import attrgetter
 from typing import Final
 
+from epochfence.wire.codec import measure_record
 from epochfence.wire.schemas import INPUT_TOPICS
 
 _TIE_ORDER: Final = ("tool-calls", "results", "compensations", "timeouts")
@@ -43,7 +44,7 @@ class InputRecord:
         self.offset = offset
         self.key = key
         self.value = value
-        self.size = (0 if key is None else len(key)) + (0 if value is None else len(value))
+        self.size = measure_record(key, value)
 
 
 class _InputQueue:

@@ -100,7 +100,8 @@ class TableWriteBuffer:
             return changes
         older = self._pending.copy()
         for change in changes:
-            older.pop(change.call_id, None)
+            if change.call_id in older:
+                del older[change.call_id]
         return [*older.values(), *changes]
 
     def add(self, changes: list[ChangedCall]) -> None:

@@ -7,6 +7,9 @@ counts only from when this process first saw the epoch, which after a restart ma
 1. `observe` queues a new epoch for one grace period however old it is, because its result may be in a backlog.
 2. If it is still open then, `_schedule` puts its deadlines into one heap per clock.
 3. Once it is overdue, `poll_due` keeps returning it, and the caller sends Timeout events, until one is decided.
+
+A compensator that is slow or away gains nothing from another dispatch, and each one costs the call an epoch. So the
+grace period doubles with each retry of an undo, up to an hour. With 30 s, seven epochs last an hour instead of minutes.
 """
 
 import heapq
@@ -20,6 +23,7 @@ from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Cause, Status
 
 _NO_LIMIT: Final = 1 << 62
+_MAX_BACKOFF_MS: Final = 3_600_000
 
 
 @dataclass(slots=True, init=False)
@@ -75,7 +79,7 @@ class Watchdog:
                 if watched is None or watched.is_scheduled:
                     continue
                 watched.is_scheduled = True
-                allowed_ms = watched.record.timeout_ms + self._grace_ms
+                allowed_ms = compute_allowed_ms(watched.record, self._grace_ms)
                 heapq.heappush(self._monotonic_heap, (watched.seen_s + allowed_ms / 1000, call_id))
                 if not watched.saw_start:
                     heapq.heappush(self._stream_time_heap, (self._get_stream_deadline_ms(watched.record), call_id))
@@ -118,12 +122,21 @@ class Watchdog:
     def _is_due(self, watched: _WatchedEpoch, now_s: float, stream_time_ms: int) -> bool:
         """Recheck the deadline, because the heap entry may belong to an earlier epoch of the call."""
         watched_ms = (now_s - watched.seen_s) * 1000
-        allowed_ms = watched.record.timeout_ms + self._grace_ms
+        allowed_ms = compute_allowed_ms(watched.record, self._grace_ms)
         is_past_deadline = not watched.saw_start and stream_time_ms >= self._get_stream_deadline_ms(watched.record)
         return watched_ms >= self._grace_ms and (watched_ms >= allowed_ms or is_past_deadline)
 
     def _get_stream_deadline_ms(self, record: CallRecord) -> int:
-        return record.live_since_ms + record.timeout_ms + self._grace_ms
+        return record.live_since_ms + compute_allowed_ms(record, self._grace_ms)
+
+
+def compute_allowed_ms(record: CallRecord, grace_ms: int) -> int:
+    """Return how long the live epoch may wait for its answer. An operator's epoch beyond the limit has no backoff."""
+    first_undo_epoch = record.key_first_epoch
+    if first_undo_epoch is None or record.live_epoch > record.max_epochs:
+        return record.timeout_ms + grace_ms
+    retries = min(record.live_epoch - first_undo_epoch, 20)
+    return record.timeout_ms + max(grace_ms, min(grace_ms << retries, _MAX_BACKOFF_MS))
 
 
 def build_watchdog_timeout(record: CallRecord, source: str, now_ms: int) -> Timeout:

@@ -13,12 +13,11 @@ from contextlib import suppress
 from itertools import count
 
 from epochfence.log.interface import PartitionHistory, TopicLayout
-from epochfence.protocol.conventions.ledgers import KEY_PREFIX, RESOURCE_PREFIX
-from epochfence.protocol.conventions.state_queries import build_state_query_event
 from epochfence.protocol.decisions import Checkpoint, Decision
-from epochfence.protocol.events import Event, Input, Timeout
+from epochfence.protocol.events import Event, Input, Timeout, build_state_query_event
 from epochfence.protocol.ledgers import LEDGER_PREFIX, LedgerResponse, is_ledger_key, to_table_key
 from epochfence.protocol.records import CallRecord, cancelled
+from epochfence.wire.call_names import CONVERSATION_PREFIX, KEY_PREFIX, RESOURCE_PREFIX
 from epochfence.wire.codec import EventDecoder, OutputDecoder, encode_checkpoint
 from epochfence.wire.errors import DecodeError
 from epochfence.wire.routing import partition_for_key
@@ -26,7 +25,7 @@ from epochfence.wire.schemas import INPUT_TOPICS
 
 TIMEOUTS_INDEX = INPUT_TOPICS.index("timeouts")
 KEY_LEDGER_PREFIX = LEDGER_PREFIX + KEY_PREFIX
-CONVERSATION_LEDGER_PREFIX = LEDGER_PREFIX + "conversation/"
+CONVERSATION_LEDGER_PREFIX = LEDGER_PREFIX + CONVERSATION_PREFIX
 ARCHIVE_MARK = b'{"archived":true}'
 _NEWEST_ONLY_PREFIXES = (
     LEDGER_PREFIX + RESOURCE_PREFIX,  # the calls that have held a lock

@@ -7,7 +7,7 @@ from epochfence.log.file.paths import default_log_path, is_file_address, resolve
 from epochfence.log.local_broker import BrokerDirectory, RunningBroker
 from epochfence.logger import Logger
 from epochfence.settings import Settings
-from epochfence.text.printable import shell_quote
+from epochfence.text.formatting import shell_quote
 from epochfence.text.setting_sources import refuse_unread_settings
 
 log = Logger()

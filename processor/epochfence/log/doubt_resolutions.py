@@ -1,17 +1,16 @@
 """Recognizes a call that was in doubt and ended with its effect in place, for the processor's metrics.
 
 For example, an email's request times out, and a lookup then finds the email. Clients mark such events, as
-protocol/conventions/finishing.py describes. The processor only counts the markers: no decision depends on them.
+wire/event_ids.py describes. The processor only counts the markers: no decision depends on them.
 """
 
 from enum import StrEnum
 from typing import Final
 
-from epochfence.protocol.conventions.finishing import parse_result_source
-from epochfence.protocol.conventions.reason_codes import ReasonCode
-from epochfence.protocol.conventions.resolutions import Closer, keeps_effect, parse_resolution
 from epochfence.protocol.decisions import Decision
+from epochfence.protocol.events import KEPT_EXECUTION_ID
 from epochfence.protocol.vocabulary import Outcome, Verdict
+from epochfence.wire.event_ids import ReasonCode, keeps_effect, parse_event_reason, parse_result_source
 
 _FINISHED_CODE: Final[str] = ReasonCode.FINISHED.value
 
@@ -33,7 +32,10 @@ def classify_doubt_resolution(decision: Decision) -> DoubtResolution | None:
         if not decision.input.event_id.startswith(_FINISHED_CODE):  # spares most results a call of interpreted code
             return None
         return None if parse_result_source(decision) is None else DoubtResolution.FINISHED
-    if decision.outcome is not Outcome.OK or not keeps_effect(decision):
+    if decision.execution_id != KEPT_EXECUTION_ID or decision.outcome is not Outcome.OK or not keeps_effect(decision):
         return None
-    is_kept_by_fence = parse_resolution(decision).closed_by is Closer.FENCE
+    code = parse_event_reason(decision.input.event_id).code
+    if code == ReasonCode.EFFECT_UNKNOWN:
+        return None
+    is_kept_by_fence = code == ReasonCode.KEPT_BY_FENCE
     return DoubtResolution.KEPT_BY_FENCE if is_kept_by_fence else DoubtResolution.KEPT_BY_PERSON

@@ -123,9 +123,7 @@ class BrokerDirectory:
             raise UsageError(f"{self.state_file} cannot be read: {error.strerror}. {advice}") from None
 
     def write_state(self, state: BrokerState) -> None:
-        # Omit None values, so that older releases can still read the state of a plaintext broker.
-        fields = {name: value for name, value in asdict(state).items() if value is not None}
-        replace_file(self.state_file, json.dumps(fields))
+        replace_file(self.state_file, json.dumps(asdict(state)))
 
 
 def is_broker_process(pid: int, token: str) -> bool:

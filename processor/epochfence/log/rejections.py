@@ -12,8 +12,7 @@ from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, Input
 from epochfence.protocol.ledgers import LEDGER_PREFIX, MIN_LEDGER_RULES_VERSION
 from epochfence.protocol.vocabulary import EventType, Reason
-from epochfence.text.formatting import pluralize
-from epochfence.text.printable import printable
+from epochfence.text.formatting import pluralize, printable
 
 EXTRA_PARTITION: Final = "EXTRA_PARTITION"
 """A pseudo-reason for records beyond the log's fixed partition count, which never get a decision."""

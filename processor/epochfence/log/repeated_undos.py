@@ -10,11 +10,10 @@ Only an OK from a second undo execution is a repeat.
 
 from typing import Final, NamedTuple
 
-from epochfence.protocol.conventions.reason_codes import ReasonCode, parse_event_reason
-from epochfence.protocol.conventions.resolutions import KEPT_EXECUTION_ID
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Outcome, Reason, Verdict
 from epochfence.system.bounded_dict import BoundedDict
+from epochfence.wire.event_ids import KEPT_EXECUTION_ID, ReasonCode, parse_event_reason
 
 _MAX_CALLS: Final = 10_000
 _MANUAL_CODE: Final[str] = ReasonCode.UNDONE_BY_HAND.value

@@ -11,12 +11,19 @@ import json
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
-from epochfence.protocol.admission import RETAIN_UNTIL_ARCHIVED_MS
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRef
-from epochfence.protocol.conventions.relations import ROLLBACK, get_group_kind, get_undo_target, is_undo
 from epochfence.protocol.ledgers import LEDGER_PREFIX, shorten_ledger_name, to_ledger_state, to_table_key
 from epochfence.protocol.records import CallRecord
+from epochfence.protocol.vocabulary import RETAIN_UNTIL_ARCHIVED_MS
+from epochfence.wire.call_names import (
+    ROLLBACK,
+    CallRef,
+    get_group_kind,
+    get_undo_target,
+    is_undo,
+    to_conversation_ledger_name,
+    to_nested_ledger_name,
+    to_start_ledger_name,
+)
 
 
 class RetentionNeed(NamedTuple):
@@ -33,9 +40,9 @@ def get_dependency_keys(open_call: CallRecord) -> list[str]:
     if is_undo(open_call.call_id):
         return [_get_undo_target(open_call)]
     if get_group_kind(open_call.call_id, open_call.tool) == ROLLBACK:
-        return [_to_table_key(ledgers.conversation(_parse_conversation_id(open_call)).name)]
+        return [_to_table_key(to_conversation_ledger_name(_parse_conversation_id(open_call)))]
     call_ref = CallRef(open_call.call_id, open_call.incarnation)
-    return [_to_table_key(ledgers.tool_start(call_ref).name), _to_table_key(ledgers.nested_calls(str(call_ref)).name)]
+    return [_to_table_key(to_start_ledger_name(call_ref)), _to_table_key(to_nested_ledger_name(str(call_ref)))]
 
 
 def find_retention_needs(

@@ -57,8 +57,8 @@ class RunningChain:
     def add_input(self, topic: bytes, offset: int, key: bytes | None, value: bytes | None) -> None:
         self._inputs.add(topic)
         self._inputs.add_offset(offset)
-        self._inputs.add(key or b"")
-        self._inputs.add(value or b"")
+        self._inputs.add(b"" if key is None else key)
+        self._inputs.add(b"" if value is None else value)
 
     def compute_next_head(self) -> Chain:
         return Chain(self._decisions.digest(), self._inputs.digest())

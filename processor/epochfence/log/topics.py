@@ -17,7 +17,8 @@ EPOCH_TABLE = "epoch-table"
 SCHEMAS = "schemas"
 OUTCOMES = "outcomes"
 PUBLISHED_DECISIONS = "published-decisions"
-PUBLISHED_TOPICS = (OUTCOMES, PUBLISHED_DECISIONS)
+FORWARDED_UNDOS = "forwarded-undos"
+PUBLISHED_TOPICS = (OUTCOMES, PUBLISHED_DECISIONS, FORWARDED_UNDOS)
 CALL_TOPICS = (*INPUT_TOPICS, DECISIONS, EPOCH_TABLE)
 """The six topics that are co-partitioned by call id."""
 
@@ -103,6 +104,12 @@ def load_published_decisions_spec() -> TopicSpec:
     return TopicSpec.model_validate(yaml.safe_load(data_files.read_published_decisions_topic_definition()))
 
 
+@cache
+def load_forwarded_undos_spec() -> TopicSpec:
+    """Load the spec of the optional topic that the shards of `epochfence publish` write for each other."""
+    return TopicSpec.model_validate(yaml.safe_load(data_files.read_forwarded_undos_topic_definition()))
+
+
 def topic_name(prefix: str, name: str) -> str:
     """Return the full topic name. Raises UsageError if Kafka does not allow the prefix."""
     if not re.fullmatch(r"[A-Za-z0-9._-]{0,200}", prefix):
@@ -111,7 +118,7 @@ def topic_name(prefix: str, name: str) -> str:
 
 
 def publisher_id(prefix: str, name: str) -> str:
-    """Return the consumer group, and the transactional id, of a published topic's writers."""
+    """Return the consumer group, and the transactional id, of the writers of a published topic or of a shard."""
     return f"{prefix}publisher.{name}"
 
 

@@ -30,11 +30,10 @@ from epochfence.mcp_proxy.transport.messages import MESSAGE_MAX_BYTES, Oversized
 from epochfence.mcp_proxy.transport.servers import Handshake, ServerProcess, attach_signed_in_user, create_server
 from epochfence.mcp_proxy.transport.session import Session, log_internal_error
 from epochfence.mcp_proxy.transport.task_registry import TrackedTask
-from epochfence.system.asyncio_compat import timeout
 from epochfence.system.inherited_state import MAX_INHERITED_FDS
 from epochfence.system.locks import try_lock, unlock
 from epochfence.system.process_groups import stop_orphaned_group
-from epochfence.system.tasks import RunningTasks
+from epochfence.system.tasks import RunningTasks, timeout
 from epochfence.system.threads import run_in_thread
 
 if TYPE_CHECKING:

@@ -10,15 +10,15 @@ from pathlib import Path
 from typing import NamedTuple
 
 from epochfence.clients import connect
-from epochfence.clients.connections.log_reader import LogReader
+from epochfence.clients.connections.interface import LogReader
 from epochfence.errors import ClusterError, EpochfenceError, UsageError
 from epochfence.mcp_proxy.config import read_config
 from epochfence.mcp_proxy.fence.outstanding_calls import read_outstanding_calls
 from epochfence.mcp_proxy.state_directory import DaemonFiles, get_daemon_files, iter_daemon_files
-from epochfence.protocol.conventions.relations import NO_RUNNER
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
-from epochfence.system.asyncio_compat import timeout
+from epochfence.system.tasks import timeout
+from epochfence.wire.call_names import NO_RUNNER
 
 _LOG_TIMEOUT_S = 15.0
 STATE_RUNNING = "is running"

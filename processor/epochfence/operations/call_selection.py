@@ -19,13 +19,13 @@ from epochfence.audit.archive import LogSource, read_decisions_in
 from epochfence.audit.escalated_calls import EscalatedCalls
 from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS, read_summaries
 from epochfence.audit.time_ranges import TimeRange
+from epochfence.conventions.arguments import parse_tenant
 from epochfence.errors import UsageError
 from epochfence.log.interface import Bounds, fetch_readable_bounds, iter_search_starts
 from epochfence.operations.call_names import CallNameMatcher
-from epochfence.protocol.conventions.tenants import parse_tenant
 from epochfence.protocol.records import CallRecord
 from epochfence.stories.causes import has_cause
-from epochfence.stories.story import CallSummary
+from epochfence.stories.story import Story
 from epochfence.wire.routing import key_of, partition_for_key
 
 _TOKEN_PATTERN = re.compile(r"([0-9]{1,12})-([0-9a-f]{1,16}(?:\.[0-9a-f]{1,16})*)-[0-9a-f]{6}")
@@ -48,7 +48,7 @@ class EscalatedCall(NamedTuple):
 
     partition: int
     record: CallRecord
-    summary: CallSummary
+    summary: Story
 
     def may_have_decision_after(self, seq: int) -> bool:
         # A failed undo attempt leaves the record as it is, and the summary of a success has only that call's seq.
@@ -107,9 +107,9 @@ def select_calls(
     unmatched_ids: list[str] = []
     if call_filter.ids is not None:
         matcher = CallNameMatcher(call_filter.ids)
-        calls = [call for call in calls if matcher.find_names(call.record, call.summary.uuid)]
+        calls = [call for call in calls if matcher.find_names(call.record, call.summary)]
         being_undone = [record for record in being_undone if matcher.find_names(record)]
-        matched_ids = [matcher.find_names(call.record, call.summary.uuid) for call in calls]
+        matched_ids = [matcher.find_names(call.record, call.summary) for call in calls]
         matched_ids += [matcher.find_names(record) for record in being_undone]
         unmatched_ids = sorted(set(call_filter.ids).difference(*matched_ids))
     selected = [call for call in calls if call.record.call_id in reviewed_ids]
@@ -127,11 +127,11 @@ def select_calls(
     )
 
 
-def _has_cause(summary: CallSummary, cause: str | None) -> bool:
+def _has_cause(summary: Story, cause: str | None) -> bool:
     return cause is None or has_cause(summary, cause)
 
 
-def _index_by_record_id(summaries: Iterable[CallSummary]) -> dict[str, CallSummary]:
+def _index_by_record_id(summaries: Iterable[Story]) -> dict[str, Story]:
     return {summary.undo_call_id or summary.call_id: summary for summary in summaries}
 
 
@@ -164,14 +164,14 @@ def _filter_reviewed(
     return [call for call in calls if _is_unchanged(at_review.get(call.record.call_id), call.summary, cause)]
 
 
-def _is_unchanged(at_review: CallSummary | None, current: CallSummary, cause: str | None) -> bool:
+def _is_unchanged(at_review: Story | None, current: Story, cause: str | None) -> bool:
     """Return whether the dry run listed the call in its current state, ignoring further failed undo attempts."""
     if at_review is None or not _has_cause(at_review, cause):
         return False
     return _comparison_key(at_review) == _comparison_key(current)
 
 
-def _comparison_key(summary: CallSummary) -> tuple[object, ...]:
+def _comparison_key(summary: Story) -> tuple[object, ...]:
     # `incarnation` changes if the call id is reused, and `live_epoch` if the call moves on to another attempt.
     return summary.state, summary.changed_at_ms, summary.incarnation, summary.live_epoch, summary.answered_at_ms
 

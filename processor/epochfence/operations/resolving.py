@@ -1,7 +1,7 @@
 """`epochfence resolve`: apply an operator's decision to one or many escalated calls.
 
 A call is escalated when its effect, such as a booking, could not be undone automatically. The operator can retry the
-undo (UNDO_AGAIN), confirm that they undid it by hand (DONE), or accept the effect (KEEP). The call is *closed* once it
+undo (UNDO_AGAIN), confirm that no effect remains (NO_EFFECT), or accept the effect (KEEP). The call is *closed* once it
 is undone or kept.
 """
 
@@ -13,15 +13,16 @@ from enum import Enum
 from typing import NamedTuple
 
 from epochfence.clients.operator import NothingToResolveError, Operator, Resolved, has_restarted_undo
-from epochfence.clients.round_trip import NoSuchCallError, cancel_and_wait
+from epochfence.clients.round_trip import NoSuchCallError
 from epochfence.errors import EpochfenceError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.protocol.conventions.relations import to_undo_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Outcome, Verdict
 from epochfence.stories.resolutions import describe_resolution
 from epochfence.stories.states import State, state_after
+from epochfence.system.tasks import cancel_and_wait
+from epochfence.wire.call_names import to_undo_id
 
 _MAX_TOOLS_SHOWN = 8
 _CLOSE_BATCH_SIZE = 100
@@ -32,14 +33,14 @@ _IDLE_TIMEOUT_PER_CALL_MS = 100
 
 OnDecision = Callable[[CommittedDecision], None]
 CloseInnerCalls = Callable[[str, str, int | None], Awaitable[None]]
-"""Gets a call that is about to be closed as DONE, the note and the reviewed epoch. It may refuse by raising."""
+"""Gets a call that is about to be closed as NO_EFFECT, the note and the reviewed epoch. It may refuse by raising."""
 
 
 class ResolveAction(Enum):
     """How an operator resolves a call. Each value is the call's state immediately afterwards."""
 
     UNDO_AGAIN = State.BEING_UNDONE
-    DONE = State.UNDONE
+    NO_EFFECT = State.UNDONE
     KEEP = State.KEPT
 
     @property
@@ -47,7 +48,7 @@ class ResolveAction(Enum):
         return State.KEPT if self is ResolveAction.KEEP else State.UNDONE
 
     def may_succeed_later(self, state: State | None) -> bool:
-        """DONE and KEEP work at once or not at all. An undo takes time, unless someone has kept the effect."""
+        """NO_EFFECT and KEEP work at once or not at all. An undo takes time, unless someone has kept the effect."""
         return self is ResolveAction.UNDO_AGAIN and state is not State.KEPT
 
     def is_fulfilled_by(self, decision: Decision) -> bool:
@@ -78,7 +79,7 @@ def get_user_name() -> str:
 def describe_conflict(decision: Decision) -> str:
     """Explain which concurrent change defeated the request, given the decision from `Resolver.resolve`."""
     is_resolution_accepted = decision.outcome is Outcome.OK and decision.verdict is not Verdict.REJECT
-    if is_resolution_accepted and not decision.unsettled:  # an unsettled call needs another undo
+    if is_resolution_accepted and not decision.unsettled and not decision.reported:  # these need another undo
         return f"call {decision.call_id!r} was closed meanwhile: it was {describe_resolution(decision)}"
     if decision.orphaned_effect:  # a late result from the tool
         effect = "a late effect" if decision.outcome is Outcome.SUCCESS else "an error with a possible effect"
@@ -182,16 +183,16 @@ class Resolver:
         return last.decision
 
     def _send(self, call_id: str, reviewed: CallRecord | None = None) -> AsyncIterator[CommittedDecision]:
-        """Send the action. KEEP and DONE fail if the call has changed since the record `reviewed` was read."""
+        """Send the action. KEEP and NO_EFFECT fail if the call has changed since the record `reviewed` was read."""
         if self._action is ResolveAction.KEEP:
             return self._operator.keep(call_id, self._note, reviewed=reviewed)
-        if self._action is ResolveAction.DONE:
-            return self._send_done(call_id, reviewed)
+        if self._action is ResolveAction.NO_EFFECT:
+            return self._send_no_effect(call_id, reviewed)
         return self._operator.compensate_again(call_id, force=self._force)
 
-    async def _send_done(self, call_id: str, reviewed: CallRecord | None) -> AsyncIterator[CommittedDecision]:
+    async def _send_no_effect(self, call_id: str, reviewed: CallRecord | None) -> AsyncIterator[CommittedDecision]:
         await self._close_inner_calls(call_id, self._note, None if reviewed is None else reviewed.live_epoch)
-        async for committed in self._operator.done(call_id, self._note, reviewed=reviewed):
+        async for committed in self._operator.no_effect(call_id, self._note, reviewed=reviewed):
             yield committed
 
     def _resolve_many(self, records: Sequence[CallRecord]) -> AsyncIterator[Resolved]:

@@ -9,15 +9,15 @@ from typing import NamedTuple
 
 from epochfence.audit.live_sources import ClusterSource, open_source_log
 from epochfence.clients.reading.epoch_table import LocatedCall, TablePartition, read_call, read_table
+from epochfence.conventions.endings import was_closed_without_undo
 from epochfence.errors import EpochfenceError
 from epochfence.log.file.paths import is_file_address
 from epochfence.operations.diagnostics.table_completeness import iter_table_warnings
-from epochfence.protocol.conventions.relations import is_undo, to_undo_id
-from epochfence.protocol.conventions.resolutions import was_closed_without_undo
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
 from epochfence.settings import Settings
 from epochfence.stories.states import State, state_after_rollback, state_of_record
+from epochfence.wire.call_names import is_undo, to_undo_id
 
 UndoStates = Mapping[str, State]
 """By its own call id, the state of each undo call, and of each call that `was_closed_without_undo`."""

@@ -11,6 +11,7 @@ import yaml
 from epochfence.log.kafka.topic_requirements import TopicRequirements
 from epochfence.log.kafka.topic_setup import validate_replication
 from epochfence.log.topics import (
+    FORWARDED_UNDOS,
     OUTCOMES,
     SCHEMAS,
     load_published_decisions_spec,
@@ -30,9 +31,15 @@ class TopicDefinition(NamedTuple):
 
 
 def build_topic_definitions(
-    settings: Settings, partitions: int, replication: int, *, outcomes: bool, decisions: bool = False
+    settings: Settings,
+    partitions: int,
+    replication: int,
+    *,
+    outcomes: bool,
+    decisions: bool = False,
+    shards: bool = False,
 ) -> list[TopicDefinition]:
-    """Return the log's topics, plus the published ones selected by `outcomes` and `decisions`.
+    """Return the log's topics, plus the published ones selected by `outcomes`, `decisions` and `shards`.
 
     Raises UsageError for an invalid setting or replication factor.
     """
@@ -43,6 +50,8 @@ def build_topic_definitions(
         specs.append(requirements.get_spec(OUTCOMES))
     if decisions:
         specs.append(load_published_decisions_spec())
+    if shards:
+        specs.append(requirements.get_spec(FORWARDED_UNDOS))
     return [
         TopicDefinition(
             name=topic_name(settings.topic_prefix, spec.name),

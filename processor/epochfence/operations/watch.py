@@ -19,16 +19,14 @@ from typing import NamedTuple
 
 from epochfence.audit.escalated_calls import EscalatedCalls
 from epochfence.clients.alert_receivers import AlertSubject, NotTakenError, Receiver, RejectionAlert
+from epochfence.clients.alert_tracker import AlertTracker
 from epochfence.errors import UsageError
 from epochfence.operations.watch_rejections import RejectionWatcher
-from epochfence.protocol.conventions.relations import to_undo_id
-from epochfence.stories.story import CallSummary
-from epochfence.system.backoff import backoff_delay
+from epochfence.stories.story import Story
 from epochfence.system.clock import wall_clock_ms
 from epochfence.system.files import replace_file
+from epochfence.wire.call_names import to_undo_id
 
-_INITIAL_BACKOFF_S = 1.0
-_MAX_BACKOFF_S = 60.0
 _REJECTION_PREFIX = "\0"
 """Prefixes the pseudo call id of a rejected-input alert, which gets no all-clear. No real id starts with NUL."""
 _MAX_CONSECUTIVE_FAILURES = 3
@@ -43,7 +41,7 @@ class _AlertId(NamedTuple):
     call_id: str
 
     @classmethod
-    def from_summary(cls, summary: CallSummary) -> "_AlertId":
+    def from_summary(cls, summary: Story) -> "_AlertId":
         return cls(summary.incarnation, summary.due_at_ms or summary.changed_at_ms, summary.call_id)
 
     @classmethod
@@ -74,28 +72,33 @@ class _ReceiverQueue:
     def __init__(self, receiver: Receiver, state: _AlertState) -> None:
         self.receiver = receiver
         self.delivered = set(state.delivered)
+        self.tracker = AlertTracker[_AlertId, AlertSubject]()
         alerts = state.delivered | state.uncleared
-        self.uncleared = {alert.call_key: alert for alert in alerts if not alert.call_id.startswith(_REJECTION_PREFIX)}
-        self.failed_at_s: dict[_AlertId, float] = {}
-        """When each message last failed. Failed messages are retried last, so that they cannot block the others."""
-        self.failed_rounds = 0
+        self.tracker.uncleared = {alert for alert in alerts if not alert.call_id.startswith(_REJECTION_PREFIX)}
+        self.keep_newest_uncleared()
         self.next_attempt_at_s = 0.0
 
-    def get_pending(
-        self, active: Mapping[_AlertId, AlertSubject], closed: Mapping[_AlertId, CallSummary]
-    ) -> dict[_AlertId, AlertSubject]:
-        """Return the undelivered messages. All-clears go first, because a new alert may reuse the call id."""
-        all_clears = {alert: closed[alert] for alert in self.uncleared.values() if alert in closed}
-        return all_clears | {alert: subject for alert, subject in active.items() if alert not in self.delivered}
+    def update(self, active: Mapping[_AlertId, AlertSubject], closed: Mapping[_AlertId, Story]) -> None:
+        """Find the undelivered messages. All-clears go first, because a new alert may reuse the call id."""
+        self.delivered &= active.keys()
+        all_clears = {alert: summary for alert, summary in closed.items() if alert in self.tracker.uncleared}
+        alerts = {alert: subject for alert, subject in active.items() if alert not in self.delivered}
+        self.tracker.replace_all(all_clears | alerts)
 
     def mark_delivered(self, alert: _AlertId, subject: AlertSubject) -> None:
+        self.tracker.discard(alert)
         if isinstance(subject, RejectionAlert):
             self.delivered.add(alert)
         elif subject.state.is_open:  # an alert; the summary of a closed call is an all-clear
             self.delivered.add(alert)
-            self.uncleared[alert.call_key] = alert
+            self.tracker.uncleared.add(alert)
         else:
-            self.uncleared.pop(alert.call_key, None)
+            self.tracker.uncleared.discard(alert)
+
+    def keep_newest_uncleared(self) -> None:
+        """A call that was escalated twice gets one all-clear."""
+        oldest_first = sorted(self.tracker.uncleared, key=lambda alert: alert.since_ms)
+        self.tracker.uncleared = set({alert.call_key: alert for alert in oldest_first}.values())
 
 
 class AlertDispatcher:
@@ -127,7 +130,7 @@ class AlertDispatcher:
         if state_file is not None:
             self._saved_state = _load_state(state_file, self._receivers_id)
         self._queues = [_ReceiverQueue(receiver, self._saved_state) for receiver in receivers]
-        self._closed: dict[_AlertId, CallSummary] = {}
+        self._closed: dict[_AlertId, Story] = {}
         self._still_open: set[_AlertId] = set()
         """Inactive alerts whose undo was being retried when last checked. Skipped until a new decision arrives."""
         # Fail before sending any alert if the file is not writable.
@@ -140,7 +143,9 @@ class AlertDispatcher:
         """
         now_ms = self._clock_ms()  # before the read, which may take long
         self._escalated.refresh(self._mark_for_recheck)
-        summaries = self._escalated.summaries + self._escalated.read_overdue(now_ms)
+        # While a request can still land, a receipt may end the doubt, and an operator could not rule the effect out.
+        summaries = [summary for summary in self._escalated.summaries if summary.lands_until_ms <= now_ms]
+        summaries += self._escalated.read_overdue(now_ms)
         active: dict[_AlertId, AlertSubject] = {_AlertId.from_summary(summary): summary for summary in summaries}
         if self._rejections is not None:
             active |= {_AlertId.from_rejections(rejection): rejection for rejection in self._rejections.refresh()}
@@ -150,11 +155,13 @@ class AlertDispatcher:
             subject.log_options = log_options
             subject.log_id = self._escalated.log_id
         for queue in self._queues:
-            queue.delivered &= active.keys()
+            queue.update(active, self._closed)
             if time.monotonic() >= queue.next_attempt_at_s:
-                self._deliver(queue, queue.get_pending(active, self._closed), should_stop)
-            if not self._sends_all_clear:
-                queue.uncleared.clear()
+                self._deliver(queue, should_stop)
+            if self._sends_all_clear:
+                queue.keep_newest_uncleared()
+            else:
+                queue.tracker.uncleared.clear()
         delivered_to_all = set(active).intersection(*(queue.delivered for queue in self._queues))
         state = _AlertState(delivered_to_all, self._get_uncleared())
         if state != self._saved_state:
@@ -163,7 +170,7 @@ class AlertDispatcher:
         return len(active) - len(delivered_to_all) + len(pending_all_clears)
 
     def _get_uncleared(self) -> set[_AlertId]:
-        return {alert for queue in self._queues for alert in queue.uncleared.values()}
+        return {alert for queue in self._queues for alert in queue.tracker.uncleared}
 
     def _mark_for_recheck(self, call_id: str) -> None:
         """Handle a new decision on a call or its undo, which may have closed the call."""
@@ -195,37 +202,32 @@ class AlertDispatcher:
     def _drop(self, alert: _AlertId) -> None:
         self._notify(f"call {alert.call_id!r} gets no all-clear: its decisions are not in the log any more")
         for queue in self._queues:
-            queue.uncleared.pop(alert.call_key, None)
+            queue.tracker.uncleared.discard(alert)
 
-    def _deliver(
-        self, queue: _ReceiverQueue, pending: Mapping[_AlertId, AlertSubject], should_stop: Callable[[], bool]
-    ) -> None:
-        """Send the pending messages to one receiver, backing off exponentially after a failed round."""
-        queue.failed_at_s = {alert: at_s for alert, at_s in queue.failed_at_s.items() if alert in pending}
+    def _deliver(self, queue: _ReceiverQueue, should_stop: Callable[[], bool]) -> None:
+        """Send the pending messages to one receiver, and back off if one fails."""
+        tracker = queue.tracker
         consecutive_failures = 0
-        delivered_count = 0
         last_error = ""
-        for alert in sorted(pending, key=lambda alert: queue.failed_at_s.get(alert, 0)):
+        for alert in tracker.list_unattempted() + tracker.list_retries():
             if consecutive_failures >= _MAX_CONSECUTIVE_FAILURES or should_stop():
                 break
+            subject = tracker.pending[alert]
             try:
-                queue.receiver(pending[alert])
+                queue.receiver(subject)
             except NotTakenError as error:
                 consecutive_failures += 1
                 last_error = str(error)
-                queue.failed_at_s[alert] = time.monotonic()
+                tracker.record_failure(alert)
             else:
                 consecutive_failures = 0
-                delivered_count += 1
-                queue.failed_rounds = 0
-                queue.mark_delivered(alert, pending[alert])
+                tracker.reset_backoff()
+                queue.mark_delivered(alert, subject)
         if not last_error:
-            queue.failed_rounds = 0
+            tracker.reset_backoff()
             return
-        delay_s = backoff_delay(queue.failed_rounds, _INITIAL_BACKOFF_S, _MAX_BACKOFF_S)
-        queue.failed_rounds += 1
-        queue.next_attempt_at_s = time.monotonic() + delay_s
-        self._notify(f"{last_error}. Undelivered alerts: {len(pending) - delivered_count:,}")
+        queue.next_attempt_at_s = time.monotonic() + tracker.back_off()
+        self._notify(f"{last_error}. Undelivered alerts: {len(tracker.pending):,}")
 
     def _save_state(self, state: _AlertState) -> None:
         if self._state_file is not None:

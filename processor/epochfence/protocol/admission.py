@@ -5,7 +5,7 @@ reason, so their order is part of the protocol. Clients call `find_fault` to get
 """
 
 from collections.abc import Iterator
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from epochfence.protocol.events import (
     MAX_CALL_ID_BYTES,
@@ -20,18 +20,18 @@ from epochfence.protocol.events import (
     Timeout,
     ToolCall,
 )
-from epochfence.protocol.vocabulary import RULES_VERSION, Policy, Reason
-
-RETAIN_UNTIL_ARCHIVED_MS: Final = 36_500 * 86_400_000
-"""The `retention_ms` (100 years) of a log whose calls expire only by archiving. It is not a special case."""
-MIN_ARCHIVE_AGE_MS: Final = 86_400_000
-"""Such a log still retains each call and ledger (a client's append-only list) for at least this long."""
+from epochfence.protocol.vocabulary import (
+    DEFAULT_RETENTION_MS,
+    RULES_VERSION,
+    Policy,
+    Reason,
+)
 
 
 class Parameters(NamedTuple):
     """Operator-configurable limits. The first two are fixed for a transaction and recorded in each checkpoint."""
 
-    retention_ms: int = 86_400_000
+    retention_ms: int = DEFAULT_RETENTION_MS
     max_body_bytes: int = 262_144
     rules_version: int = RULES_VERSION
     """Partitions on older rules upgrade to this version. They never downgrade."""
@@ -49,7 +49,7 @@ def check_admission(
     call_id = event.call_id.encode()
     if not is_correct_partition or key is None or key != call_id:
         return Reason.MISROUTED
-    if not call_id or len(call_id) > MAX_CALL_ID_BYTES or call_id[0] == 0:  # NUL starts the table keys of ledgers
+    if not 1 <= len(call_id) <= MAX_CALL_ID_BYTES or call_id[0] == 0:  # NUL starts the table keys of ledgers
         return Reason.MALFORMED
     return _check_tool_call(event, origin, parameters) if type(event) is ToolCall else None
 

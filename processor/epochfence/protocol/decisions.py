@@ -13,10 +13,11 @@ checkpoint.avsc, which document every field. Constructors are written by hand so
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from epochfence.protocol.events import Compensation, Event, Input, Result, Timeout, ToolCall
+from epochfence.protocol.events import BY_HAND_EPOCH_PREFIX, Compensation, Event, Input, Result, Timeout, ToolCall
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.values import reduce_dataclass
 from epochfence.protocol.vocabulary import (
+    KEEPING_RULES_VERSION,
     RULES_VERSION,
     Action,
     Cause,
@@ -165,6 +166,9 @@ class Decision:
     tool: str | None = None
     decided_at_ms: int = 0
     checkpoint: Checkpoint | None = None
+    # The call's state too. The schema has these two after `tool`, but pickles hold the fields by position.
+    kept: bool = False  # `CallRecord.is_kept`
+    reported: bool = False  # `CallRecord.has_reported_effect`
 
     def __init__(
         self,
@@ -194,6 +198,8 @@ class Decision:
         tool: str | None = None,
         decided_at_ms: int = 0,
         checkpoint: Checkpoint | None = None,
+        kept: bool = False,
+        reported: bool = False,
     ) -> None:
         self.seq = seq
         self.call_id = call_id
@@ -221,9 +227,16 @@ class Decision:
         self.tool = tool
         self.decided_at_ms = decided_at_ms
         self.checkpoint = checkpoint
+        self.kept = kept
+        self.reported = reported
 
     def __reduce__(self) -> tuple[object, ...]:
         return reduce_dataclass(self)
+
+    def __setstate__(self, state: tuple[None, dict[str, object]]) -> None:
+        """Only for the pickles of 0.3.0 and earlier, which hold the fields by name."""
+        for name, value in ({"tool": None, "kept": False, "reported": False} | state[1]).items():
+            setattr(self, name, value)
 
     @property
     def is_question(self) -> bool:
@@ -244,6 +257,12 @@ class Decision:
     def is_lost_outcome(self) -> bool:
         """Whether `import` escalates the call here, because it was open or undecided at the recovery point."""
         return self.verdict is Verdict.ESCALATE and self.reason is Reason.OUTCOME_UNKNOWN
+
+    @property
+    def starts_epoch_by_hand(self) -> bool:
+        """Whether an operator gets an epoch for their own OK. Before rules version 4 it has a dispatch, to ignore."""
+        is_granted = self.verdict is Verdict.FENCE and self.cause is Cause.OPERATOR
+        return is_granted and self.input.event_id.startswith(BY_HAND_EPOCH_PREFIX)
 
     @property
     def reports_effect(self) -> bool:
@@ -278,7 +297,8 @@ def _extract_event_fields(event: Event) -> EventFields:
         return EventType.TOOL_CALL, None, None, None, None
     if type(event) is Timeout:
         return EventType.TIMEOUT, event.epoch, None, event.cause, None
-    return EVENT_TYPES[type(event)], event.epoch, event.outcome, None, event.execution_id
+    event_type = EventType.RESULT if type(event) is Result else EventType.COMPENSATION
+    return event_type, event.epoch, event.outcome, None, event.execution_id
 
 
 def build_decision(
@@ -294,6 +314,7 @@ def build_decision(
     """Build the decision for an event, from the call's record after the event was applied."""
     event_type, epoch, outcome, cause, execution_id = _extract_event_fields(event)
     payload = event.payload if verdict is Verdict.COMMIT and type(event) is Result else None
+    knows_keeping = rules_version >= KEEPING_RULES_VERSION
     return Decision(
         record.seq,
         record.call_id,
@@ -319,6 +340,10 @@ def build_decision(
         dispatch,
         rules_version,
         record.tool,
+        0,
+        None,
+        knows_keeping and record.is_kept,
+        knows_keeping and record.has_reported_effect,
     )
 
 

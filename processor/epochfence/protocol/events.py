@@ -23,6 +23,13 @@ MAX_LABEL_NAME_BYTES: Final = 64
 MAX_LABEL_BYTES: Final = 256
 NO_INCARNATION: Final = -1  # incarnations are log offsets, so no call has this one
 
+KEPT_EXECUTION_ID: Final = "kept"
+"""The execution_id of an OK that keeps the effect instead of undoing it."""
+BY_HAND_EPOCH_PREFIX: Final = "keeping/"
+"""Begins the event_id of an operator's Timeout that only asks for an epoch in which to send an OK."""
+UNDONE_BY_HAND_PREFIX: Final = "undone by hand/"
+"""Begins the event_id of an operator's OK for an effect that is gone."""
+
 
 @final
 @dataclass(slots=True, init=False)
@@ -217,3 +224,12 @@ class Compensation:
 
 
 Event = ToolCall | Timeout | Result | Compensation
+
+
+def build_state_query_event(event_id: str, call_id: str, source: str, now_ms: int) -> Timeout:
+    """Build an event that is certain to be rejected, because every decision reports the state of its call.
+
+    Real incarnations are log offsets, so this gets WRONG_INCARNATION or UNKNOWN_CALL and changes nothing.
+    `Decision.is_question` recognises the response.
+    """
+    return Timeout(event_id, call_id, 1, NO_INCARNATION, Cause.OPERATOR, source, now_ms)

@@ -50,15 +50,13 @@ def _find_step_violation(before: CallRecord | None, after: CallRecord | None, de
         if decision.call_seq != 1 or decision.verdict not in (Verdict.OPEN, Verdict.FENCE):
             return "a record began with neither OPEN nor FENCE"
     elif after is not before:  # the record has changed, which always makes a new object
-        violation = _find_transition_violation(before, after, decision.verdict, decision.dispatch is not None)
+        violation = _find_transition_violation(before, after, decision)
         if violation:
             return violation
     return _find_decision_violation(after, decision)
 
 
-def _find_transition_violation(
-    before: CallRecord, after: CallRecord, verdict: Verdict, has_dispatch: bool
-) -> str | None:
+def _find_transition_violation(before: CallRecord, after: CallRecord, decision: Decision) -> str | None:
     if after.live_epoch < before.live_epoch:
         return "the live epoch fell"
     if after.live_epoch > before.live_epoch + 1:
@@ -72,12 +70,12 @@ def _find_transition_violation(
     if after.call_seq != before.call_seq + 1:
         return "call_seq has a gap"
     committed_now = before.committed_epoch is None and after.committed_epoch is not None
-    if committed_now != (verdict is Verdict.COMMIT):
+    if committed_now != (decision.verdict is Verdict.COMMIT):
         return "a COMMIT and the record's commit do not go together"
     if committed_now and after.committed_epoch != before.live_epoch:
         return "an epoch committed that was not live"
     has_new_epoch = after.live_epoch > before.live_epoch
-    if has_new_epoch != has_dispatch:
+    if has_new_epoch != (decision.dispatch is not None or decision.starts_epoch_by_hand):
         return "an epoch was raised without a dispatch, or a dispatch without a fence"
     return None
 
@@ -101,10 +99,12 @@ def _find_decision_violation(record: CallRecord, decision: Decision) -> str | No
         return violation
     if dispatch is None:
         return None
-    if (dispatch.epoch, dispatch.incarnation) != (record.live_epoch, record.incarnation):
+    if dispatch.epoch != record.live_epoch or dispatch.incarnation != record.incarnation:
         return "a dispatch has another fence token than the live one"
     if (dispatch.action is Action.CALL) != (record.kind is Kind.CALL):
         return "the action of a dispatch does not fit the kind of its epoch"
+    if decision.kept:
+        return "a kept call has a dispatch"
     # A rejected result that may have left an effect (an orphan) can start another undo.
     if decision.verdict is Verdict.REJECT and not decision.orphaned_effect:
         return "a rejection without an orphan has a dispatch"

@@ -19,13 +19,14 @@ from dataclasses import dataclass
 from hashlib import sha256
 from typing import Any, Final, NamedTuple
 
-from epochfence.protocol.events import Event, Input, ToolCall
+from epochfence.protocol.events import KEPT_EXECUTION_ID, Event, Input, Result, ToolCall
 from epochfence.protocol.values import reduce_dataclass
 from epochfence.protocol.vocabulary import CommittedBy, Kind, Orphans, Outcome, Policy, Status
 
 MAX_REMEMBERED_ORPHANS: Final = 32
 _SHA256: Final[Any] = sha256
 """mypyc looks up an imported name on every call, but not a Final constant."""
+KEPT_DIGEST: Final = sha256(KEPT_EXECUTION_ID.encode()).digest()
 
 
 class RememberedOrphan(NamedTuple):
@@ -174,13 +175,19 @@ class CallRecord:
 
     @property
     def has_reported_effect(self) -> bool:
-        """Whether an orphan was reported to an operator, and no cleanup that started after it has succeeded.
+        """Whether a committed call leaves an orphan to an operator: no undo that started after it has succeeded.
 
-        Under REPORT, `orphan_epoch` is set only for an orphan that arrives after the commit.
+        Before rules version 4, `orphan_epoch` is set only for an orphan that arrives after the commit.
         """
-        if self.orphans is not Orphans.REPORT or self.orphan_epoch is None:
+        if self.orphan_epoch is None or self.committed_epoch is None or self.orphans is not Orphans.REPORT:
             return False
-        return self.settled_epoch is None or self.settled_epoch <= self.orphan_epoch
+        return (self.settled_epoch or self.committed_epoch) <= self.orphan_epoch
+
+    @property
+    def is_kept(self) -> bool:
+        """Whether the OK that closed the call keeps its effect, and no undo has been ordered or has succeeded since."""
+        first_ok = self.first_ok_execution
+        return first_ok is not None and first_ok == KEPT_DIGEST and self.status is Status.COMMITTED
 
     @property
     def may_stand(self) -> bool:
@@ -278,6 +285,11 @@ def call_digest(tool: str, arguments: bytes | None, idempotency_key: str) -> byt
     tool_bytes, key_bytes = tool.encode(), idempotency_key.encode()
     lengths = len(tool_bytes).to_bytes(8, "big"), len(key_bytes).to_bytes(8, "big")
     return hash_bytes(b"".join((lengths[0], tool_bytes, lengths[1], key_bytes, body_digest(arguments))))
+
+
+def remember_orphan(event: Result) -> RememberedOrphan:
+    # The constructor of a NamedTuple would run in the interpreter.
+    return tuple.__new__(RememberedOrphan, (digest(event.execution_id), event.outcome))
 
 
 def cleanup_covers_latest_effect(record: CallRecord) -> bool:

@@ -85,7 +85,8 @@ class UnfinishedIndex:
         """Update the index from a decision's mark and the resulting call record."""
         # Reported and flagged effects arrived late and are not undone automatically, so they need an operator.
         if record.closed and not record.has_reported_effect and not record.has_flagged_effect:
-            self.entries.pop(record.call_id, None)
+            if record.call_id in self.entries:
+                del self.entries[record.call_id]
             return
         entry = self.entries.get(record.call_id)
         if entry is None:

@@ -11,8 +11,10 @@ contains it is rejected as undecodable.
 from enum import StrEnum
 from typing import Final
 
-RULES_VERSION: Final = 3
+RULES_VERSION: Final = 4
 """The newest version of the decision rules. Each decision records its version, and all are still supported."""
+KEEPING_RULES_VERSION: Final = 4
+"""From this version on, the fold knows that an operator can close a call by hand, and can keep its effect."""
 
 
 class EventType(StrEnum):
@@ -135,3 +137,10 @@ class Action(StrEnum):
     CALL = "CALL"
     COMPENSATE = "COMPENSATE"
     UNRECOGNIZED = "UNRECOGNIZED"
+
+
+DEFAULT_RETENTION_MS: Final = 86_400_000
+RETAIN_UNTIL_ARCHIVED_MS: Final = 36_500 * 86_400_000
+"""The `retention_ms` (100 years) of a log whose calls expire only by archiving. It is not a special case."""
+MIN_ARCHIVE_AGE_MS: Final = 86_400_000
+"""Such a log still retains each call and ledger (a client's append-only list) for at least this long."""

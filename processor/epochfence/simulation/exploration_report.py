@@ -53,7 +53,7 @@ def expected_rows(settings: ExplorationSettings) -> frozenset[int]:
         redelivers = settings.deliveries > 1
         if not settings.duplicates and not (redelivers and settings.idempotent):
             rows -= {fold.R20_DUPLICATE_RESULT.number, fold.R21_CONFLICTING_RESULT.number}
-        if not settings.duplicates and not redelivers:
+        if not settings.duplicates and not redelivers and not settings.operator_keeps:
             rows.discard(fold.R24_DUPLICATE_UNDO.number)
     can_rerun_tool = settings.policy == "REPLAY" and settings.epochs >= 3  # one each for the call, rerun and undo
     if not can_rerun_tool:

@@ -297,6 +297,8 @@ class Explorer:
         world = self._worlds[world_id]
         if record is None or reply_mask or self.settings.hostile or not world.is_quiescent:
             return None
+        if self.settings.operator_keeps and record.has_reported_effect:
+            return None  # a keep is no final undo, so an effect can follow it. That is left to the operator
         return _find_effect_mismatch(record, world.effects)
 
     # ---- counterexamples ----------------------------------------------------------------------------------------
@@ -369,6 +371,8 @@ def _find_effect_mismatch(record: CallRecord, effects: int) -> str | None:
     if record.status is Status.CANCELLED:
         return f"the call was cancelled, and the world holds {effects} of its effects" if effects else None
     if record.status is not Status.COMMITTED or record.unsettled:  # unsettled: a late effect awaits its undo
+        return None
+    if record.is_kept:  # the operator accepts whatever the world holds
         return None
     expects_effect = record.committed_by is CommittedBy.RESULT and record.committed_outcome is Outcome.SUCCESS
     if effects == int(expects_effect):

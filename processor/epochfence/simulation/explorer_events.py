@@ -7,7 +7,15 @@ argument is an arbitrary event_id, and its last two are the sender and the time.
 from collections.abc import Iterator
 from dataclasses import replace
 
-from epochfence.protocol.events import Compensation, Event, Result, Timeout, ToolCall
+from epochfence.protocol.events import (
+    BY_HAND_EPOCH_PREFIX,
+    KEPT_EXECUTION_ID,
+    Compensation,
+    Event,
+    Result,
+    Timeout,
+    ToolCall,
+)
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Cause, Outcome
 from epochfence.simulation.world import ExplorationSettings, PendingReply
@@ -67,6 +75,13 @@ def iter_valid_events(call: ToolCall, record: CallRecord | None, settings: Explo
             yield _build_timeout(call, epoch, cause)
         if record.live_epoch < settings.epochs + settings.operator_epochs:
             yield _build_timeout(call, epoch, Cause.OPERATOR)
+    if settings.operator_keeps and record.may_stand:
+        live_epoch = record.live_epoch
+        yield Compensation(
+            "k", call.call_id, live_epoch, _INCARNATION, KEPT_EXECUTION_ID, Outcome.OK, None, "operator", 0
+        )
+        if live_epoch < settings.epochs + settings.operator_epochs:
+            yield replace(_build_timeout(call, live_epoch, Cause.OPERATOR), event_id=BY_HAND_EPOCH_PREFIX)
 
 
 def _build_timeout(call: ToolCall, epoch: int, cause: Cause) -> Timeout:

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Decision, Dispatch
-from epochfence.protocol.events import Event, Input, ToolCall
+from epochfence.protocol.events import KEPT_EXECUTION_ID, Event, Input, ToolCall
 from epochfence.protocol.fold import R6_ILL_FORMED_UNKNOWN, R7_UNKNOWN_CALL, match_row
 from epochfence.protocol.invariants import InvariantError
 from epochfence.protocol.partition import Partition
@@ -88,7 +88,11 @@ class InterningFold:
     def _find_violation(self, before: CallRecord | None, after: CallRecord | None, decision: Decision) -> str | None:
         if violation := _check_transition(before, after, decision):
             return violation
-        if self._forbid_double_compensation and decision.reason is Reason.DOUBLE_COMPENSATION:
+        if (
+            self._forbid_double_compensation
+            and decision.reason is Reason.DOUBLE_COMPENSATION
+            and not _races_keep(before, decision)
+        ):
             return "a double compensation was reported for an honest compensator"
         dispatch = decision.dispatch
         if dispatch is not None and (dispatch.tool, dispatch.arguments) != (self.call.tool, self.call.arguments):
@@ -105,6 +109,11 @@ def decide_and_commit(partition: Partition, event: Event) -> Decision:
     partition.end_transaction(now_ms=None)
     partition.commit()  # the transaction, not the call
     return decision
+
+
+def _races_keep(before: CallRecord | None, decision: Decision) -> bool:
+    """Whether an operator's keep and an undo both answer OK. That is reported, although the undo ran once."""
+    return decision.execution_id == KEPT_EXECUTION_ID or (before is not None and before.is_kept)
 
 
 def _normalize(record: CallRecord) -> CallRecord:
@@ -134,7 +143,10 @@ def _check_transition(before: CallRecord | None, after: CallRecord | None, decis
         return violation
     if commits and decision.epoch != before.live_epoch:
         return f"epoch {decision.epoch} committed while {before.live_epoch} was live"
-    if after.live_epoch > before.live_epoch and decision.dispatch is None and decision.status is not Status.CANCELLED:
+    if decision.dispatch is not None and (decision.starts_epoch_by_hand or (before.is_kept and decision.cause is None)):
+        return "an undo was dispatched for an effect that an operator keeps"
+    is_answerable = decision.dispatch is not None or decision.starts_epoch_by_hand
+    if after.live_epoch > before.live_epoch and not is_answerable and decision.status is not Status.CANCELLED:
         return "an epoch was raised without a dispatch"
     return None
 

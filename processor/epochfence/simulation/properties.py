@@ -26,6 +26,7 @@ from epochfence.protocol.vocabulary import Action, Cause, CommittedBy, Orphans, 
 MAX_REMEMBERED_ORPHANS = 32
 """The protocol recognizes a redelivered result only among this many of a call's newest orphans."""
 _OMITTED_INCARNATION = -1
+_UNSEEN_KEY = ""
 
 
 class _Commit(NamedTuple):
@@ -63,6 +64,7 @@ class _TrackedCall:
     dispatched: set[tuple[Action, int]] = field(default_factory=set)
     """(action, epoch) of each dispatch. Only replies to these may commit."""
     commit: _Commit | None = None
+    is_kept: bool = False
 
     # Orphans, and the further compensations that clean them up.
     orphans: list[tuple[str, Outcome]] = field(default_factory=list)  # (execution id, outcome)
@@ -215,6 +217,8 @@ def _check_fence_before_dispatch(call: _TrackedCall, event: Event, decision: Dec
     """Each dispatch has a new epoch, which shuts out older replies. The tool is never dispatched after an undo."""
     dispatch = decision.dispatch
     epoch_advanced = decision.live_epoch > call.live_epoch
+    if _starts_epoch_by_hand(event, decision):
+        return None if dispatch is None else "an undo was dispatched for a call that an operator is closing by hand"
     if dispatch is None:
         return "the epoch was raised without a dispatch" if epoch_advanced else None
     if not epoch_advanced:
@@ -223,6 +227,24 @@ def _check_fence_before_dispatch(call: _TrackedCall, event: Event, decision: Dec
         return f"a dispatch has the fence token {_get_fence_token(dispatch)} instead of the live one"
     if dispatch.action is Action.CALL and call.has_sent_compensation:
         return "a CALL was dispatched after a compensation"
+    return None
+
+
+def _starts_epoch_by_hand(event: Event, decision: Decision) -> bool:
+    is_asked = _is_operator_timeout(event) and event.event_id.startswith("keeping/")
+    return is_asked and decision.verdict is Verdict.FENCE and decision.rules_version >= 4
+
+
+def _check_kept(call: _TrackedCall, event: Event, decision: Decision) -> str | None:
+    """Only an accepted keep makes a call kept, and only an operator can order its undo afterwards."""
+    is_accepted = decision.verdict in (Verdict.COMMIT, Verdict.SETTLE) and decision.reason is Reason.NONE
+    keeps = is_accepted and type(event) is Compensation and event.execution_id == "kept" and decision.rules_version >= 4
+    if keeps and not decision.kept:
+        return "an effect was kept, and the decision does not say so"
+    if decision.kept and not keeps and not call.is_kept:
+        return "the decision says kept, and nobody has kept the effect"
+    if call.is_kept and decision.dispatch is not None and not _is_operator_timeout(event):
+        return "the undo of a kept effect was dispatched"
     return None
 
 
@@ -352,7 +374,7 @@ def _check_compensation_key(call: _TrackedCall, event: Event, decision: Decision
     would be skipped.
     """
     dispatch = decision.dispatch
-    if dispatch is None or dispatch.action is not Action.COMPENSATE or call.compensation_key is None:
+    if dispatch is None or dispatch.action is not Action.COMPENSATE or not call.compensation_key:
         return None
     has_orphan_now = _should_be_unsettled(call, event, decision) and _is_new_orphan(call, event, decision)
     had_orphan_since_key = call.orphan_epoch is not None and call.orphan_epoch >= call.key_first_epoch
@@ -393,6 +415,7 @@ RULES: tuple[Callable[[_TrackedCall, Event, Decision], str | None], ...] = (
     _check_epoch_budget,
     _check_compensation_key,
     _check_double_compensation,
+    _check_kept,
 )
 
 
@@ -404,11 +427,17 @@ def _apply_decision(call: _TrackedCall, event: Event, decision: Decision) -> Non
         assert type(event) is Result
         call.orphans.append((event.execution_id, event.outcome))
         # A call that does not compensate orphans only reports them. Since rules version 2, an operator can still ask
-        # for the undo after the commit, and that undo needs a new key too.
-        if call.compensates_orphans or (call.commit is not None and decision.rules_version >= 2):
+        # for the undo after the commit, and that undo needs a new key too. Since version 4, so does one before it.
+        if call.compensates_orphans or decision.rules_version >= (4 if call.commit is None else 2):
             call.orphan_epoch = call.live_epoch
-    if call.first_ok_execution is None:
-        call.first_ok_execution = _get_successful_undo_id(call, event)
+    execution_id = _get_successful_undo_id(call, event)
+    is_rejected_keep = execution_id == "kept" and decision.verdict is Verdict.REJECT and decision.rules_version >= 4
+    has_undone_kept = call.is_kept and not decision.kept and execution_id is not None
+    if (call.first_ok_execution is None and not is_rejected_keep) or has_undone_kept:
+        call.first_ok_execution = execution_id
+    call.is_kept = decision.kept
+    if _starts_epoch_by_hand(event, decision):
+        _record_epoch_by_hand(call, decision.live_epoch)
     if decision.verdict is Verdict.SETTLE:
         call.settled_epoch = decision.live_epoch
     call.live_epoch = decision.live_epoch
@@ -417,6 +446,15 @@ def _apply_decision(call: _TrackedCall, event: Event, decision: Decision) -> Non
     call.unsettled = decision.unsettled
     call.commit = _extract_commit(decision) or call.commit
     _record_dispatch(call, decision.dispatch)
+
+
+def _record_epoch_by_hand(call: _TrackedCall, epoch: int) -> None:
+    """Such an epoch accepts an OK, and takes a new key if an undo would. No dispatch shows that key."""
+    call.dispatched.add((Action.COMPENSATE, epoch))
+    if call.compensation_key is None or (call.orphan_epoch is not None and call.orphan_epoch >= call.key_first_epoch):
+        call.compensation_key = _UNSEEN_KEY
+        call.key_first_epoch = epoch
+        call.first_ok_execution = None
 
 
 def _extract_commit(decision: Decision) -> _Commit | None:
@@ -434,6 +472,8 @@ def _record_dispatch(call: _TrackedCall, dispatch: Dispatch | None) -> None:
         return
     call.dispatched.add((dispatch.action, dispatch.epoch))
     if dispatch.action is Action.COMPENSATE and dispatch.idempotency_key != call.compensation_key:
+        has_orphan = call.orphan_epoch is not None and call.orphan_epoch >= call.key_first_epoch
+        if call.compensation_key != _UNSEEN_KEY or has_orphan:
+            call.key_first_epoch = dispatch.epoch
+            call.first_ok_execution = None
         call.compensation_key = dispatch.idempotency_key
-        call.key_first_epoch = dispatch.epoch
-        call.first_ok_execution = None

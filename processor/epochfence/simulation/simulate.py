@@ -18,7 +18,7 @@ from epochfence.simulation.controls import Control, create_line_fold
 from epochfence.simulation.last_writer import NaiveWrite, has_ghost_write, run_last_writer
 from epochfence.simulation.properties import Failure, check_properties
 from epochfence.simulation.traces import NamedTrace
-from epochfence.text.printable import printable
+from epochfence.text.formatting import printable
 from epochfence.wire.jsonl import LineError, parse_event_line, to_json
 
 MAX_REPORTED_FAILURES = 5

@@ -7,10 +7,9 @@ A `Story.sentence` may read: "book timed out after 5 s and succeeded 2 s later. 
   the two. `dispatches` and `progress` track outstanding work.
 - Text: `story` extends that view with `sentences`, a `narrative`, suggested `commands`, decoded `bodies` and the
   backend's UUID. `causes` groups similar calls.
-- Diagnostics: `probe_report` holds the results of testing a tool and its undo.
 """
 
 from epochfence.stories.states import State, state_after, state_of_record
-from epochfence.stories.story import CallSummary, Story
+from epochfence.stories.story import Story
 
-__all__ = ["CallSummary", "State", "Story", "state_after", "state_of_record"]
+__all__ = ["State", "Story", "state_after", "state_of_record"]

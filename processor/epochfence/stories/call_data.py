@@ -22,14 +22,14 @@ from dataclasses import KW_ONLY, dataclass, field, replace
 from enum import StrEnum
 from typing import Any, ClassVar, Self
 
-from epochfence.protocol.conventions import relations
-from epochfence.protocol.conventions.failed_undos import UndoFailure
-from epochfence.protocol.conventions.finishing import ResultSource
-from epochfence.protocol.conventions.resolutions import Closer
+from epochfence.conventions import relations
+from epochfence.conventions.endings import Closer, UndoFailure
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Outcome, Status
-from epochfence.stored.pickles import unpickle_with_defaults
+from epochfence.stored.classes import unpickle_with_defaults
 from epochfence.stories.states import State, state_after_rollback
+from epochfence.wire.call_names import get_group_kind, get_undo_target, is_undo
+from epochfence.wire.event_ids import ResultSource
 
 
 class GiveUpCause(StrEnum):
@@ -153,6 +153,8 @@ class CallData:
     """For an overdue call, since when it is. Only `watch` and the console set it."""
     log_id: str = field(default="", metadata={"exclude": True})
     """In an alert, the id of the log's topic `decisions`."""
+    lands_until_ms: int = field(default=0, metadata={"exclude": True})
+    """For an escalated call without an undo, until when its request can still take effect. Its alert waits for that."""
 
     @property
     def conversation(self) -> str | None:
@@ -167,7 +169,7 @@ class CallData:
     @property
     def undoes(self) -> str | None:
         """The id of the successful call that this call rolls back, or None."""
-        return relations.get_undo_target(self.call_id, self.labels)
+        return get_undo_target(self.call_id, self.labels)
 
     @property
     def began_ms(self) -> int:
@@ -177,7 +179,7 @@ class CallData:
     @property
     def has_tool(self) -> bool:
         """False for an undo, a transaction and a rollback, which are logged as calls but only act on other calls."""
-        return not relations.is_undo(self.call_id) and relations.get_group_kind(self.call_id, self.tool) is None
+        return not is_undo(self.call_id) and get_group_kind(self.call_id, self.tool) is None
 
     @property
     def is_answered(self) -> bool:

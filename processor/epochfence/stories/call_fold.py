@@ -20,12 +20,9 @@ state is correct again after the next change, and only the details from the skip
 
 from typing import Final
 
-from epochfence.protocol.conventions import failed_undos, finishing, reason_codes, relations
-from epochfence.protocol.conventions.failed_undos import UndoFailure
-from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
-from epochfence.protocol.conventions.reason_codes import ReasonCode
-from epochfence.protocol.conventions.resolutions import prepares_manual_resolution
-from epochfence.protocol.conventions.tenants import parse_tenant
+from epochfence.conventions import endings, relations
+from epochfence.conventions.arguments import parse_tenant
+from epochfence.conventions.endings import NoEffectKind, UndoFailure, parse_no_effect_reason, prepares_manual_resolution
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.events import Compensation, Event, Result, ToolCall
 from epochfence.protocol.vocabulary import Action, Cause, EventType, Outcome, Reason, Verdict
@@ -33,6 +30,8 @@ from epochfence.stories import late_effects, resolutions
 from epochfence.stories.call_data import CallData, GiveUpCause
 from epochfence.stories.progress import is_cancellation
 from epochfence.stories.states import State, state_after
+from epochfence.wire import event_ids
+from epochfence.wire.event_ids import ReasonCode, ResultSource, is_resent, parse_result_source
 
 NOT_STARTED: Final = "it did not start"
 _GIVE_UP_CAUSES: Final = {
@@ -67,6 +66,8 @@ def apply_decision(call: CallData, decision: Decision, event: Event | None) -> b
         _apply_timeout(call, decision)
     if decision.dispatch is not None:
         _apply_dispatch(call, decision, decision.dispatch)
+    elif decision.starts_epoch_by_hand:
+        _apply_epoch_by_hand(call, decision)
     if decision.is_lost_outcome:
         call.given_up_at_ms = decision.input.timestamp_ms
         call.given_up_by = call.given_up_why = GiveUpCause.RESTORE.value
@@ -86,8 +87,8 @@ def apply_tool_call(call: CallData, event: ToolCall) -> None:
     # The undos of a group run one at a time, so the rest wait for this one.
     call.holds_up_others = rollback_position is not None and bool(rollback_position.group)
     # Only calls from the agent library declare whether they have an undo. Assume that all others do.
-    call.has_undo = not (failed_undos.is_from_agent_library(event) and failed_undos.has_no_undo(event))
-    call.is_finishing |= finishing.uses_forward_recovery(event.labels)
+    call.has_undo = not (endings.is_from_agent_library(event) and endings.has_no_undo(event))
+    call.is_finishing |= endings.uses_forward_recovery(event.labels)
 
 
 def _copy_protocol_state(call: CallData, decision: Decision) -> None:
@@ -99,6 +100,9 @@ def _copy_protocol_state(call: CallData, decision: Decision) -> None:
     call.status = decision.status
     call.live_epoch = decision.live_epoch
     call.unsettled = decision.unsettled
+    if decision.reported and decision.verdict is Verdict.COMMIT:  # the late result came while the undo was under way
+        call.is_reported = True
+        call.reported_in_epoch = decision.live_epoch
     if decision.verdict is Verdict.COMMIT:
         # Old processors discard the arguments at this point, which rules out a later undo.
         call.lost_arguments = call.has_arguments and late_effects.drops_arguments_on_commit(decision)
@@ -106,7 +110,7 @@ def _copy_protocol_state(call: CallData, decision: Decision) -> None:
 
 def _apply_opening(call: CallData, decision: Decision, event: Event | None) -> None:
     call.opened_at_ms = decision.input.timestamp_ms
-    call.is_finishing |= finishing.opens_with_forward_recovery(decision)
+    call.is_finishing |= endings.opens_with_forward_recovery(decision)
     if isinstance(event, ToolCall):
         apply_tool_call(call, event)
         call.idempotency_key = event.idempotency_key or f"{call.call_id}@{call.incarnation}"
@@ -132,8 +136,11 @@ def _apply_result(call: CallData, decision: Decision, event: Event | None) -> No
         call.tool_error = _describe_definite_failure(payload)
         call.did_not_start = parse_no_effect_reason(payload).kind is NoEffectKind.NOT_STARTED
     else:
-        call.answer_source = finishing.parse_result_source(decision)  # None if the tool answered in time
-        call.is_resent = finishing.is_resent(decision)
+        call.answer_source = parse_result_source(decision)  # None if the tool answered in time
+        reason_code, detail = event_ids.parse_event_reason(decision.input.event_id)
+        if reason_code == ReasonCode.REPORTED:
+            call.answer_source, call.resolved_by = ResultSource.REPORT, detail
+        call.is_resent = is_resent(decision)
         call.is_finished |= call.answer_source is not None and decision.verdict is Verdict.COMMIT
 
 
@@ -154,7 +161,7 @@ def _apply_timeout(call: CallData, decision: Decision) -> None:
     """
     is_deliberate = decision.cause in (Cause.CANCELLED, Cause.OPERATOR)
     if is_deliberate and not prepares_manual_resolution(decision):
-        call.is_finishing = reason_codes.parse_event_reason(decision.input.event_id).code == ReasonCode.LATE_RESULT
+        call.is_finishing = event_ids.parse_event_reason(decision.input.event_id).code == ReasonCode.LATE_RESULT
     if call.is_outcome_lost and is_cancellation(decision):
         call.given_up_by = _GIVE_UP_CAUSES[decision.cause].value
 
@@ -169,9 +176,10 @@ def _apply_undo_outcome(call: CallData, decision: Decision, event: Event | None)
 
 
 def _apply_undo_failure(call: CallData, decision: Decision, payload: bytes | None) -> None:
-    failure = failed_undos.classify_undo_failure(reason_codes.parse_event_reason(decision.input.event_id), payload)
+    failure = endings.classify_undo_failure(event_ids.parse_event_reason(decision.input.event_id), payload)
     call.is_finishing = False
     call.has_undo = failure is not UndoFailure.NO_UNDO
+    call.lands_until_ms = endings.parse_lands_until_ms(decision)
     if call.has_undo:
         call.undo_failure = failure
         call.undo_failures += 1
@@ -195,6 +203,14 @@ def _apply_dispatch(call: CallData, decision: Decision, dispatch: Dispatch) -> N
     if dispatch.attempt == 1 and decision.verdict is Verdict.FENCE and not call.is_outcome_lost:
         call.given_up_at_ms = decision.input.timestamp_ms
         call.given_up_by = _GIVE_UP_CAUSES.get(decision.cause, GiveUpCause.OPERATOR).value
+
+
+def _apply_epoch_by_hand(call: CallData, decision: Decision) -> None:
+    call.is_reported = False  # the operator's word covers every effect so far
+    call.given_up_why = call.given_up_why or _describe_cause_for_model(decision)
+    if call.given_up_by is None:
+        call.given_up_at_ms = decision.input.timestamp_ms
+        call.given_up_by = GiveUpCause.OPERATOR.value
 
 
 def _store_arguments_and_answer(call: CallData, dispatch: Dispatch) -> None:
@@ -237,20 +253,20 @@ def _transition_to(call: CallData, state: State | None, at_ms: int) -> bool:
 def _describe_cause_for_model(decision: Decision) -> str:
     if decision.cause is not None:
         return _CAUSE_TEXTS_FOR_MODEL.get(decision.cause, "unknown")
-    return reason_codes.parse_safe_reason_code(decision.input.event_id) or "unknown"
+    return event_ids.parse_safe_reason_code(decision.input.event_id) or "unknown"
 
 
 def _describe_error(decision: Decision) -> str | None:
     """Format the error that the sender encoded in the event id."""
-    reason_code, detail = reason_codes.parse_event_reason(decision.input.event_id)
+    reason_code, detail = event_ids.parse_event_reason(decision.input.event_id)
     if reason_code == ReasonCode.RESULT_TOO_LARGE:
         return "its answer is too large for the log"
     if reason_code == ReasonCode.NOT_UNDONE:  # the detail is the whole message
         return detail or None
-    kind = reason_code.removeprefix(reason_codes.ERROR_PREFIX)
+    kind = reason_code.removeprefix(event_ids.ERROR_PREFIX)
     if reason_code in (ReasonCode.NESTED_NO_UNDO, ReasonCode.STATE_CHANGED):
         kind = ReasonCode.REFUSED
-    return ": ".join(filter(None, (reason_codes.sanitize_detail(kind), detail))) or None
+    return ": ".join(filter(None, (event_ids.sanitize_detail(kind), detail))) or None
 
 
 def _describe_definite_failure(payload: bytes | None) -> str | None:
@@ -263,5 +279,5 @@ def _describe_definite_failure(payload: bytes | None) -> str | None:
     if reason.kind is NoEffectKind.INPUT_REQUIRED:
         return "it asked a question first"
     if reason.kind is NoEffectKind.DUPLICATE:
-        return reason_codes.sanitize_detail(f"it got the answer of {reason.text}")
-    return reason_codes.sanitize_detail(reason.text)
+        return event_ids.sanitize_detail(f"it got the answer of {reason.text}")
+    return event_ids.sanitize_detail(reason.text)

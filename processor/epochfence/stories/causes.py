@@ -14,9 +14,7 @@ The keys select calls in the console and in `resolve --cause`. The digest is of 
 import re
 from hashlib import sha256
 
-from epochfence.protocol.conventions.failed_undos import UndoFailure
-from epochfence.protocol.conventions.relations import ROLLBACK, get_group_kind
-from epochfence.protocol.conventions.resolutions import Closer
+from epochfence.conventions.endings import Closer, UndoFailure
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories import forward_recovery
 from epochfence.stories.call_data import GiveUpCause
@@ -29,6 +27,7 @@ from epochfence.stories.narrative import (
     was_read_from_start,
 )
 from epochfence.stories.states import State
+from epochfence.wire.call_names import ROLLBACK, get_group_kind
 
 _LONG_NUMBERS = re.compile(r"\b(?=\w*[0-9])\w{4,}(?:-\w+)*")  # any word of four or more characters with a digit
 _CALL_ID_IN_REFUSAL = re.compile(r" \(\S*/\S*\)(?= was not undone)")  # as in "book (shop/17) was not undone"
@@ -74,6 +73,12 @@ def cause_key(view: CallView) -> str:
     return f"undo-failed-{error_class[1]}" if error_class else "undo-failed"
 
 
+def strip_message(error: str | None) -> str | None:
+    """Reduce `RuntimeError: no route to ann@example.com` to its class. Return None for a text that names none."""
+    error_class = _ERROR_CLASS.match(error or "")
+    return error_class[1] if error_class and f"{error}:".startswith(f"{error_class[1]}:") else None
+
+
 def describe_escalation(view: CallView) -> str:
     """Describe the cause. If that is a failing undo, quote its error unmasked, and omit why the call was given up."""
     is_undo_failing = view.has_undo and view.undo_error and not get_outcome_after_undo(view)
@@ -114,6 +119,8 @@ def format_group_reason(view: CallView) -> str:
         if not view.is_answered:
             return "cancelled before it began"
         return _LONG_NUMBERS.sub("#", view.tool_error or "no effect")
+    if view.state is State.ERROR:
+        return _LONG_NUMBERS.sub("#", view.tool_error or "error")
     resolution = "closed by an operator" if view.closed_by is Closer.PERSON and not view.state.is_open else ""
     parts = filter(None, (_summarize_why_given_up(view), _summarize_undo_problem(view), resolution))
     return _LONG_NUMBERS.sub("#", "; ".join(parts))

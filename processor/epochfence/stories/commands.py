@@ -5,10 +5,10 @@ Call ids and tool names are untrusted, so they are quoted to make each command s
 
 from typing import NamedTuple
 
-from epochfence.protocol.conventions.failed_undos import UndoFailure
+from epochfence.conventions.endings import UndoFailure
 from epochfence.stories.call_view import CallView
 from epochfence.stories.states import State
-from epochfence.text.printable import shell_quote
+from epochfence.text.formatting import shell_quote
 
 
 class SuggestedCommand(NamedTuple):
@@ -28,7 +28,7 @@ def suggest_commands(view: CallView) -> list[SuggestedCommand]:
     if view.is_only_flagged:  # a late effect for which the log cannot dispatch an undo
         return [suggest("Undo it by hand; its key is in the timeline", "audit timeline")]
     retry = suggest("When the undo can work again", "resolve")
-    mark_undone = suggest("If there is no effect, or you have undone it", "resolve", "--done")
+    mark_undone = suggest("If there is no effect, or you have undone it", "resolve", "--no-effect")
     keep = suggest("If the effect stays", "resolve", "--keep --note 'WHY'")
     if view.is_outcome_lost and view.can_be_undone:  # its caller may rely on the effect, so no undo comes first
         return [keep, mark_undone, suggest("To run its undo", "resolve")]
@@ -36,7 +36,7 @@ def suggest_commands(view: CallView) -> list[SuggestedCommand]:
         return [
             suggest("To leave the resource as it is now", "resolve", "--keep --note 'WHY'"),
             suggest("To restore the old state, and overwrite any later edit", "resolve", "--force"),
-            suggest("If you have taken the call's change out by hand", "resolve", "--done"),
+            suggest("If you have taken the call's change out by hand", "resolve", "--no-effect"),
         ]
     return [retry, mark_undone, keep] if view.can_be_undone else [mark_undone, keep]
 

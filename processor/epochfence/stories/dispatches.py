@@ -4,7 +4,7 @@ A dispatch is the part of a decision that tells a client to run a tool (CALL) or
 one epoch of the call, until a later decision ends it. The compensator is the client that runs undos.
 """
 
-from epochfence.protocol.conventions.resolutions import prepares_manual_resolution
+from epochfence.conventions.endings import prepares_manual_resolution
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.overdue import PendingCall
 from epochfence.protocol.records import CallRecord

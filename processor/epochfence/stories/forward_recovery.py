@@ -7,12 +7,13 @@ by waiting longer, trying again or looking the email up. The wording depends on 
     caller gone:     The fence kept it after 5 s, with another try.
 """
 
-from epochfence.protocol.conventions.finishing import ResultSource
+from epochfence.wire.event_ids import ResultSource
 
 _TEXT_BY_SOURCE = {
     ResultSource.LATE_ANSWER: "its late answer",
     ResultSource.ANOTHER_TRY: "another try",
     ResultSource.LOOKUP: "the answer that its lookup found",
+    ResultSource.REPORT: "a report that it happened",
 }
 
 

@@ -12,15 +12,16 @@ Some tools use *forward recovery* instead of an undo: the agent keeps trying to 
 rollbacks are logged as calls too. They run no tool, and only group other calls.
 """
 
-from epochfence.protocol.conventions.relations import ROLLBACK, get_group_kind, is_undo
-from epochfence.protocol.conventions.resolutions import Closer
+from epochfence.conventions.endings import Closer
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories import forward_recovery
 from epochfence.stories.call_data import GiveUpCause
 from epochfence.stories.call_view import CallView
 from epochfence.stories.late_effects import get_outcome_after_undo
 from epochfence.stories.states import State
-from epochfence.text.printable import printable
+from epochfence.text.formatting import printable
+from epochfence.wire.call_names import ROLLBACK, get_group_kind, is_undo
+from epochfence.wire.event_ids import ResultSource
 
 LATE_VERB_BY_OUTCOME = {Outcome.SUCCESS: "succeeded", Outcome.FAILURE: "failed without an effect"}
 _TEXT_BY_GIVE_UP_CAUSE: dict[str | None, str] = {
@@ -118,8 +119,12 @@ def _describe_undo_failures(view: CallView) -> str:
 
 
 def _describe_effect(view: CallView) -> str:
+    if view.state is State.ERROR:
+        return "Its effect is unknown."
     if view.is_under_way:
         return "The fence waits for its outcome."
+    if view.finished_by is ResultSource.REPORT and view.is_success:
+        return f"{printable(view.resolved_by or 'Somebody')} reported that it happened."
     if (recovered_from := view.finished_by) is not None and view.is_success:
         elapsed = _format_elapsed(view, view.changed_at_ms)
         return forward_recovery.format_sentence(

@@ -18,11 +18,10 @@ Times are those of the decisions, because deadlines and backoffs start when an e
 
 from dataclasses import dataclass
 
-from epochfence.protocol.conventions.failed_undos import UndoFailure, classify_undo_failure
-from epochfence.protocol.conventions.finishing import opens_with_forward_recovery, parse_result_source
-from epochfence.protocol.conventions.reason_codes import ReasonCode, parse_event_reason
+from epochfence.conventions.endings import UndoFailure, classify_undo_failure, opens_with_forward_recovery
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Action, Cause, EventType, Outcome, Status, Verdict
+from epochfence.wire.event_ids import ReasonCode, parse_event_reason, parse_result_source
 
 
 @dataclass(slots=True, eq=False, kw_only=True)
@@ -102,10 +101,17 @@ def _is_undo_failure(decision: Decision) -> bool:
     return decision.event is EventType.COMPENSATION and decision.verdict in (Verdict.FENCE, Verdict.ESCALATE)
 
 
+def _classify_failure(decision: Decision) -> UndoFailure | None:
+    return classify_undo_failure(parse_event_reason(decision.input.event_id)) if _is_undo_failure(decision) else None
+
+
 def is_transient_undo_failure(decision: Decision) -> bool:
-    if not _is_undo_failure(decision):
-        return False
-    return classify_undo_failure(parse_event_reason(decision.input.event_id)) is UndoFailure.PASSING
+    return _classify_failure(decision) is UndoFailure.PASSING
+
+
+def is_missing_undo(decision: Decision) -> bool:
+    """Whether a compensator has answered that the call's tool has no undo."""
+    return _classify_failure(decision) is UndoFailure.NO_UNDO
 
 
 def is_uneventful(decision: Decision) -> bool:

@@ -13,13 +13,19 @@ They can race. The processor accepts the first resolution and rejects the second
     5  any                operator keeps     unchanged
 """
 
-from epochfence.protocol.conventions.finishing import parse_kept_result_seq
-from epochfence.protocol.conventions.resolutions import Closer, is_sent_by_operator, parse_resolution
+from epochfence.conventions.endings import (
+    Closer,
+    is_sent_by_operator,
+    leaves_effect_unknown,
+    parse_kept_result_seq,
+    parse_resolution,
+)
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Outcome, Verdict
 from epochfence.stories import late_effects
 from epochfence.stories.call_data import CallData
 from epochfence.stories.states import State
+from epochfence.wire.event_ids import ResultSource
 
 
 def is_redundant_resolution(call: CallData, decision: Decision) -> bool:
@@ -39,14 +45,16 @@ def record_resolution(call: CallData, decision: Decision) -> None:
     resolution = parse_resolution(decision)
     # The name and note follow the last resolution to arrive, even one for an earlier attempt. An undo function has
     # neither, so it clears the reason for keeping an effect that it has removed.
-    call.resolved_by = resolution.operator_name or None
+    is_reported = resolution.closed_by is Closer.FENCE and call.answer_source is ResultSource.REPORT
+    call.resolved_by = call.resolved_by if is_reported else resolution.operator_name or None
     call.note = resolution.note or None
     is_first = decision.verdict is not Verdict.REJECT
     is_for_latest_attempt = decision.epoch == decision.live_epoch
     overrides_first = call.state is State.KEPT or resolution.closed_by is Closer.PERSON  # rows 1 and 2
     if is_first or (is_for_latest_attempt and overrides_first):
         call.closed_by = resolution.closed_by
-    _record_forward_recovery(call, decision, has_succeeded=resolution.closed_by is Closer.FENCE)
+    has_succeeded = resolution.closed_by is Closer.FENCE and not leaves_effect_unknown(decision)
+    _record_forward_recovery(call, decision, has_succeeded=has_succeeded)
     late_effects.clear_if_undone(call, decision)
 
 
@@ -63,6 +71,8 @@ def describe_resolution(decision: Decision) -> str:
     resolution = parse_resolution(decision)
     if resolution.closed_by is Closer.UNDO:
         return "undone by its undo"
+    if leaves_effect_unknown(decision):
+        return "closed with an unknown effect"
     if resolution.closed_by is Closer.FENCE:
         return "kept by the fence"
     action = "kept" if resolution.is_effect_kept else "recorded as undone"

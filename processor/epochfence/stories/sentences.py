@@ -9,17 +9,17 @@ Arguments may be sensitive, so only the summary quotes one. The texts call the a
 import re
 from collections.abc import Mapping
 
-from epochfence.protocol.conventions import relations
-from epochfence.protocol.conventions.relations import TRANSACTION, get_group_kind
-from epochfence.protocol.conventions.resolutions import Closer
+from epochfence.conventions import relations
+from epochfence.conventions.endings import Closer
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories.bodies import get_call_arguments
 from epochfence.stories.call_view import CallView
 from epochfence.stories.commands import suggest_commands
 from epochfence.stories.narrative import describe_history
 from epochfence.stories.states import State
-from epochfence.text.formatting import pluralize
-from epochfence.text.printable import printable
+from epochfence.text.formatting import pluralize, printable
+from epochfence.text.key_masking import mask_keys, to_alias
+from epochfence.wire.call_names import TRANSACTION, get_group_kind
 
 _IDENTIFIER_NAME = re.compile(r"(.*_)?(id|order|invoice|booking|ticket|issue|path)|.*[a-z]Id")
 """Matches the names of arguments that identify a business object, such as `order_id`."""
@@ -72,12 +72,13 @@ def format_summary_without_arguments(view: CallView) -> str:
 
 
 def format_alert(view: CallView) -> str:
-    """Return a one-line alert with suggested commands and no arguments."""
+    """Return a one-line alert with suggested commands, and with neither arguments nor a key's values."""
     location = "" if view.tenant is None else f" of tenant {printable(view.tenant)}"
     location += "" if view.conversation is None else f" in conversation {printable(view.conversation)}"
     steps = "".join(f" {step.when}: `{step.command}`." for step in suggest_commands(view))
     summary = format_summary_without_arguments(view)
-    return f"{view.state.capitalize()}: call {printable(view.call_id)}{location}. {summary}{steps}"
+    text = f"{view.state.capitalize()}: call {printable(to_alias(view.call_id))}{location}. {summary}{steps}"
+    return mask_keys(text, view.call_id, view.undo_call_id)
 
 
 def find_subject(view: CallView) -> str:

@@ -8,23 +8,23 @@ The base class, `CallView`, collects the facts from the log. The bodies of the r
 so `str()` and the default JSON omit them.
 """
 
+from dataclasses import replace
 from hashlib import sha256
 from typing import Any
 
-from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
-from epochfence.protocol.conventions.relations import TRANSACTION, get_group_kind, is_undo
+from epochfence.conventions.endings import NoEffectKind, parse_no_effect_reason
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories import sentences
 from epochfence.stories.bodies import get_call_arguments, get_call_result, is_proxied
 from epochfence.stories.call_view import CallView
-from epochfence.stories.causes import cause_key
+from epochfence.stories.causes import cause_key, strip_message
 from epochfence.stories.commands import first_command
 from epochfence.stories.states import State
-from epochfence.wire.call_uuid import derive_call_uuid
+from epochfence.wire.call_names import TRANSACTION, derive_call_uuid, get_group_kind, is_undo
 
 
 class Story(CallView):
-    """A readable summary of one call. `str()` returns a one-line alert that contains no arguments."""
+    """A readable summary of one call. `str()` is a one-line alert without arguments or error messages."""
 
     __slots__ = ()
     KEEPS_BODIES = True  # `CallView` discards the arguments and the answer by default
@@ -100,11 +100,13 @@ class Story(CallView):
         }
 
     def __str__(self) -> str:
-        return sentences.format_alert(self)
+        return sentences.format_alert(strip_messages(self))
 
 
-CallSummary = Story
-"""The same class as `Story`. Both names are public, and new code uses this one."""
+def strip_messages(story: Story) -> Story:
+    """Keep only the classes of the errors, because a message may repeat an argument. An undo's refusal stays."""
+    undo_error = story.undo_error if story.refusal is not None else strip_message(story.undo_error)
+    return replace(story, tool_error=strip_message(story.tool_error), undo_error=undo_error)
 
 
 def derive_dedup_key(log_id: str, *names: str) -> str:

@@ -1,11 +1,18 @@
 """Run an event loop in a background thread, and call into it from other threads."""
 
 import asyncio
+import os
+import queue
+import selectors
 import threading
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterator
 from concurrent.futures import CancelledError
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
+
+from epochfence.errors import MisplacedError
+from epochfence.system.tasks import cancel_and_wait
+from epochfence.system.thread_pool import ThreadPool, start_spare_threads
 
 Value = TypeVar("Value")
 
@@ -64,3 +71,42 @@ def wait_for_coroutine(
     except BaseException:
         future.cancel()
         raise
+
+
+_DEFAULT_THREADS = 32
+"""Size of the executor for `asyncio.to_thread` and DNS lookups. Equal to asyncio's own maximum."""
+
+
+@contextmanager
+def event_loop() -> Iterator[asyncio.AbstractEventLoop]:
+    """Run an event loop in a background thread for the duration of the block, even at interpreter shutdown.
+
+    Raises MisplacedError if gevent or eventlet has monkey-patched the program.
+    """
+    _require_real_threads()
+    start_spare_threads()  # closing at exit needs threads, and Python may refuse to start any by then
+    thread = LoopThread("epochfence-clients")
+    loop = thread.loop
+    loop.set_default_executor(ThreadPool(_DEFAULT_THREADS, "epochfence-asyncio"))
+    owner_pid = os.getpid()
+    try:
+        yield loop
+    finally:
+        if os.getpid() == owner_pid:  # in a forked child, waiting for the thread would hang
+            # Cancelling the remaining tasks unblocks any threads that are waiting for them.
+            thread.run(_cancel_other_tasks())
+            thread.close()
+
+
+def _require_real_threads() -> None:
+    """Reject monkey-patched threading: the loop would share the caller's OS thread, which asyncio forbids."""
+    for primitive in (threading.get_ident, queue.SimpleQueue, selectors.DefaultSelector):
+        if (name := primitive.__module__.partition(".")[0]) in ("gevent", "eventlet"):
+            raise MisplacedError(
+                f"{name} has patched this program, and a fence or a blocking client needs real threads: run the "
+                "program without the patches, for example in a worker with threads or processes"
+            )
+
+
+async def _cancel_other_tasks() -> None:
+    await cancel_and_wait(task for task in asyncio.all_tasks() if task is not asyncio.current_task())

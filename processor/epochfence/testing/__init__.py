@@ -18,15 +18,32 @@ test backend. `MemoryCluster` replaces Kafka, and `run` runs a test in virtual t
 (docs/clients/README.md).
 """
 
-from epochfence.stories.probe_report import ProbeCheck, ProbeFinding, ProbeReport
-from epochfence.testing.direct_calls import unfenced
-from epochfence.testing.endless_undos import UndoKeepsFailingError
-from epochfence.testing.memory import MemoryCluster, MemoryConnection
-from epochfence.testing.memory_fence import MemoryFence
-from epochfence.testing.probing.entry import probe, probe_blocking
-from epochfence.testing.real_cluster import RealCluster
-from epochfence.testing.traces import Checked, Trace
-from epochfence.testing.virtual_time import NothingWillComeError, VirtualClockWarning, VirtualTimeLoop, run
+from typing import TYPE_CHECKING
+
+from epochfence.public import make_lazy_exports
+from epochfence.testing.probing.report import ProbeCheck, ProbeFinding, ProbeReport
+
+if TYPE_CHECKING:
+    from epochfence.testing.direct_calls import unfenced
+    from epochfence.testing.endless_undos import UndoKeepsFailingError
+    from epochfence.testing.memory import MemoryCluster, MemoryConnection
+    from epochfence.testing.memory_fence import MemoryFence
+    from epochfence.testing.probing.entry import probe, probe_blocking
+    from epochfence.testing.real_cluster import RealCluster
+    from epochfence.testing.traces import Checked, Trace
+    from epochfence.testing.virtual_time import NothingWillComeError, VirtualClockWarning, VirtualTimeLoop, run
+else:
+    _EXPORTS_BY_MODULE = {
+        "direct_calls": "unfenced",
+        "endless_undos": "UndoKeepsFailingError",
+        "memory": "MemoryCluster MemoryConnection",
+        "memory_fence": "MemoryFence",
+        "probing.entry": "probe probe_blocking",
+        "real_cluster": "RealCluster",
+        "traces": "Checked Trace",
+        "virtual_time": "NothingWillComeError VirtualClockWarning VirtualTimeLoop run",
+    }
+    __getattr__, __dir__ = make_lazy_exports(__name__, _EXPORTS_BY_MODULE)
 
 __all__ = [
     "Checked",

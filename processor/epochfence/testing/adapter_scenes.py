@@ -498,7 +498,7 @@ async def _check_rollback_by_model(harness: _Harness) -> None:
 
 @_scenario("a repeat by key does not read as a new effect")
 async def _check_repeat_by_key(harness: _Harness) -> None:
-    @fenced(undo=None, key="seat")
+    @fenced(undo=None, key="seat", share_result=True)
     async def book(seat: int) -> str:
         """Book a seat."""
         harness.attempted_seats.append(seat)

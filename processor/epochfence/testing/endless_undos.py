@@ -9,10 +9,10 @@ import asyncio
 from collections import Counter
 from typing import Any
 
-from epochfence.protocol.conventions.reason_codes import ERROR_PREFIX, parse_event_reason
 from epochfence.protocol.events import Compensation
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.testing.virtual_time import NothingWillComeError, VirtualTimeLoop
+from epochfence.wire.event_ids import ERROR_PREFIX, parse_event_reason
 
 _MAX_FAILURES = 50  # about four hours of retries
 _LONG_SLEEP_S = 60

@@ -27,12 +27,12 @@ from epochfence.clients.lazy_results import await_fully
 from epochfence.errors import UsageError
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import Status
-from epochfence.stories.story import CallSummary
-from epochfence.system.annotations import wraps
+from epochfence.stories.story import Story
 from epochfence.system.backoff import backoff_delays
-from epochfence.system.usage_hints import suggest_name
+from epochfence.system.introspection import wraps
 from epochfence.testing.endless_undos import UndoKeepsFailingError
 from epochfence.testing.memory import MemoryCluster
+from epochfence.text.names import suggest_name
 
 _MAX_UNDO_FAILURES = 3
 _PAST_DEADLINE_S = 0.25
@@ -73,7 +73,7 @@ class MemoryFence(Fence):
     """
 
     cluster: MemoryCluster
-    alerts: list[CallSummary]
+    alerts: list[Story]
     _injector: "_FaultInjector"
 
     @classmethod
@@ -97,10 +97,10 @@ class MemoryFence(Fence):
         tools = list_tools(tools)
         cluster = MemoryCluster()
         injector = _FaultInjector()
-        alerts: list[CallSummary] = []
+        alerts: list[Story] = []
         on_attention = options.pop("on_attention", None)
 
-        async def alert(summary: CallSummary) -> None:
+        async def alert(summary: Story) -> None:
             alerts.append(summary)
             if on_attention is not None:
                 await call_function(on_attention, summary)

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from epochfence.settings import load_settings
+from epochfence.settings import load_settings, without_keyring
 from epochfence.testing.brokers import provide_test_cluster, unique_prefix
 from epochfence.testing.direct_calls import unfenced
 from epochfence.testing.memory import MemoryCluster
@@ -48,6 +48,8 @@ def unfenced_tools() -> Iterator[None]:
 def epochfence_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealCluster]:
     """A real broker, topics and processor shared by the whole session. Tests must use distinct call ids."""
     with provide_test_cluster(tmp_path_factory.mktemp("epochfence-broker")) as cluster:
-        settings = load_settings(bootstrap_servers=cluster.bootstrap_servers, topic_prefix=unique_prefix())
+        settings = without_keyring(
+            load_settings(bootstrap_servers=cluster.bootstrap_servers, topic_prefix=unique_prefix())
+        )
         with run_real_cluster(settings, cluster.bootstrap_servers) as running_cluster:
             yield running_cluster

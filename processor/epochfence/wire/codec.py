@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple, Protocol, cast
 from librt.strings import BytesWriter
 
 from epochfence.protocol.decisions import Checkpoint, Decision
-from epochfence.protocol.events import Event, ToolCall
+from epochfence.protocol.events import Event
 from epochfence.protocol.ledgers import LEDGER_PREFIX, to_table_key
 from epochfence.protocol.records import CallRecord
 from epochfence.protocol.vocabulary import RULES_VERSION
@@ -61,8 +61,9 @@ MAX_KEPT_RECORD_BYTES: Final = 100_000_000
 STAND_IN_VALUE: Final = b"epochfence: a record of over 100 MB"
 """A larger record reads as this value without a key, which gets the same decision."""
 
-_TOOL_CALL_V1: Final = versioned_schema_name(1, "tool_call")
 _DECISION_V1: Final = versioned_schema_name(1, "decision")
+_DECISION_V10: Final = versioned_schema_name(10, "decision")
+_DECISION_SCHEMA_BY_RULES: Final = {1: _DECISION_V1, 2: _DECISION_V10, 3: _DECISION_V10}
 _CHECKPOINT_V1: Final = versioned_schema_name(1, "checkpoint")
 
 CHECKPOINT_KEY: Final = b"\0checkpoint"
@@ -99,6 +100,12 @@ class NoLookup:
 def get_frame(schema: str) -> bytes:
     """Return the single-object frame of a bundled schema."""
     return SINGLE_OBJECT_MAGIC + fingerprint(load_schema(schema))
+
+
+@cache
+def get_recent_decision_frames() -> tuple[bytes, ...]:
+    """Return the frames of the decisions since rules 2. Their fields are the same from `seq` to `tool`."""
+    return get_frame("decision"), get_frame(_DECISION_V10)
 
 
 def parse_registry_id(value: bytes) -> int:
@@ -201,12 +208,16 @@ class EventDecoder:
             return None
 
 
+def measure_record(key: bytes | None, value: bytes | None) -> int:
+    return (0 if key is None else len(key)) + (0 if value is None else len(value))
+
+
 def is_oversize(key: bytes | None, value: bytes | None) -> bool:
-    return len(key or b"") + len(value or b"") > MAX_RECORD_BYTES
+    return measure_record(key, value) > MAX_RECORD_BYTES
 
 
 def is_too_large_to_keep(key: bytes | None, value: bytes | None) -> bool:
-    return len(key or b"") + len(value or b"") > MAX_KEPT_RECORD_BYTES
+    return measure_record(key, value) > MAX_KEPT_RECORD_BYTES
 
 
 def is_stand_in(key: bytes | None, value: bytes | None) -> bool:
@@ -224,10 +235,8 @@ def fallback_call_id(key: bytes | None, value: bytes | None) -> str:
 
 
 def encode_event(event: Event) -> bytes:
-    """Encode a framed event, with schema version 1 where possible so that older processors can read it."""
+    """Encode an event with the frame of its schema."""
     schema = EVENT_SCHEMAS[TOPIC_BY_EVENT_CLASS[type(event)]]
-    if type(event) is ToolCall and not event.labels:
-        schema = _TOOL_CALL_V1
     return get_frame(schema) + encode_body(schema, event)
 
 
@@ -242,11 +251,11 @@ class DecisionEncoder:
     The *trailer* is the last two fields, `decided_at_ms` and `checkpoint`. The chain hashes them as 0 and null (two
     bytes), and `build_value` replaces those bytes with the real values.
 
-    Rules version 1 uses the first release's encoding, so old and new processors compute the same chain.
+    Older rules use the schema of their own releases, so old and new processors compute the same chain.
     """
 
     def __init__(self, rules_version: int = RULES_VERSION) -> None:
-        schema_name = _DECISION_V1 if rules_version == 1 else "decision"
+        schema_name = _DECISION_SCHEMA_BY_RULES.get(rules_version, "decision")
         self._encode = get_encoder(schema_name)
         self._frame = get_frame(schema_name)
         self._encode_checkpoint = checkpoint_encoders()[self._frame[2:]]

@@ -1,7 +1,7 @@
 """Generate Python encoders and decoders from Avro schemas.
 
-Generated code is twice as fast as a library that goes through dicts. tests/property/test_compiled_codec.py checks it
-against fastavro and `avro`. Each generated function exposes its code as `.source`.
+Generated code is twice as fast as a library that goes through dicts. tests/processor/property/test_compiled_codec.py
+checks it against fastavro and `avro`. Each generated function exposes its code as `.source`.
 """
 
 from collections.abc import Mapping

@@ -90,7 +90,7 @@ class DecoderSource(SourceBuilder):
         cls = shapes.get_record_class(record, self.classes, is_legacy=self.is_legacy)
         class_name = self.bind(record.name, cls)
         opening, closing = f"{class_name}(", ")"
-        arguments = [f"f_{prefix}{field.name}" for field in record.fields]
+        arguments = [f"f_{prefix}{field.name}" for field in shapes.sort_as_in_class(record, cls)]
         if self.is_legacy and dataclasses.is_dataclass(cls):
             # Use keywords, because the class may have gained fields since this version.
             arguments = [f"{field.name}=f_{prefix}{field.name}" for field in record.fields]

@@ -23,7 +23,7 @@ from typing import Any, cast
 from epochfence.protocol.decisions import Chain, Decision
 from epochfence.protocol.events import MAX_MAX_EPOCHS, MAX_TIMEOUT_MS, MIN_MAX_EPOCHS, Compensation, Event, Result
 from epochfence.protocol.vocabulary import Outcome
-from epochfence.text.formatting import ellipsize
+from epochfence.text.formatting import canonical_json, ellipsize
 from epochfence.text.input import NUL_ERROR_MESSAGE, TextError
 from epochfence.wire.schemas import CLASSES, ENUMS, load_reader_schema, load_schema
 
@@ -303,22 +303,6 @@ def _from_base64(name: str, text: Any) -> bytes:
     return decoded
 
 
-_CANONICAL_ENCODER = json.JSONEncoder(sort_keys=True, separators=(",", ":"), ensure_ascii=False, allow_nan=False)
-
-
-def canonical_json(value: Any) -> str:
-    """Serialize with sorted keys, no whitespace and minimal escaping. Raises ValueError for NaN or infinity."""
-    return _CANONICAL_ENCODER.encode(value)
-
-
-_ORDERED_ENCODER = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False, allow_nan=False)
-
-
-def ordered_json(value: Any) -> str:
-    """Like `canonical_json`, but keep the order of keys. For values that are read back, and never compared as bytes."""
-    return _ORDERED_ENCODER.encode(value)
-
-
 def _encode_utf8(name: str, value: str) -> bytes:
     try:
         return value.encode("utf-8")
@@ -361,6 +345,8 @@ def _field_to_json(name: str, value: Any) -> Any:
 
 @cache
 def _get_field_names(cls: type) -> tuple[str, ...] | None:
+    if cls is Decision:  # its class has another order than its schema
+        return tuple(field["name"] for field in load_schema("decision")["fields"])
     if is_dataclass(cls):
         return tuple(field.name for field in fields(cls))
     return getattr(cls, "_fields", None)

@@ -161,8 +161,8 @@ class _Converter:
             case Nullable(), _:
                 return self.convert(shape.item, value)
             case Record(), dict() if value.keys() == {field.name for field in shape.fields}:
-                fields = [self.convert(field.shape, value[field.name]) for field in shape.fields]
-                return self.classes[shape.name](*fields)
+                fields = {field.name: self.convert(field.shape, value[field.name]) for field in shape.fields}
+                return self.classes[shape.name](**fields)
             case Array(), list():
                 return tuple(self.convert(shape.item, item) for item in value)
             case Map(), dict():

@@ -41,7 +41,7 @@ CLASSES: dict[str, type] = {
     "CallRecord": records.CallRecord,
     "RememberedOrphan": records.RememberedOrphan,
 }
-"""Avro record name -> Python class with the same fields in the same order."""
+"""Avro record name -> Python class with the same fields."""
 
 ENUMS: dict[str, type[StrEnum]] = {
     "EventType": vocabulary.EventType,

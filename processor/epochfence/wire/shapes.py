@@ -82,7 +82,7 @@ def min_encoded_size(shape: Shape) -> int:
 def get_record_class(record: Record, classes: Mapping[str, type], *, is_legacy: bool = False) -> type:
     """Return the record's class, or raise UnsupportedSchemaError if its fields differ from the schema's.
 
-    Order matters, because positional construction would silently swap values. A legacy schema may omit fields.
+    A tuple needs the schema's order, because it is built and read by position. A legacy schema may omit fields.
     """
     cls = classes.get(record.name)
     if cls is None:
@@ -93,11 +93,19 @@ def get_record_class(record: Record, classes: Mapping[str, type], *, is_legacy: 
     schema_fields = tuple(field.name for field in record.fields)
     if is_legacy and class_fields is not None:
         class_fields = tuple(name for name in class_fields if name in schema_fields)
-    if class_fields is not None and class_fields != schema_fields:
+    if class_fields is not None and class_fields != tuple(field.name for field in sort_as_in_class(record, cls)):
         raise UnsupportedSchemaError(
             f"{cls.__name__} has the fields {class_fields}, the schema of {record.name} {schema_fields}"
         )
     return cls
+
+
+def sort_as_in_class(record: Record, cls: type) -> list[Field]:
+    """Return the record's fields in the order of the constructor's parameters."""
+    if not dataclasses.is_dataclass(cls):
+        return list(record.fields)
+    positions = {field.name: position for position, field in enumerate(dataclasses.fields(cls))}
+    return sorted(record.fields, key=lambda field: positions.get(field.name, -1))
 
 
 def get_enum_members(enum: Enum, enums: Mapping[str, type[StrEnum]]) -> tuple[StrEnum | None, ...]:

@@ -21,7 +21,7 @@ from pathlib import Path
 from epochfence.agents import Fence, SupersededError
 from epochfence.agents.recall import recall_tool
 from epochfence.calls import UnknownConversationError
-from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD
+from epochfence.conventions.endings import NOT_STARTED_PAYLOAD
 from epochfence.protocol.events import Result, ToolCall
 from epochfence.stories import Story
 from tests.chaos.conversations.model import Model

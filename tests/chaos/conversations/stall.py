@@ -21,7 +21,7 @@ from epochfence.agents import Fence, fenced
 from epochfence.agents.loop import ToolLoop
 from epochfence.clients import connect
 from epochfence.clients.operator import Operator
-from epochfence.system import bulkhead
+from epochfence.system import threads
 from tests.support.logs.file_log import address, end_processors
 
 _PATIENCE_S = 400
@@ -111,13 +111,13 @@ class Stall:
             try:
                 rollbacks = asyncio.gather(*(self._roll_back("ship", order) for order in early))
                 shipments = asyncio.gather(*(self._call("ship", order) for order in late))
-                await _until(lambda: len(self._warehouse.hung) >= bulkhead.MAX_THREADS_PER_TOOL)
+                await _until(lambda: len(self._warehouse.hung) >= threads.MAX_THREADS_PER_TOOL)
                 await _until(lambda: self.told["ship", "not done"])
                 began_s = time.monotonic()
                 await asyncio.gather(*map(self._pay, self._orders))
                 print(f"payments and their rollbacks during the stall: {time.monotonic() - began_s:.1f} s")
                 await shipments
-                assert len(self._warehouse.hung) == bulkhead.MAX_THREADS_PER_TOOL
+                assert len(self._warehouse.hung) == threads.MAX_THREADS_PER_TOOL
             finally:
                 self._warehouse.resume()
             await rollbacks

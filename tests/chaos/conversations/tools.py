@@ -72,7 +72,7 @@ def tools_of(
 
     options = {"timeout": timeout_s, "settle": settle_s, "resource": row_of, "before": read_row, "labels": _item_of}
 
-    @fenced(undo=put_back, key=lambda args: args["row"], **options | unchecked)
+    @fenced(undo=put_back, key=lambda args: args["row"], share_result=True, **options | unchecked)
     async def get_permit(row: str, item: str) -> int:
         """Get the one permit of a district."""
         by_s = this_call().deadline_s + settle_s - _MARGIN_S

@@ -11,7 +11,9 @@ from tests.support.black_box.bystanders.play import play_bystanders
 from tests.support.black_box.defaults.play import play_defaults
 from tests.support.black_box.hardships import HARDSHIPS
 from tests.support.black_box.obedient import play_obedient
+from tests.support.black_box.owners.play import play_owners
 from tests.support.black_box.play import play, play_reused_ids
+from tests.support.black_box.tenants.keyring import play_keyring
 from tests.support.black_box.tenants.play import play_tenants
 
 
@@ -28,6 +30,8 @@ def main() -> int:
     parser.add_argument("--let-in", nargs="*", default=[], choices=Limit.__members__, help="limits of --bystanders")
     parser.add_argument("--defaults", action="store_true", help="draw the guide's tools, in chats and in tasks")
     parser.add_argument("--tenants", action="store_true", help="the same for three customers, whose names collide")
+    parser.add_argument("--owners", action="store_true", help="draw edits during a doubt, and users who share keys")
+    parser.add_argument("--keyring", action="store_true", help="--tenants, encrypted, with outages and an erasure")
     options = parser.parse_args()
     scenario_of = partial(play, has_operator=options.operator, hardships=options.hardships)
     if options.reused_ids:
@@ -40,6 +44,10 @@ def main() -> int:
         scenario_of = play_defaults
     if options.tenants:
         scenario_of = play_tenants
+    if options.keyring:
+        scenario_of = play_keyring
+    if options.owners:
+        scenario_of = play_owners
     if options.show is not None:
         scenario = scenario_of(options.show)
         print(scenario.plan, *scenario.trace, *scenario.faults, sep="\n")

@@ -92,6 +92,7 @@ class Replica:
             idempotent=options.idempotent,
             undo=undo if options.undo else None,
             key=(lambda args: args["job"]) if options.key else None,
+            share_result=True,
             lookup=lookup if options.lookup else None,
             max_timeout=MAX_TIMEOUT_S if options.max_timeout else None,
             resource=(lambda args: self._row(args["job"])) if options.resource else None,

@@ -51,6 +51,7 @@ def compensator(
     **options: Any,
 ) -> Compensator:
     journal = journal or MemoryJournal()
+    options.setdefault("settle_ms", None)  # test_landing_window.py has the default
     return Compensator(connection, {tool: undo}, journal=journal, retry_first_ms=retry_first_ms, **options)
 
 
@@ -97,7 +98,7 @@ async def one_function_may_undo_all_tools(connection: Connection) -> None:
     async with planning(connection) as planner:
         permit = await fenced(planner, tool)
         # It is not left in order: it would go on trying to undo the other scenarios' calls.
-        async with until_it_crashes(Compensator(connection, undo, journal=MemoryJournal())):
+        async with until_it_crashes(Compensator(connection, undo, journal=MemoryJournal(), settle_ms=None)):
             assert isinstance(await planner.settled(permit.call_id, LONG_MS), Compensated)
 
 

@@ -14,6 +14,7 @@ import pytest
 from tests.support.logs.outage_log import ERROR, MINUTE_MS, OutageLog
 from tests.support.processes.browser import tab
 from tests.support.processes.verbs import command_line, environment, run_verb
+from tests.support.servers.prefix_proxy import run_prefix_proxy
 from tests.support.waiting import until
 
 _OVERFLOW = """() => [document.documentElement, ...document.querySelectorAll('.wide, .told')]
@@ -49,13 +50,16 @@ def fetch(address):
 
 
 def list_orders(page):
-    return [int(re.search(r"chat-(\d+)", text)[1]) for text in page.locator("a[href^='call?']").all_text_contents()]
+    links = page.locator("a[href^='call?']").evaluate_all("links => links.map(link => link.href)")
+    return [int(re.search(r"chat-(\d+)", link)[1]) for link in links]
 
 
 def search(page, text="", **fields):
     page.get_by_role("searchbox").fill(text)
+    if fields:
+        page.get_by_text("More filters").click()
     for label, value in fields.items():
-        page.locator(f"header [name={label}]").fill(value)
+        page.locator(f".narrow [name={label}]").fill(value)
     with page.expect_navigation():
         page.get_by_role("button", name="Find").click()
 
@@ -106,11 +110,11 @@ class ConsoleScenes:
         ("chart", "legend", "calls"), [("Failed undos", "attempts 90", 20), ("Escalations", "escalated 30", 10)]
     )
     def test_a_bar_of_a_narrowed_chart_links_to_its_calls(self, page, site, chart, legend, calls):
-        page.get_by_text("Narrow to a tool").click()
+        page.get_by_text("More filters").click()
         page.locator(".narrow [name=tool]").fill("charge")
         page.locator(".narrow [name=tenant]").fill("birch")
         follow(page, page.get_by_role("button", name="Narrow"))
-        figure = page.locator("figure", has=page.get_by_text(f"{chart} (tallest"))
+        figure = page.locator("figure", has=page.get_by_text(chart, exact=True))
         assert figure.locator(".keys").inner_text().strip() == legend
         assert "--tenant=birch" in page.locator("#waiting code.command").inner_text()
         follow(page, figure.locator("a").first)
@@ -120,6 +124,53 @@ class ConsoleScenes:
         assert (len(orders), {order % 2 for order in orders}) == (calls, {1})
         search(page)  # the form has the whole filter
         assert list_orders(page) == orders
+
+    def test_a_search_keeps_the_tenant(self, page):
+        page.get_by_label("Tenant").fill("birch")
+        follow(page, page.get_by_role("button", name="Narrow"))
+        search(page, "gateway")
+        assert "60 calls: 30 undone, 30 need a person" in page.locator("main").inner_text()
+
+    def test_no_link_has_the_password_of_the_printed_link(self, page, address):
+        links = page.locator("a[href]").evaluate_all("links => links.map(link => String(link.href))")
+        assert len(links) > 20
+        assert not [link for link in links if urlsplit(address).password in link]
+
+    @pytest.mark.parametrize("size", [(1280, 800), (375, 700)], ids=["desktop", "phone"])
+    def test_the_first_screen_has_the_log_the_counts_and_the_worst_group(self, page, site, size):
+        page.set_viewport_size({"width": size[0], "height": size[1]})
+        assert site.options[1] in page.locator("#log").text_content()
+        assert page.locator("#live").inner_text() == "live"
+        assert "60 calls of shop/charge" in page.locator("#worst h2").inner_text()
+        for part in ("#counts", "#worst h2"):
+            box = page.locator(part).bounding_box()
+            assert box["y"] + box["height"] < size[1]
+
+    def test_a_call_has_plain_words_and_the_protocol_one_click_away(self, page):
+        follow(page, page.locator("#longest a[href^='call?']").first)
+        assert "Reload for news" in page.locator("header").inner_text()
+        assert "The undo failed, 2 times" in page.locator(".steps").inner_text()
+        follow(page, page.get_by_role("link", name="protocol's words"))
+        assert "COMPENSATION FAILED" in page.locator(".lanes").text_content()
+
+    def test_the_first_page_says_that_the_password_has_changed(self, page):
+        page.route("**/*", lambda request: request.fulfill(status=401))
+        page.get_by_text("The console has another password").wait_for()
+        assert page.locator("#live").inner_text() == "not live"
+
+    def test_behind_a_path_prefix_every_request_stays_below_it(self, page, address):
+        console = urlsplit(address)
+        with run_prefix_proxy("/ops/fence/", console.port) as (port, paths):
+            page.goto(f"http://{console.username}:{console.password}@127.0.0.1:{port}/ops/fence/")
+            with page.expect_response("**/ops/fence/"):
+                pass  # the page asks again by itself
+            follow(page, page.locator("#waiting td.number a"))
+            search(page, "gateway")
+            follow(page, page.locator("a[href^='call?']").first)
+            follow(page, page.get_by_role("link", name="epochfence", exact=True))
+            assert "60 calls need a person" in page.locator("#need").inner_text()
+            assert urlsplit(page.url).port == port
+        assert [path for path in paths if not path.startswith("/ops/fence/")] == []
 
     def test_since_and_until_are_in_the_zone_of_the_charts(self, page, site, address):
         since, until_ = (format_utc(site.log.began_ms + minutes * MINUTE_MS, "%H:%M") for minutes in (5, 15))

@@ -50,7 +50,7 @@ async def an_escalated_call_is_compensated_again_whatever_its_budget(connection:
 async def a_person_who_has_undone_it_says_so(connection: Connection) -> None:
     async with planning(connection) as planner:
         permit = await escalated(connection, planner)
-        (found,) = [found async for found in Operator(connection, "a person").done(permit.call_id)]
+        (found,) = [found async for found in Operator(connection, "a person").no_effect(permit.call_id)]
         assert not _is_escalated_or_unsettled(found.decision)
         assert found.decision.verdict is Verdict.COMMIT
         assert await planner.resume(permit.call_id) == Compensated(permit.call_id, permit.incarnation, 2)
@@ -66,7 +66,7 @@ async def an_unsettled_call_whose_epochs_are_used_up_is_settled_in_a_new_epoch(c
         await planner.settled(permit.call_id, LONG_MS)
         late = await planner.complete(permit, b"late")
         assert late == Compensated(permit.call_id, permit.incarnation, 2, unsettled=True)
-        found = [found.decision async for found in Operator(connection, "a person").done(permit.call_id)]
+        found = [found.decision async for found in Operator(connection, "a person").no_effect(permit.call_id)]
         assert [decision.verdict for decision in found] == [Verdict.REJECT, Verdict.FENCE, Verdict.SETTLE]
         assert not _is_escalated_or_unsettled(found[-1])
         assert await planner.resume(permit.call_id) == Compensated(permit.call_id, permit.incarnation, 2)
@@ -77,7 +77,7 @@ async def a_call_that_waits_for_nobody_is_left_alone(connection: Connection) -> 
         permit = await planner.open("reserve", timeout_ms=LONG_MS)
         assert isinstance(permit, Permit)
         operator = Operator(connection, "a person")
-        for attempt in (operator.done, operator.compensate_again):
+        for attempt in (operator.no_effect, operator.compensate_again):
             with pytest.raises(NothingToResolveError, match="has nothing to resolve: it is INFLIGHT"):
                 await anext(attempt(permit.call_id))
             with pytest.raises(NoSuchCallError):
@@ -186,11 +186,11 @@ async def a_compensator_that_fails_again_leaves_the_call_among_them(connection: 
 async def a_person_who_has_undone_a_reported_effect_says_so(connection: Connection) -> None:
     async with planning(connection) as planner:
         operator, late = Operator(connection, "a person"), await charged_late(connection, planner, tool := mint())
-        found = [found.decision async for found in operator.done(late.call_id)]
+        found = [found.decision async for found in operator.no_effect(late.call_id)]
         assert [decision.verdict for decision in found] == [Verdict.FENCE, Verdict.SETTLE]
         assert not _is_escalated_or_unsettled(found[-1])
         assert await listed(operator, 0, tool=tool) == set()
-        for attempt in (operator.done, operator.compensate_again):
+        for attempt in (operator.no_effect, operator.compensate_again):
             with pytest.raises(NothingToResolveError, match="has nothing to resolve: it is COMMITTED"):
                 await anext(attempt(late.call_id))
 

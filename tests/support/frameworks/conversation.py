@@ -149,6 +149,7 @@ class Conversation(ABC):
         """Of the tool, for `fenced`."""
         if folder is not None and not self.resumes_runs:
             self.options["key"] = lambda arguments: f"{name} {arguments['seat']}"
+            self.options["share_result"] = True
         self.book = self.tool()
         self.turn_count = 0
 

@@ -1,4 +1,4 @@
-"""The tests of the adapter for Google's Agent Development Kit. tests/system/test_google_adk.py runs them.
+"""The tests of the adapter for Google's Agent Development Kit. tests/agents/system/test_google_adk.py runs them.
 
 Their environment also has langchain-mcp-adapters, so the page's example for that package is here. The adapters
 for servers meet version 1 of mcp in mcp_1_scenes.py.
@@ -17,10 +17,10 @@ from google.adk.apps import App
 from google.adk.models import LlmResponse
 from google.adk.plugins.context_filter_plugin import ContextFilterPlugin
 from google.adk.runners import InMemoryRunner
-from google.adk.tools import BaseTool, FunctionTool, ToolContext
+from google.adk.tools import BaseTool, FunctionTool, LongRunningFunctionTool, ToolContext
 from google.adk.tools.mcp_tool import McpToolset, StdioConnectionParams
 from google.adk.tools.openapi_tool import OpenAPIToolset
-from google.genai.types import FunctionResponse, Part
+from google.genai.types import Content, FunctionResponse, Part
 from langchain.agents import create_agent
 from langchain_mcp_adapters.client import MultiServerMCPClient
 from mcp import StdioServerParameters
@@ -169,7 +169,7 @@ async def interrupt(driver: Drives, turn: Any, accident: str) -> None:
 
 @pytest.mark.parametrize("client", CLIENTS_OF_ADK)
 @pytest.mark.parametrize("accident", ["crash", "cancel"])
-def test_an_interrupted_call_is_answered_in_place(accident: str, client: str) -> None:
+def test_an_interrupted_call_is_restored_once_in_the_tool_role(accident: str, client: str) -> None:
     seats, driver = Seats(), Drives("trip-7")
 
     async def look() -> None:
@@ -187,8 +187,8 @@ def test_an_interrupted_call_is_answered_in_place(accident: str, client: str) ->
                 await driver.turn(fence, tools, script)
 
     _, first, second = provider.requests
-    assert [said.role for said in first] == ["user", "model", "tool", "tool", "model", "user"]
-    assert ("was interrupted" in first[2].text, "seat 1 is yours" in first[3].text) == (True, True)
+    assert [said.role for said in first if "seat 1 is yours" in said.text] == ["tool"]
+    assert first[-1].role == "user"
     assert (second[:-2], seats.starts) == (first, [1])
 
 
@@ -205,7 +205,8 @@ def test_another_agent_is_told_a_restored_call_without_its_texts(accident: str) 
         await driver.turn(fence, tools, script)
         assert (script.times_read("is yours"), script.times_read("was done")) == (0, 1)
         await driver.turn(fence, tools, script)
-        assert (script.times_read("is yours"), script.times_read("was done")) == (1, 0)
+        is_of_earlier_turn = accident != "history lost"  # such a call also gets a note
+        assert (script.times_read("is yours"), script.times_read("was done")) == (1, is_of_earlier_turn)
 
 
 def test_an_agent_without_a_history_gets_an_interrupted_call_before_the_next_request() -> None:
@@ -334,6 +335,32 @@ def test_a_question_to_a_person_is_neither_the_answer_of_a_key_nor_an_effect(kin
         assert (len(seats.starts), len(report.undone)) == (is_confirmed, is_confirmed)
 
 
+@pytest.mark.parametrize("is_declared", [False, True])
+def test_a_keyed_tool_that_asks_must_say_what_it_returns_after_a_no(is_declared: bool) -> None:
+    seats, driver = Seats(), Drives("trip-7")
+
+    @fenced(undo=seats.free, key="seat", refused=(lambda answer: answer == "cancelled") if is_declared else None)
+    async def book(seat: int, tool_context: ToolContext) -> str:
+        """Book a seat."""
+        if tool_context.tool_confirmation is None:
+            tool_context.request_confirmation(hint="sure?")
+            return "waiting"
+        return await seats.take(seat, 0, fails=False) if tool_context.tool_confirmation.confirmed else "cancelled"
+
+    @in_a_fence(book)
+    async def _(fence: Fence) -> None:
+        if not is_declared:
+            with pytest.raises(UsageError, match="must declare what it returns after a no"):
+                await driver.run(fence, agent_with({"book": book}, Script(books(1))))
+            return
+        for is_confirmed in (False, True):
+            agent = agent_with({"book": book}, Script(Ask("book", {"seat": 1}, f"call_{is_confirmed}")))
+            *_, question = [call for event in await driver.run(fence, agent) for call in event.get_function_calls()]
+            reply = FunctionResponse(id=question.id, name=question.name, response={"confirmed": is_confirmed})
+            await driver.run(fence, agent, Part(function_response=reply))
+            assert seats.starts == [1] * is_confirmed
+
+
 def test_the_probe_takes_a_tool_object() -> None:
     rooms = {}
 
@@ -432,6 +459,50 @@ def test_the_model_hears_of_the_booking_of_a_sub_agent_whose_model_has_failed(fa
         script = Script(Ask("helper", {"request": "a seat"}, "call_helper"))
         await Drives("trip-7").run(fence, agent_with({}, script, sub_agents=[helper]))
         assert script.times_read("was done") == (failure is not None)
+
+
+@pytest.mark.parametrize(
+    "hook", ["before_agent", "before_model", "after_model", "before_tool", "after_tool", "after_agent"]
+)
+def test_a_callback_cannot_make_a_keyed_call_outside_of_the_conversation(hook: str) -> None:
+    seats = Seats()
+    book = seats.booking(key="seat")
+
+    async def callback(**given: Any) -> None:
+        await asyncio.gather(book(2))  # in a task of its own
+
+    @in_a_fence(book)
+    async def _(fence: Fence) -> None:
+        agent = agent_with({"book": book}, Script(books(1)), **{f"{hook}_callback": callback})
+        with pytest.raises(UsageError, match="outside of any tool call"):
+            await Drives("trip-7").run(fence, agent)
+
+        await asyncio.gather(book(3))
+
+    assert (2 in seats.taken, 3 in seats.taken) == (False, True)
+
+
+def test_the_final_answer_of_a_long_running_tool_hides_no_later_call() -> None:
+    book = Seats().booking()
+
+    async def ask_for_budget() -> dict[str, str]:
+        return {"status": "pending"}
+
+    @in_a_fence(book)
+    async def _(fence: Fence) -> None:
+        script = Script(Ask("ask_for_budget", {}, "call_budget"), books(1))
+        agent = Agent(name="clerk", model=Follows(script=script), tools=[LongRunningFunctionTool(ask_for_budget), book])
+        runner = InMemoryRunner(app=App(name="trips", root_agent=agent, plugins=[FencePlugin(fence)]))
+        session = await runner.session_service.create_session(app_name="trips", user_id="ada")
+        config = RunConfig(custom_metadata=new_turn())
+        granted = FunctionResponse(id="call_budget", name="ask_for_budget", response={"status": "granted"})
+        for part in (Part(text="please"), Part(function_response=granted)):
+            message = Content(role="user", parts=[part])
+            async for _ in runner.run_async(
+                user_id="ada", session_id=session.id, new_message=message, run_config=config
+            ):
+                pass
+        assert (script.times_read("granted"), script.times_read("is yours")) == (1, 1)
 
 
 @pytest.mark.rotating

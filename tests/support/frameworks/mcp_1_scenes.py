@@ -1,4 +1,7 @@
-"""The adapters for servers with version 1 of mcp and with FastMCP 3. tests/system/test_google_adk.py runs these."""
+"""The adapters for servers with version 1 of mcp and with FastMCP 3.
+
+tests/agents/system/test_google_adk.py runs these.
+"""
 
 import asyncio
 import sys

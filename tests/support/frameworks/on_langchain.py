@@ -173,8 +173,9 @@ class Drives(StreamingDriver):
         self.next = saved.config
 
     async def trim(self) -> None:
+        """A summary stands for all replies, because a turn without one gets its calls restored."""
         gone = [RemoveMessage(id=message.id) for message in (await self.save()).values["messages"][1:]]
-        await self.agent.aupdate_state(self.thread, {"messages": gone})
+        await self.agent.aupdate_state(self.thread, {"messages": [*gone, AIMessage("a summary")]})
 
 
 class DrivesOwnGraph(Drives):
@@ -202,8 +203,3 @@ class DrivesOwnNodes(Drives):
         graph = StateGraph(MessagesState).add_node("model", page["call_model"]).add_node("tools", page["call_tools"])
         graph.add_edge(START, "model").add_conditional_edges("model", tools_condition).add_edge("tools", "model")
         return graph.compile(checkpointer=self.saver)
-
-    async def trim(self) -> None:
-        """This state has the bookmark only in its messages, so the newest reply stays."""
-        gone = [RemoveMessage(id=message.id) for message in (await self.save()).values["messages"][1:-1]]
-        await self.agent.aupdate_state(self.thread, {"messages": gone})

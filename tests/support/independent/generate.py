@@ -56,14 +56,30 @@ BODIES: list[Any] = [
 ]
 CAUSES = ["DEADLINE", "DEADLINE", "WATCHDOG", "CANCELLED", "OPERATOR", "OPERATOR"]
 
+BY_HAND: dict[str, list[dict[str, Any]]] = {
+    "timeout": [{"event_id": "keeping/1"}, {"event_id": "keeping/1", "cause": "OPERATOR"}],
+    "compensation": [
+        {"execution_id": "kept"},
+        {"execution_id": "kept", "outcome": "OK"},
+        {"event_id": "undone by hand/1"},
+    ],
+    "result": [{"execution_id": "kept"}, {}, {}],
+}
+
 
 class Generator:
     """Lines of events; `rows` counts which row of the table, or admission rule, decided each."""
 
     def __init__(
-        self, seed: int, retention_ms: int = RETENTION_MS, rules_version: int = 3, ledgers: bool = False
+        self,
+        seed: int,
+        retention_ms: int = RETENTION_MS,
+        rules_version: int = 4,
+        ledgers: bool = False,
+        by_hand: bool = False,
     ) -> None:
         self.with_ledgers = ledgers
+        self.by_hand = by_hand
         self.rng = random.Random(seed)
         self.reference = ReferencePartition(retention_ms=retention_ms, rules_version=rules_version)
         self.rows: Counter[int | str] = Counter()
@@ -134,6 +150,8 @@ class Generator:
             event["event_id"] = self.rng.choice(["e1", "", "é"])
         if self.rng.random() < 0.1:
             event["source"] = "planner-1"
+        if self.by_hand and self.rng.random() < 0.4:
+            event |= self.rng.choice(BY_HAND.get(event["type"], [{}]))
         return event
 
     def _request(self) -> dict[str, Any]:

@@ -69,7 +69,13 @@ class Call:
         accepted (rows 25, 26) in an epoch that was raised after the newest orphan."
         """
         reported = self.orphan_epoch is not None and self.planner["orphans"] == "REPORT"
-        return reported and (self.settled_epoch or 0) <= (self.orphan_epoch or 0)
+        accepted = max(self.settled_epoch or 0, self.committed_epoch or 0)
+        return reported and self.status == "COMMITTED" and accepted <= (self.orphan_epoch or 0)
+
+    @property
+    def kept(self) -> bool:
+        """ "A COMMITTED call is kept while the first OK under its current compensation key is a keep." """
+        return self.status == "COMMITTED" and self.first_ok_execution == "kept"
 
     @property
     def planner(self) -> Event:
@@ -124,6 +130,8 @@ def as_claimed(event: Event | None, at: dict[str, Any], seq: int, rules_version:
         "dispatch": None,
         "rules_version": rules_version,
         "tool": None,
+        "kept": False,
+        "reported": False,
         "decided_at_ms": None,
         "checkpoint": None,
     }

@@ -35,7 +35,7 @@ class ReferencePartition:
         retention_ms: int = 86_400_000,
         max_body_bytes: int = 262_144,
         prefix: str = "epochfence.",
-        rules_version: int = 3,
+        rules_version: int = 4,
     ) -> None:
         self.retention_ms = retention_ms
         self.max_body_bytes = max_body_bytes
@@ -121,6 +121,8 @@ class ReferencePartition:
         stands = ("call_seq", "incarnation", "live_epoch", "status", "committed_epoch", "committed_by")
         for name in (*stands, "committed_outcome", "commit_seq", "unsettled"):
             decision[name] = getattr(call, name)
+        if self.rules_version >= 4:
+            decision |= {"kept": call.kept, "reported": call.has_reported_effect}
         self._drop_arguments(call)
         # SILENT: the tool of a call that was cancelled before it opened. There is a record, so it is not null.
         decision["tool"] = "" if call.tool_call is None else call.tool_call["tool"]
@@ -210,7 +212,10 @@ class ReferencePartition:
         if ill is not None:
             return self._orphan(call, e, at, Answer(9, "REJECT", ill))
         # A well-formed OK in an epoch that carries the current key, "whatever its verdict".
-        doubled = self._is_double_compensation(call, e)
+        is_first_keep = self.rules_version >= 4 and e.get("execution_id") == "kept" and call.first_ok_execution is None
+        doubled = not is_first_keep and self._is_double_compensation(call, e)
+        if doubled and self.rules_version >= 4 and call.kept and not e["event_id"].startswith("undone by hand/"):
+            call.first_ok_execution = e["execution_id"]  # "its OK ends `kept`"
         if e["epoch"] > call.live_epoch:
             answer = self._orphan(call, e, at, Answer(10, "REJECT", "FUTURE_EPOCH"))
         elif e["epoch"] < call.live_epoch:
@@ -221,6 +226,12 @@ class ReferencePartition:
             answer = self._result(call, e, at)
         else:
             answer = self._compensation(call, e, at)
+        if is_first_keep and answer.row in (25, 26):
+            call.first_ok_execution = "kept"
+        is_by_hand = e["type"] == "timeout" and e["cause"] == "OPERATOR" and e["event_id"].startswith("keeping/")
+        if is_by_hand and self.rules_version >= 4 and answer.dispatch is not None:
+            answer.dispatch = None
+            call.compensations_sent -= 1
         if doubled:
             answer.reason = "DOUBLE_COMPENSATION"
         return answer
@@ -315,11 +326,11 @@ class ReferencePartition:
         if call.planner["orphans"] == "COMPENSATE":
             call.unsettled = True
             call.orphan_epoch = call.live_epoch
-            if call.live_epoch < call.planner["max_epochs"]:
+            if call.live_epoch < call.planner["max_epochs"] and not (self.rules_version >= 4 and call.kept):
                 answer.dispatch = self._raise_compensation(call, at)
             elif call.status != "COMMITTED":
                 call.status = "ESCALATED"
-        elif call.status == "COMMITTED" and self.rules_version >= 2 and not call.arguments_are_lost:
+        elif self.rules_version >= (2 if call.status == "COMMITTED" else 4) and not call.arguments_are_lost:
             call.orphan_epoch = call.live_epoch
             # "A reported effect stamps the call's closing anew"
             call.closed_at_ms = None

@@ -4,11 +4,11 @@ from dataclasses import replace
 
 from epochfence.clients.planner_call import new_opening_id
 from epochfence.clients.round_trip import new_id
-from epochfence.protocol.conventions.finishing import ResultSource, format_kept_reason, format_recovered_reason
-from epochfence.protocol.conventions.reason_codes import ReasonCode
-from epochfence.protocol.conventions.relations import FORWARD_RECOVERY_LABEL, to_undo_id
-from epochfence.protocol.conventions.resolutions import KEPT_EXECUTION_ID
+from epochfence.conventions.endings import format_kept_reason, format_no_undo_reason
+from epochfence.conventions.relations import FORWARD_RECOVERY_LABEL
 from epochfence.protocol.vocabulary import Cause, Orphans, Outcome
+from epochfence.wire.call_names import to_undo_id
+from epochfence.wire.event_ids import KEPT_EXECUTION_ID, ReasonCode, ResultSource, format_recovered_reason
 from tests.support.logs.builders import call, compensation, result, timeout
 from tests.support.logs.memory_archive import DECISIONS, NAMES, MemoryArchive
 
@@ -37,8 +37,9 @@ class Doubt:
         self._archive.say(result(1, event_id=event_id, payload=b'{"returned":"mail 1"}', **self._names))
         return self
 
-    def undo_fails(self, epoch):
-        self._archive.say(compensation(epoch, Outcome.FAILED, event_id=new_id(ReasonCode.NO_UNDO), **self._names))
+    def undo_fails(self, epoch, lands_until_ms=0):
+        event_id = new_id(format_no_undo_reason(lands_until_ms))
+        self._archive.say(compensation(epoch, Outcome.FAILED, event_id=event_id, **self._names))
         return self
 
     def ok(self, epoch, why="", execution_id="undo"):

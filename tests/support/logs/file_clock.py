@@ -12,9 +12,9 @@ from epochfence.log.file.database import TOPICS
 from epochfence.log.file.messages import EventToAppend
 from epochfence.operations.archiving.file import FileArchiver
 from epochfence.protocol import ledgers
-from epochfence.protocol.admission import RETAIN_UNTIL_ARCHIVED_MS, Parameters
+from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Result, ToolCall
-from epochfence.protocol.vocabulary import Orphans, Outcome, Policy
+from epochfence.protocol.vocabulary import RETAIN_UNTIL_ARCHIVED_MS, Orphans, Outcome, Policy
 from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import NoLookup, OutputDecoder
 from epochfence.wire.schemas import INPUT_TOPICS, TOPIC_BY_EVENT_CLASS

@@ -1,4 +1,4 @@
-"""Errors of httpx for tests in virtual time. tests/system/test_sdk_errors.py gets them from real servers."""
+"""Errors of httpx for tests in virtual time. tests/clients/system/test_sdk_errors.py gets them from real servers."""
 
 import httpx
 

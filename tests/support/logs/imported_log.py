@@ -35,7 +35,10 @@ def go_on(where, old_incarnation):
             ledgers = Ledgers(log, "test", answer_timeout_ms=60_000)
             entries = await ledgers.entries(await ledgers.append("conversation/c", b"second"))
             assert [entry.body for entry in entries] == [b"first", b"second"]
-            async with Compensator(log, {"charge": undo}, journal=MemoryJournal()), asyncio.timeout(PATIENCE_S):
+            async with (
+                Compensator(log, {"charge": undo}, journal=MemoryJournal(), settle_ms=None),
+                asyncio.timeout(PATIENCE_S),
+            ):
                 assert await undone.get() == b"owed"
             running = await planner.open("charge", b"running", call_id="running")
             assert (type(running), running.reason, undone.empty()) == (Escalated, "restore", True)

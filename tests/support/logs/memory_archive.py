@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from epochfence.audit.archive import Archive, Extent, default_extents
+from epochfence.audit.archive import Extent, LogSource, default_extents
 from epochfence.clients.round_trip import build_state_query
 from epochfence.engine.startup_recovery import Recovery
 from epochfence.engine.table_writing import encode_table_rows
@@ -41,7 +41,7 @@ SCHEMAS = PREFIX + "schemas"
 
 
 class MemoryArchive:
-    """An Archive of one partition, the first where there are more. Each `say` appends an event and decides it, in one
+    """A LogSource of one partition, the first where there are more. Each `say` appends an event and decides it, in one
     transaction.
     """
 
@@ -69,14 +69,15 @@ class MemoryArchive:
         self._task = PartitionTask(0, self.facts, parameters, build_event_decoders(self.lookup), state)
 
     @classmethod
-    def continuing(cls, archive: Archive, parameters: Parameters | None = None) -> MemoryArchive:
+    def continuing(cls, archive: LogSource, parameters: Parameters | None = None) -> MemoryArchive:
         """A log that another version may have written, as a slot of this one takes it up."""
         taken = cls(parameters, archive.lookup)
         taken.prefix, taken.facts = archive.prefix, archive.facts
         history = archive.partition(0)
         for topic in (*NAMES, DECISIONS, TABLE):
             taken.topics[topic] = list(history.read(topic, *history.bounds(topic)))
-        taken.topics[SCHEMAS] += history.read(SCHEMAS, *history.bounds(SCHEMAS))
+        schemas = [*taken.topics[SCHEMAS], *history.read(SCHEMAS, *history.bounds(SCHEMAS))]
+        taken.topics[SCHEMAS] = [record._replace(offset=offset) for offset, record in enumerate(schemas)]
         taken.now_ms = max(record.timestamp_ms for topic in NAMES for record in taken.topics[topic])
         taken.restart(parameters)
         return taken

@@ -6,9 +6,9 @@ Of 120 charges, half were undone and half escalated. Besides, the undo of a parc
 import json
 from dataclasses import replace
 
-from epochfence.protocol.conventions.reason_codes import build_event_id
 from epochfence.protocol.vocabulary import Cause, Outcome
 from epochfence.system.clock import wall_clock_ms
+from epochfence.wire.event_ids import build_event_id
 from tests.support.logs import builders
 from tests.support.logs.file_clock import PREFIX, FastLog
 

@@ -2,9 +2,9 @@
 
 from dataclasses import replace
 
-from epochfence.protocol.conventions import reason_codes
 from epochfence.protocol.events import Compensation, Timeout
 from epochfence.protocol.vocabulary import Cause, Outcome
+from epochfence.wire import event_ids
 
 SECRET = b"Erika-Mustermann"
 
@@ -18,14 +18,14 @@ def personal_calls(log, name, body=SECRET):
     text = body.decode()
     calls = (log.tool_call(f"{name}/{end}", body) for end in ("done", "undone"))
     done, undone = log.send(*(replace(call, labels={"customer": text, text: "x"}) for call in calls))
-    failure = reason_codes.build_event_id("error: ValueError", log.new_id(), text)
+    failure = event_ids.build_event_id("error: ValueError", log.new_id(), text)
     log.send(log.result(done, body), replace(log.result(undone, body * 400), outcome=Outcome.UNKNOWN, event_id=failure))
     for epoch, outcome, why in (
-        (2, Outcome.FAILED, reason_codes.ReasonCode.NOT_UNDONE),
-        (3, Outcome.OK, reason_codes.ReasonCode.UNDONE_BY_HAND),
+        (2, Outcome.FAILED, event_ids.ReasonCode.NOT_UNDONE),
+        (3, Outcome.OK, event_ids.ReasonCode.UNDONE_BY_HAND),
     ):
         ids = (
-            reason_codes.build_event_id(why, log.new_id(), text),
+            event_ids.build_event_id(why, log.new_id(), text),
             undone.call_id,
             epoch,
             undone.incarnation,

@@ -19,15 +19,18 @@ from confluent_kafka import KafkaError, KafkaException, TopicPartition
 from confluent_kafka.admin import OffsetSpec
 
 from epochfence.log import gap_watch
-from epochfence.log.kafka import admin_requests, reader, topic_metadata
+from epochfence.log.kafka import admin_requests, group_requests, reader, topic_metadata
 from epochfence.log.topics import CALL_TOPICS, DECISIONS, PUBLISHED_DECISIONS
 from epochfence.operations.publishing import (
     decision_publisher,
     election,
+    forwarded_undos,
     gapless_writer,
+    other_partitions,
     outcome_publisher,
     published_topic,
     publisher,
+    rivals,
     status,
     target,
 )
@@ -84,6 +87,8 @@ class PublisherCluster:
         self.settings = {}
         self.has_rival = False
         """Whether another publisher is active."""
+        self.running_groups = set()
+        """The groups of other numbers of shards that have a member."""
         self.group_offsets = defaultdict(dict)
         self.open_clients = set()
         self.batches = []
@@ -102,6 +107,8 @@ class PublisherCluster:
         clock = SimpleNamespace(monotonic=lambda: self.now_s, sleep=self._sleep)
         for module in (publisher, published_topic, election, gap_watch, gapless_writer, topic_metadata, admin_requests):
             monkeypatch.setattr(module, "time", clock)
+        for module in (forwarded_undos, other_partitions, rivals):
+            monkeypatch.setattr(module, "time", clock)
         for module in (outcome_publisher, decision_publisher):
             monkeypatch.setattr(module, "open_admin", partial(Admin, self))
         for module in (outcome_publisher, decision_publisher, status):
@@ -113,6 +120,7 @@ class PublisherCluster:
         monkeypatch.setattr(reader, "ReconnectingConsumer", partial(_Consumer, self))
         monkeypatch.setattr(gapless_writer, "Producer", partial(_Producer, self))
         monkeypatch.setattr(election, "Consumer", partial(_Member, self))
+        monkeypatch.setattr(group_requests, "Consumer", partial(_Member, self))
         monkeypatch.setattr(election, "close_member", _Member.close)
         monkeypatch.setattr("epochfence.system.clock.time", SimpleNamespace(time_ns=lambda: int(self.now_s * 1e9)))
         monkeypatch.setattr(target, "Registry", partial(_Registry, self))
@@ -355,7 +363,8 @@ def _message(place, key=None, value=None, headers=None, error=None):
 class _Member(_Client):
     def __init__(self, cluster, config):
         super().__init__(cluster)
-        self._offsets = cluster.group_offsets[config["group.id"]]
+        self._group = config["group.id"]
+        self._offsets = cluster.group_offsets[self._group]
         self._assigned = None
 
     def subscribe(self, topics, on_assign, on_revoke):
@@ -377,6 +386,8 @@ class _Member(_Client):
 
     def commit(self, offsets, asynchronous):
         self._cluster.request("commit offsets")
+        if self._group in self._cluster.running_groups:
+            raise KafkaException(KafkaError(KafkaError.UNKNOWN_MEMBER_ID))
         self._offsets.update({place.partition: place for place in offsets})
 
     def committed(self, places, timeout_s):

@@ -1,6 +1,6 @@
 """Access any ledger by its stored name, with its entries as plain dicts."""
 
-from epochfence.protocol.conventions.ledgers import Ledger
+from epochfence.calls.ledgers import Ledger
 
 
 def raw_ledger(call_log, name):

@@ -19,7 +19,7 @@ from epochfence.errors import ClusterError, LogError
 from epochfence.protocol import ledgers
 from epochfence.protocol.admission import Parameters
 from epochfence.stories.states import state_of_record
-from epochfence.system.abandoned_tasks import abandon
+from epochfence.system.tasks import abandon
 from epochfence.testing import MemoryCluster, run
 
 

@@ -38,7 +38,7 @@ class Shop:
 
         usual = {"undo": put_back, "timeout": 3, "settle": 5, "resource": lambda args: args["row"], "before": read}
 
-        @fenced(**usual | {"key": None, "deferred": self.may_answer_early} | options)
+        @fenced(**usual | {"key": None, "share_result": True, "deferred": self.may_answer_early} | options)
         async def add(row: str, amount: int = 1, takes: float = 0.1, lands: float | None = None) -> int:
             """With `lands`, the request times out, and its effect comes after this time."""
             self.started.append(row)

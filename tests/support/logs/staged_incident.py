@@ -3,7 +3,7 @@
 from epochfence.clients import NotCompensated, Planner, Terms
 from epochfence.clients.call_ids import for_business_key, for_step
 from epochfence.clients.operator import Operator
-from epochfence.protocol.conventions.relations import to_undo_id
+from epochfence.wire.call_names import to_undo_id
 from tests.support.contract.compensator import compensator
 from tests.support.contract.planner import LONG_MS
 from tests.support.processes.pages import EVIL

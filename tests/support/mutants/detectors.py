@@ -21,21 +21,21 @@ from epochfence.simulation.simulate import as_json, simulate
 from epochfence.simulation.traces import ALL_TRACES, get_trace
 from epochfence.simulation.world import ExplorationSettings
 from epochfence.wire.jsonl import to_json
-from tests.property import test_task_faults as faults
-from tests.replay import test_acceptance_cases as acceptance
+from tests.processor.property import test_task_faults as faults
+from tests.processor.replay import test_acceptance_cases as acceptance
+from tests.processor.unit.engine import test_closed_calls_in_memory as memory_tables
+from tests.processor.unit.engine import test_merge as merges
+from tests.processor.unit.engine import test_recovery as recoveries
+from tests.processor.unit.engine import test_task as tasks
+from tests.processor.unit.engine import test_watchdog as watchdogs
+from tests.processor.unit.protocol import test_fold_rows as rows
+from tests.processor.unit.protocol import test_ledger_rows as ledger_rows
+from tests.processor.unit.protocol import test_partition as partitions
+from tests.processor.unit.protocol import test_seal as seals
 from tests.support.independent.generate import RETENTION_MS, Generator
 from tests.support.independent.reference import ReferencePartition
 from tests.support.logs import builders as one_call
 from tests.support.mutants.swap import Mutant, in_place
-from tests.unit.engine import test_closed_calls_in_memory as memory_tables
-from tests.unit.engine import test_merge as merges
-from tests.unit.engine import test_recovery as recoveries
-from tests.unit.engine import test_task as tasks
-from tests.unit.engine import test_watchdog as watchdogs
-from tests.unit.protocol import test_fold_rows as rows
-from tests.unit.protocol import test_ledger_rows as ledger_rows
-from tests.unit.protocol import test_partition as partitions
-from tests.unit.protocol import test_seal as seals
 
 Detector = Callable[[], str | None]
 

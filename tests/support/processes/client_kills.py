@@ -32,7 +32,7 @@ POINTS = (
     line(ToolGateway._on_decision, "del self._undecided_results"),
     line(Compensator._compensate, "await _run_undo"),
     line(Compensator._compensate, "await self._completed_undos.record"),
-    line(Compensator._compensate, "await self._report_outcome"),
+    line(Compensator._compensate, "await self._report_outcome(open_dispatch, execution_id, outcome"),
 )
 
 

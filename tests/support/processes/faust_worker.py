@@ -21,13 +21,14 @@ class FaustWorker:
     The module is looked for in `directory` and in this repository. Standard output and error go to files there.
     """
 
-    def __init__(self, sandbox: Sandbox, module: str, directory: Path) -> None:
+    def __init__(self, sandbox: Sandbox, module: str, directory: Path, **variables: str) -> None:
+        self._variables = variables
         self._sandbox, self._module, self._directory = sandbox, module, directory
         self.stdout, self.stderr = directory / f"{module}.stdout", directory / f"{module}.stderr"
         self._process: subprocess.Popen[bytes] | None = None
 
     def __enter__(self) -> "FaustWorker":
-        env = environment()
+        env = environment() | self._variables
         env["PYTHONPATH"] = os.pathsep.join([str(self._directory), str(ROOT), env["PYTHONPATH"]])
         env |= {
             "EPOCHFENCE_BOOTSTRAP_SERVERS": self._sandbox.bootstrap,

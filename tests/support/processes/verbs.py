@@ -14,6 +14,8 @@ from pathlib import Path
 ROOT = Path(__file__).parents[3]
 PACKAGE_VARIABLE = "EPOCHFENCE_TEST_PACKAGE"
 """The directory that holds the package which these processes run; without it, this tree's source."""
+HELD_SETTINGS: dict[str, str] = {}
+"""Variables for every program, which the fixture `held_rules` fills."""
 
 
 def command_line(*arguments: str) -> list[str]:
@@ -30,7 +32,7 @@ def environment() -> dict[str, str]:
     kept = {name: value for name, value in os.environ.items() if not name.startswith(ours)}
     package = os.environ.get(PACKAGE_VARIABLE) or str(ROOT / "processor")
     paths = [package, *filter(None, [kept.get("PYTHONPATH")])]
-    return {**kept, "PYTHONPATH": os.pathsep.join(paths)}
+    return {**kept, **HELD_SETTINGS, "PYTHONPATH": os.pathsep.join(paths)}
 
 
 def run_verb(*arguments: str, stdin: bytes = b"", timeout_s: float = 60.0) -> "subprocess.CompletedProcess[bytes]":

@@ -114,7 +114,7 @@ def clients(connection: Connection, directory: Path, name: str) -> tuple[ToolGat
 
     journal = FileJournal(directory / f"{name}.journal")
     at_work = ToolGateway(connection, {name: reserve}, journal=journal, runner=name)
-    return at_work, Compensator(connection, {name: release}, journal=journal, name=name)
+    return at_work, Compensator(connection, {name: release}, journal=journal, settle_ms=None, name=name)
 
 
 async def live_in_memory(directory: Path, name: str) -> None:

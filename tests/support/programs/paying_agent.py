@@ -30,14 +30,14 @@ class Bank:
                 raise ConnectionError("down")
             self.note("refund", undo.args["order"], undo.uuid)
 
-        @fenced(undo=refund, key="order", timeout=15, settle=0)
+        @fenced(undo=refund, key="order", share_result=True, timeout=15, settle=0)
         async def pay(order: str) -> str:
             self.note("payment", order, this_call().uuid)
             if order == "doubtful":
                 raise TimeoutError("the answer is lost")
             return f"receipt of {order}"
 
-        @fenced(undo=refund, key="order", timeout=900, settle=0)
+        @fenced(undo=refund, key="order", share_result=True, timeout=900, settle=0)
         async def pay_slowly(order: str) -> str:
             self.note("payment", order, this_call().uuid)
             while not self.read("release"):
@@ -55,7 +55,7 @@ class Bank:
             self.note("recall", run.call_id, run.uuid)
 
         async with (
-            Compensator(connection, {"mail": recall}, journal=MemoryJournal()),
+            Compensator(connection, {"mail": recall}, journal=MemoryJournal(), settle_ms=None),
             ToolGateway(connection, {"mail": send}, journal=MemoryJournal()),
         ):
             yield

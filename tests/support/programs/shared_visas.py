@@ -4,6 +4,7 @@ python shared_visas.py FOLDER
 """
 
 import asyncio
+import inspect
 import os
 import sys
 from pathlib import Path
@@ -11,6 +12,7 @@ from pathlib import Path
 from epochfence.agents import Fence, fenced
 
 ONE_CUSTOMER = {"tenant": None} if hasattr(Fence, "free_key") else {}  # earlier releases have no tenants
+SHARED = {"share_result": True} if "share_result" in inspect.signature(fenced).parameters else {}
 
 CRASHED = 7
 
@@ -23,7 +25,7 @@ def tools_of(folder: Path, dies_at: str = "") -> list:
 
     options = {"undo": remove, "timeout": 20, "settle": 0}
 
-    @fenced(key=lambda args: args["name"], **options)
+    @fenced(key=lambda args: args["name"], **SHARED, **options)
     async def visa(name: str) -> None:
         (folder / "shop" / name).touch()
 
@@ -31,7 +33,7 @@ def tools_of(folder: Path, dies_at: str = "") -> list:
     async def part(name: str) -> None:
         (folder / "shop" / name).touch()
 
-    @fenced(key=lambda args: args["name"], **options)
+    @fenced(key=lambda args: args["name"], **SHARED, **options)
     async def kit(name: str) -> None:
         await part("part-1")
         await part("part-2")

@@ -19,7 +19,7 @@ import epochfence
 from epochfence import Fence, NotDone, connect, fenced, is_refusal, this_call
 from epochfence.agents import Health, Undo, fenced_create, fenced_idempotent, fenced_irreversible, fenced_overwrite
 from epochfence.agents.metrics import FenceCollector
-from epochfence.calls import TakenBack
+from epochfence.calls import RollbackReport
 from epochfence.clients import (
     CallOutcome,
     Committed,
@@ -75,9 +75,9 @@ async def methods_and_rollbacks(fence: Fence) -> None:
     async with fence.transaction("day out", timeout=60):
         await book(12)
     report = await fence.rollback("trip")
-    assert_type(report, TakenBack)
+    assert_type(report, RollbackReport)
     assert_type(report.undone[0].call_id, str)
-    assert_type(fence.undo_blocking("step/trip/1/a/0"), TakenBack)
+    assert_type(fence.undo_blocking("step/trip/1/a/0"), RollbackReport)
 
 
 @fenced(undo=None, key=None, no_effect=is_refusal)

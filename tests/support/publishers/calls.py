@@ -9,9 +9,11 @@ from functools import partial
 
 from epochfence.log.archive_marks import build_noop_timeout
 from epochfence.log.topics import DECISIONS
-from epochfence.protocol.conventions.resolutions import KEPT_EXECUTION_ID
+from epochfence.protocol.events import MAX_CALL_ID_BYTES
 from epochfence.protocol.vocabulary import Outcome
+from epochfence.wire.call_names import to_undo_id
 from epochfence.wire.codec import NoLookup, OutputDecoder
+from epochfence.wire.event_ids import KEPT_EXECUTION_ID
 from epochfence.wire.schemas import INPUT_TOPICS
 from tests.support.independent.murmur2 import partition_of
 from tests.support.logs.builders import call, compensation, result, timeout
@@ -69,6 +71,8 @@ class Calls:
         self.archived_seqs = defaultdict(int)
         self._weights = (20, 4, 4, 2, 2, random.choice((0, 0, 3)))  # an escalated call holds back the archive
         self._reuse_above = random.choice((0.9, 0.7))
+        self.long_id_share = 0
+        """Of the calls, those whose undo gets a hashed id."""
         self._running = []
         self._events = defaultdict(list)
 
@@ -89,11 +93,12 @@ class Calls:
             if draw < 0.7 and self._running:
                 self._continue(self._random.choice(self._running))
             elif not self._roll_back() and not (draw > self._reuse_above and self._reuse_id()):
-                self._open(f"c{len(self.by_id)}")
+                is_long = self.long_id_share and self._random.random() < self.long_id_share
+                self._open(f"c{len(self.by_id)}".ljust(MAX_CALL_ID_BYTES if is_long else 0, "-"))
         self._decide()
 
     def _open(self, call_id):
-        incarnation = self._send_call(call_id, {"order": call_id})
+        incarnation = self._send_call(call_id, {"order": call_id.rstrip("-")})
         opened = Call(call_id, incarnation, self._now_ms, self._now_ms)
         self.by_id[call_id].append(opened)
         (script,) = self._random.choices(list(SCRIPTS.values()), self._weights)
@@ -123,7 +128,7 @@ class Calls:
 
     def _has_expired(self, one):
         """The processor's clock is that of a partition's last event, which lags if the partition is idle."""
-        clock_ms = min(self._stream_time_ms(self.route(name)) for name in (one.call_id, f"undo/{one.call_id}"))
+        clock_ms = min(self._stream_time_ms(self.route(name)) for name in (one.call_id, to_undo_id(one.call_id)))
         return one.is_resolved and one.changed_at_ms + LOG_RETENTION_MS + 2_000 < clock_ms
 
     def _stream_time_ms(self, partition):
@@ -139,8 +144,8 @@ class Calls:
         is_archived = target.opened_at_ms <= self.cut_at_ms[self.route(target.call_id)]
         if target.outcomes != ["done"] or target.changed_at_ms == self._now_ms or is_archived or not is_undo_id_free:
             return False
-        undo_id = f"undo/{target.call_id}"
-        incarnation = self._send_call(undo_id, {"~order": f"{target.incarnation} 0 "})
+        undo_id = to_undo_id(target.call_id)
+        incarnation = self._send_call(undo_id, {"~order": f"{target.incarnation} 0 ", "undoes": target.call_id})
         target.undo_opened_at_ms = self._now_ms
         self._note(target, "being undone")
         script = SCRIPTS[self._random.choice(_UNDO_SCRIPTS)]
@@ -175,7 +180,7 @@ class Calls:
             is_closed_itself = one.undo_opened_at_ms is not None and one.is_resolved
             if self.route(one.call_id) == partition and not is_closed_itself:
                 limit_ms = min(limit_ms, one.opened_at_ms)
-            if self.route(f"undo/{one.call_id}") == partition and one.undo_opened_at_ms is not None:
+            if self.route(to_undo_id(one.call_id)) == partition and one.undo_opened_at_ms is not None:
                 limit_ms = min(limit_ms, one.undo_opened_at_ms)
         cuts = [
             (offset + 1, decision.checkpoint)

@@ -1,9 +1,10 @@
-"""Kafka with a consumer group and transactions, and a scheduler that runs one publisher's step at a time.
+"""Kafka with consumer groups and transactions, and a scheduler that runs one publisher's step at a time.
 
 A step ends at each request to Kafka and at each transaction on the state file. So a fault can strike between any two.
 """
 
 import heapq
+from collections import Counter, defaultdict
 from concurrent.futures import Future
 from contextlib import nullcontext
 from functools import partial
@@ -13,7 +14,7 @@ from types import SimpleNamespace
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
 from greenlet import getcurrent, greenlet
 
-from epochfence.log.kafka import reader
+from epochfence.log.kafka import group_requests, reader
 from epochfence.log.topics import CALL_TOPICS, DECISIONS
 from epochfence.operations.publishing import election, gapless_writer, publisher
 from epochfence.operations.publishing.store import OutcomeStore
@@ -66,9 +67,10 @@ class SimulatedCluster(PublisherCluster):
         self.random = random
         self.observer = None
         self.error_rate = 0.0
-        self.members = []
-        """The first is the active one."""
-        self.producer_epoch = 0
+        self.members = defaultdict(list)
+        """By group. The first is the active one."""
+        self.producer_epochs = Counter()
+        self.has_shards = False
         self._agenda = []
         self._order = count()
         self._scheduler = getcurrent()
@@ -79,6 +81,7 @@ class SimulatedCluster(PublisherCluster):
         monkeypatch.setattr(reader, "ReconnectingConsumer", partial(_Consumer, self))
         monkeypatch.setattr(gapless_writer, "Producer", partial(_Producer, self))
         monkeypatch.setattr(election, "Consumer", partial(_Member, self))
+        monkeypatch.setattr(group_requests, "Consumer", partial(_Member, self))
         monkeypatch.setattr(election, "close_member", _Member.close)
         monkeypatch.setattr(publisher, "ThreadPoolExecutor", lambda *_: nullcontext(SimpleNamespace(submit=_call_now)))
         monkeypatch.setattr("epochfence.log.kafka.schemas.Registry", lambda *_, **__: None)  # slow, and not needed
@@ -182,10 +185,11 @@ class SimulatedCluster(PublisherCluster):
             since_s = member.process.silent_since_s
             return since_s is None or self.now_s - since_s < _SESSION_TIMEOUT_S
 
-        self.members = list(filter(is_alive, self.members))
+        for members in self.members.values():
+            members[:] = filter(is_alive, members)
 
-    def get_active(self):
-        return self.members[0].process if self.members else None
+    def list_active(self):
+        return [members[0].process for members in self.members.values() if members]
 
 
 def _call_now(function, *arguments):
@@ -213,7 +217,9 @@ class _Member:
         self._cluster = cluster
         self.process = getcurrent()
         self._offsets = cluster.group_offsets[config["group.id"]]
+        self._members = cluster.members[config["group.id"]]
         self._assigned = None
+        self._place = None
 
     def subscribe(self, topics, on_assign, on_revoke):
         self._place, self._on_assign, self._on_revoke = TopicPartition(topics[0], 0), on_assign, on_revoke
@@ -222,12 +228,12 @@ class _Member:
         cluster = self._cluster
         cluster.request("elect")
         cluster.expel_silent_members()
-        if self not in cluster.members:
+        if self not in self._members:
             self._on_revoke(self, self._assigned or [])
             self._assigned = None
-            cluster.members.append(self)
+            self._members.append(self)
             return
-        assigned = [self._place] if cluster.members[0] is self else []
+        assigned = [self._place] if self._members[0] is self else []
         if assigned != self._assigned:
             self._assigned = assigned
             self._on_assign(self, assigned)
@@ -237,30 +243,35 @@ class _Member:
     def commit(self, offsets, asynchronous):
         self._cluster.request("commit offsets")
         self._cluster.fail_sometimes(KafkaError.REBALANCE_IN_PROGRESS)
-        if self not in self._cluster.members:
+        if self._place is None:  # Kafka lets an outsider commit only to a group without members
+            self._cluster.expel_silent_members()
+        if self._members if self._place is None else self not in self._members:
             raise KafkaException(KafkaError(KafkaError.UNKNOWN_MEMBER_ID))
         self._offsets.update({place.partition: place for place in offsets})
 
     def committed(self, places, timeout_s):
-        self._cluster.request("fetch offsets")
+        if self._place is not None or self._cluster.has_shards:  # else the answer never changes
+            self._cluster.request("fetch offsets")
         return [self._offsets.get(place.partition, place) for place in places]
 
     def close(self):
-        if not self.process.is_killed and self in self._cluster.members:
-            self._cluster.members.remove(self)
+        if not self.process.is_killed and self in self._members:
+            self._members.remove(self)
 
 
 class _Producer:
     def __init__(self, cluster, config):
         self._cluster = cluster
         self._report = config["on_delivery"]
+        self._id = config.get("transactional.id")
         self._epoch = None
         self._queue = []
         self._uncommitted = []
 
     def init_transactions(self, timeout_s):
         self._cluster.request("fence")
-        self._epoch = self._cluster.producer_epoch = self._cluster.producer_epoch + 1
+        self._cluster.producer_epochs[self._id] += 1
+        self._epoch = self._cluster.producer_epochs[self._id]
         self._cluster.observer.on_fence(getcurrent())
 
     def begin_transaction(self):
@@ -270,7 +281,7 @@ class _Producer:
         self._queue.append((topic, partition, Record(key, value, [(name, text.encode()) for name, text in headers])))
 
     def _check_epoch(self):
-        if self._epoch not in (None, self._cluster.producer_epoch):
+        if self._epoch not in (None, self._cluster.producer_epochs[self._id]):
             raise KafkaException(KafkaError(KafkaError._FENCED))
 
     def flush(self, timeout_s):
@@ -284,7 +295,8 @@ class _Producer:
                 for record in (record for _, partition, record in queue if partition == number):
                     topic.partitions[number].records.append(record)
                     self._uncommitted.append((topic, record))
-                    self._cluster.observer.on_write(getcurrent(), number, record)
+                    if queue[0][0] == self._cluster.prefix + self._cluster.observer.topic:
+                        self._cluster.observer.on_write(getcurrent(), number, record)
                 self._cluster.request("deliver")
         except KafkaException as error:
             self._report(error.args[0], None)

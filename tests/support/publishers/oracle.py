@@ -1,6 +1,6 @@
 """Judge a published topic by the scripts of the calls, and by what was done to each replica.
 
-A record is judged when it is written. The whole topic is judged whenever a replica is idle, ready and without lag.
+A record is judged when it is written. A replica's calls are judged whenever it is idle, ready and without lag.
 """
 
 import io
@@ -160,13 +160,16 @@ class OutcomeOracle(_Oracle):
 
     def _judge(self, process):
         self.expire()
-        is_writer = process is self._cluster.get_active() and process.status.is_active
+        is_writer = process in self._cluster.list_active() and process.status.is_active
         situation = is_writer, sum(map(len, self._calls.decisions.values())), list(map(id, self._newest.values()))
         if self._last_judged.get(process) == situation:
             return
         self._last_judged[process] = situation
         blind_until_ms = self.blind_until_ms[process.name] if is_writer else self._ever_blind_until_ms
+        shard = process.options.shard
         for call_id, uses in self._calls.by_id.items():
+            if self._calls.route(call_id) % shard.count != shard.index:
+                continue
             ended = [one for one in uses if one.outcomes]
             # The limit in guarantees.md: without the archive, a new file cannot know calls from around the cut.
             is_unknowable = blind_until_ms and uses[0].opened_at_ms <= blind_until_ms + LOG_RETENTION_MS
@@ -192,7 +195,7 @@ class OutcomeOracle(_Oracle):
             self._judge_details(process, shown, record, about)
 
     def _judge_details(self, process, shown, record, about):
-        if record["labels"] != {"order": shown.call_id}:
+        if record["labels"] != {"order": shown.call_id.rstrip("-")}:
             self.fail("a record has lost its labels", about)
         if process.options.is_avro and record["schema_id"] != process.schema_id:
             self.fail("a record has another schema", about)

@@ -4,6 +4,7 @@ import logging
 import math
 import shutil
 import tempfile
+from collections import defaultdict
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -14,11 +15,11 @@ from epochfence.errors import LogError
 from epochfence.log.topics import OUTCOMES, PUBLISHED_DECISIONS
 from epochfence.operations.publishing import store
 from epochfence.operations.publishing.options import PublisherOptions
+from epochfence.operations.publishing.shards import Shard
 from tests.support.publishers.calls import Calls
 from tests.support.publishers.cluster import Killed, Process, SimulatedCluster
 from tests.support.publishers.oracle import DecisionOracle, OutcomeOracle
 
-REPLICAS = ("a", "b")
 FAULTS = (
     "kill",
     "failover_in_a_backlog",
@@ -46,13 +47,14 @@ _STEP_S, _SLOW_STEP_S, _LAGGING_STEP_S = 0.05, 0.25, 0.6
 _MEMORY = Path("/dev/shm")  # a state file is synced at each transaction
 
 
-def play(seed, faults=FAULTS):
+def play(seed, faults=None, kind=None):
+    kind = kind or Scenario
     with (
         pytest.MonkeyPatch.context() as monkeypatch,
         tempfile.TemporaryDirectory(dir=_MEMORY if _MEMORY.is_dir() else None) as folder,
     ):
         monkeypatch.setattr(store, "_CACHED_CALLS", _CACHED_CALLS[seed % len(_CACHED_CALLS)])
-        scenario = Scenario(Random(seed), faults, monkeypatch, Path(folder))
+        scenario = kind(Random(seed), faults or kind.FAULTS, monkeypatch, Path(folder))
         try:
             scenario.play()
         finally:
@@ -61,7 +63,7 @@ def play(seed, faults=FAULTS):
 
 
 def _get_other(name):
-    return REPLICAS[name == REPLICAS[0]]
+    return "ab"[name[0] == "a"] + name[1:]
 
 
 class _Messages(logging.Handler):
@@ -77,12 +79,16 @@ class _Messages(logging.Handler):
 
 
 class Scenario:
+    FAULTS = FAULTS
+    PARTITION_COUNTS = (1, 3)
+    OUTCOMES_SHARE = 0.8
+
     def __init__(self, random, faults, monkeypatch, folder):
         self._random, self._faults, self._folder = random, faults, folder
         self.trace = []
-        self.topic = OUTCOMES if random.random() < 0.8 else PUBLISHED_DECISIONS
+        self.topic = OUTCOMES if random.random() < self.OUTCOMES_SHARE else PUBLISHED_DECISIONS
         self._kinds = random.sample(faults, min(len(faults), random.randint(2, 7)))
-        self._cluster = SimulatedCluster(monkeypatch, folder, random, partition_count=random.randint(1, 3))
+        self._cluster = SimulatedCluster(monkeypatch, folder, random, random.randint(*self.PARTITION_COUNTS))
         self._calls = Calls(self._cluster, random)
         self.logged = _Messages(logging.WARNING)
         monkeypatch.setattr(logging.getLogger("epochfence"), "handlers", [self.logged])
@@ -98,14 +104,15 @@ class Scenario:
         self._with_answers = random.random() < 0.3
         self._retention_ms = random.choice(_RETENTIONS_MS) if "change_retention" in self._kinds else None
         self._processes = {}
-        self._when_stopped = {name: [] for name in REPLICAS}
-        self._new_files = set(REPLICAS)
+        self._replicas = ["a", "b"]
+        self._when_stopped = defaultdict(list)
+        self._new_files = set(self._replicas)
         self._blindness_of_backups = {}
         self._is_over = False
 
     def play(self):
         cluster, random = self._cluster, self._random
-        for name in REPLICAS:
+        for name in self._replicas:
             cluster.schedule(random.random() * 5, partial(self._start, name))
         for _ in range(random.randint(10, 30)):
             cluster.schedule(random.random() * _DURATION_S, partial(self._calls.send, random.randint(1, 8)))
@@ -127,14 +134,15 @@ class Scenario:
             before = self._oracle.judged.copy()
 
             def are_judged(before=before):
-                running = self._processes.values()
-                return len(running) == 2 and all(self._oracle.judged[one] > before[one] + 3 for one in running)
+                are_ready = (self._oracle.judged[one] > before[one] + 3 for one in self._processes.values())
+                return self._processes.keys() == set(self._replicas) and all(are_ready)
 
             if not self._cluster.run_until(lambda: self.faults or are_judged(), _SETTLING_S):
                 self._oracle.fail("a publisher does not become ready", self.logged.text[-300:])
             if self.faults:
                 return
-            self._restart(self._cluster.get_active().name)
+            for process in self._cluster.list_active():
+                self._restart(process.name)
             self._cluster.run_until(lambda: self.faults, 5)
 
     def end(self):
@@ -150,7 +158,8 @@ class Scenario:
     def _start(self, name):
         while self._when_stopped[name]:
             self._when_stopped[name].pop(0)()
-        self._note(f"{name} starts: answers {self._with_answers}, retention {self._retention_ms}")
+        shard = self._get_shard(name)
+        self._note(f"{name} starts: shard {shard}, answers {self._with_answers}, retention {self._retention_ms}")
         options = PublisherOptions(
             is_avro=self._is_avro,
             with_answers=self._with_answers and self._has_outcomes,
@@ -158,6 +167,7 @@ class Scenario:
             outcomes=self._has_outcomes,
             decisions=not self._has_outcomes,
             skip_archived=True,
+            shard=shard,
         )
         step_s = self._random.choice((_STEP_S, _STEP_S, _SLOW_STEP_S))
         process = Process(name, options, {"outcomes_retention_ms": self._retention_ms}, step_s, self._on_exit)
@@ -165,6 +175,9 @@ class Scenario:
         self._follow_retention()
         self._note_blindness()
         self._cluster.resume(process)
+
+    def _get_shard(self, name):
+        return Shard()
 
     def _follow_retention(self):
         """The operator gives the topic the longest retention that a running publisher has."""
@@ -184,13 +197,16 @@ class Scenario:
         self._note_blindness()
         del self._processes[process.name]
         self._note(f"{process.name} ends: {error!r}")
-        if isinstance(error, LogError) and "archived or deleted" in str(error):
+        if self._needs_new_file(error):
             self._when_stopped[process.name].append(partial(self._delete_file, process.name))
         elif "deleted while they were read" in str(error):
             pass  # the next start goes on, or names what is missing
         elif error is not None and not isinstance(error, Killed) and not self._is_over:
             self._oracle.fail("a publisher ends", repr(error))
         self._cluster.schedule(getattr(process, "downtime_s", 1), partial(self._start, process.name))
+
+    def _needs_new_file(self, error):
+        return isinstance(error, LogError) and "archived or deleted" in str(error)
 
     def _restart(self, name, meanwhile=None):
         if meanwhile is not None:
@@ -220,10 +236,13 @@ class Scenario:
     # ---- faults ----
 
     def _strike(self, kind):
-        active = self._cluster.get_active()
-        name = active.name if active and self._random.random() < 0.6 else self._random.choice(REPLICAS)
+        active = self._choose_active()
+        name = active.name if active and self._random.random() < 0.6 else self._random.choice(self._replicas)
         self._note(f"{kind}, {name}")
         getattr(self, f"_{kind}")(name)
+
+    def _choose_active(self):
+        return next(iter(self._cluster.list_active()), None)
 
     def _kill(self, name, downtime_s=None):
         if process := self._processes.get(name):
@@ -237,7 +256,7 @@ class Scenario:
             self._calls.send(self._random.randint(8, 20))
 
     def _outage(self, _):
-        for name in REPLICAS:
+        for name in self._replicas:
             self._kill(name, self._random.choice((20, 50)))
 
     def _freeze(self, name):
@@ -274,9 +293,7 @@ class Scenario:
         is_careful = self._random.random() < 0.8
 
         def cut(partition):
-            progress = [offsets.get(partition) for offsets in self._cluster.group_offsets.values()]
-            published_until = max((place.offset for place in progress if place), default=0)
-            if self._calls.archive(partition, published_until if is_careful else math.inf):
+            if self._calls.archive(partition, self._get_published_offset(partition) if is_careful else math.inf):
                 self._note(f"partition {partition} is cut at {self._calls.cut_at_ms[partition] / 1000:.1f}")
                 self._note_blindness()
 
@@ -284,6 +301,10 @@ class Scenario:
             self._cluster.schedule(self._random.random() * 3, partial(cut, partition))
         if republishing := [kind for kind in _REPUBLISHING if kind in self._faults]:
             self._cluster.schedule(self._random.random() * 10, partial(self._strike, self._random.choice(republishing)))
+
+    def _get_published_offset(self, partition):
+        progress = [offsets.get(partition) for offsets in self._cluster.group_offsets.values()]
+        return max((place.offset for place in progress if place), default=0)
 
     def _change_answers(self, name):
         self._with_answers = not self._with_answers

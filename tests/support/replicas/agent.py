@@ -30,7 +30,7 @@ class Agent:
         async def book(row: str, item: str) -> list[tuple[str, int]]:
             return await add(row, item)
 
-        @fenced(undo=put_back, key=lambda args: args["row"], deferred=True, **_COMMON)
+        @fenced(undo=put_back, key=lambda args: args["row"], share_result=True, deferred=True, **_COMMON)
         async def pay(row: str, item: str) -> list[tuple[str, int]]:
             return await add(row, item)
 
@@ -42,7 +42,9 @@ class Agent:
         async def bundle(row: str, item: str) -> list[tuple[str, int]]:
             return await change("order", "part 1") + await change("order", "part 2") + await add(row, item)
 
-        @fenced(undo=put_back, key=lambda args: args["row"], idempotent=True, deferred=True, **_COMMON)
+        @fenced(
+            undo=put_back, key=lambda args: args["row"], share_result=True, idempotent=True, deferred=True, **_COMMON
+        )
         async def charge(row: str, item: str) -> list[tuple[str, int]]:
             return await add(row, item, this_call().idempotency_key)
 

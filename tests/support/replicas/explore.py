@@ -13,6 +13,7 @@ from epochfence.agents import FenceAwayError
 from epochfence.clients.ledgers import Ledgers
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.ledgers import parse_ledger_response
+from epochfence.protocol.vocabulary import Verdict
 from epochfence.testing import MemoryCluster
 from tests.support.replicas.agent import Agent
 from tests.support.replicas.machines import Machine, MachinesLoop, RightsOfEachMachine, outside
@@ -179,13 +180,16 @@ class _Run:
         reported = {self._shop.items_of_calls.get(call_id) for call_id in told.not_undone}
         known |= {effect for effect in told.effects if effect[0] in reported - resolved}
         items = Counter(item for item, _ in world)
+        # A report names an overwrite that was escalated during a long pause. Its late answer then lets it be undone.
+        decisions = [found.decision for found in self._cluster.decisions()] if self._stop == "long pause" else []
+        asked = {one.call_id for one in decisions if one.verdict is Verdict.ESCALATE}
         wrong = [
             *(f"the shop has {effect}, and no caller knows it" for effect in sorted(world - known)),
             *(f"a caller was told {effect}, and the shop lacks it" for effect in sorted(known - world)),
             *(f"{item} has {items[item]} effects" for item in self._scene.once if items[item] > 1),
             *["a caller still waits"] * waiting,
             *self._errors,
-            *(f"{call_id} was not undone" for call_id in told.not_undone if not resolved),
+            *(f"{call_id} was not undone" for call_id in told.not_undone if not resolved and call_id not in asked),
             *(f"{start} started after it was resolved" for start in self._on_call.late_starts),
             *(snapshot_faults(self._cluster) if self._is_new else ()),
             *map(str, self._cluster.prove().findings if self._stop in (None, "crash") else ()),

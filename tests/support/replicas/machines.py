@@ -7,7 +7,7 @@ from contextlib import asynccontextmanager
 
 from epochfence.clients.planner_call import AbandonedStartRights
 from epochfence.protocol.ledgers import HEAD, is_ledger_request
-from epochfence.system.contexts import keep_in_empty_context
+from epochfence.system.tasks import keep_in_empty_context
 from epochfence.testing import VirtualTimeLoop
 
 NETWORK_S = 0.005
@@ -62,7 +62,7 @@ class Machine:
             append = connection.append
 
             def send(event):
-                if _is_read_at_start(event):  # a process that stops here has done nothing yet
+                if _is_sent_at_start(event):  # a process that stops here has done nothing yet
                     return append(event)
                 return self.request(_in_words(event), lambda: append(event))
 
@@ -84,8 +84,10 @@ def let_lag(connection, seconds):
     connection.read = lagging
 
 
-def _is_read_at_start(event):
-    return is_ledger_request(event) and event.tool == HEAD and "/~tenants/" in event.call_id
+def _is_sent_at_start(event):
+    if not is_ledger_request(event):
+        return False
+    return "/~locks" in event.call_id or (event.tool == HEAD and "/~tenants/" in event.call_id)
 
 
 def _in_words(event):

@@ -5,9 +5,9 @@ from contextlib import suppress
 
 from epochfence.clients.operator import NothingToResolveError, Operator
 from epochfence.clients.round_trip import new_id
-from epochfence.protocol.conventions.relations import get_undo_target
 from epochfence.protocol.events import Timeout
 from epochfence.protocol.vocabulary import Cause
+from epochfence.wire.call_names import get_undo_target
 
 _CHECK_MS = 20
 """The time from a last check to the start of its function: a few messages."""
@@ -47,7 +47,7 @@ class OnCall:
         async with self._cluster.connect() as connection:
             await escalate(self._cluster, connection, call_id)
             operator = Operator(connection, "on call")
-            resolve = operator.keep if self._stands(_effect_of(call_id)) else operator.done
+            resolve = operator.keep if self._stands(_effect_of(call_id)) else operator.no_effect
             with suppress(NothingToResolveError):
                 decisions = [committed async for committed in resolve(call_id)]
                 self.resolved[_effect_of(call_id)] = decisions[-1]

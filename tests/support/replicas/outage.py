@@ -23,7 +23,7 @@ from epochfence.calls.tools import PersonNeeded
 from epochfence.clients import MemoryJournal
 from epochfence.clients.operator import NothingToResolveError, Operator
 from epochfence.clients.round_trip import new_id
-from epochfence.protocol.conventions.resolutions import Closer
+from epochfence.conventions.endings import Closer
 from epochfence.protocol.events import Result
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories.call_view import CallView
@@ -34,7 +34,7 @@ from tests.support.simulation import isolated_runner
 
 EVENTS = ("escalate", "recover", "resolve", "restart", "land", "answer")
 ORDERS = [order for order in permutations(EVENTS) if order.index("land") < order.index("answer")]
-RESOLUTIONS = ("compensate_again", "done", "keep")
+RESOLUTIONS = ("compensate_again", "no_effect", "keep")
 RESTARTS = ("journal", "snapshot")
 GAPS_S = (0.02, 20)
 """The short gap lets an event overtake the fence's reaction to the one before."""
@@ -171,10 +171,10 @@ class _Outage:
         self._is_up = True
 
     async def _resolve(self):
-        """The operator acts on an escalated call only, and says `done` after looking at the backend."""
+        """The operator acts on an escalated call only, and says `no_effect` after looking at the backend."""
         if self._view().state is not State.NEEDS_A_PERSON:
             return
-        if self._case.resolution == "done":
+        if self._case.resolution == "no_effect":
             self._has_parcel = False
         with suppress(NothingToResolveError):
             async for _ in getattr(Operator(self._connection, "ann"), self._case.resolution)(self._call_id):

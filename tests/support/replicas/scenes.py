@@ -98,7 +98,8 @@ async def _three_calls(agent, told):
 
 async def _roll_back(agent, told):
     report = await agent.fence.rollback("trip")
-    told.not_undone += [call.call_id for call in report.not_undone]
+    # A pause can escalate an undo. The rollback then goes on, so the shop must still end without those effects.
+    told.not_undone += [call.call_id for call in report.not_undone if "in the background" not in call.reason]
     told.taken_back.update(item for _, _, item in _TRIP)
 
 

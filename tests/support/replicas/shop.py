@@ -31,6 +31,7 @@ class Shop:
         self._moods = {item: list(some) for item, some in moods.items()}
         self._numbers = count(1)
         self._numbers_by_key = {}
+        self._last_numbers = {}
         self.rows = {}
         """The name of a row -> its (item, number) pairs."""
         self.story = []
@@ -63,16 +64,24 @@ class Shop:
         await asyncio.sleep(after_s)
         if key is not None and (item, self._numbers_by_key.get(key)) in self.effects:
             return self._numbers_by_key[key]
-        number = self._numbers_by_key[key] = next(self._numbers)
+        number = self._numbers_by_key[key] = self._last_numbers[item] = next(self._numbers)
         self.rows[row] = [*self.rows.get(row, []), (item, number)]
         self.note(f"{row} = {self.rows[row]}")
         return number
 
-    async def read(self, row):
-        return self.rows.get(row, [])
+    def _find_number(self, row, item, occurrence):
+        """An item that the row still has keeps its number. Any other gets the last one that it had."""
+        numbers = [number for name, number in self.rows.get(row, []) if name == item]
+        return numbers[occurrence] if occurrence < len(numbers) else self._last_numbers[item]
 
-    async def write(self, row, pairs):
+    async def read(self, row):
+        """Without the numbers, so that a call's arguments explain its late write, and its undo may remove that."""
+        return [item for item, _ in self.rows.get(row, [])]
+
+    async def write(self, row, items):
         if self._undo_s:
             await asyncio.sleep(self._undo_s)
-        self.rows[row] = [tuple(pair) for pair in pairs]
+        self.rows[row] = [
+            (item, self._find_number(row, item, items[:place].count(item))) for place, item in enumerate(items)
+        ]
         self.note(f"{row} = {self.rows[row]}, by an undo")

@@ -8,8 +8,8 @@ from unittest import mock
 from epochfence.agents import fenced_call, runtime_tools, tool_invocation
 from epochfence.calls.request import Services
 from epochfence.calls.undoing import compensation
-from epochfence.clients.undo_slots import UndoSlots
-from epochfence.system import bulkhead
+from epochfence.calls.undoing.undo_slots import UndoSlots
+from epochfence.system import threads
 
 
 @contextmanager
@@ -19,7 +19,7 @@ def small_pools(size):
         yield
         return
     with (
-        mock.patch.object(bulkhead, "MAX_THREADS_PER_TOOL", size),
+        mock.patch.object(threads, "MAX_THREADS_PER_TOOL", size),
         mock.patch.object(compensation, "_MAX_CONCURRENT_UNDOS_PER_TOOL", size),
         mock.patch.object(fenced_call, "needs_thread", return_value=True),
         mock.patch.object(tool_invocation, "needs_thread", return_value=True),

@@ -17,14 +17,13 @@ from tests.support.runner.suites import ONE_PLUGIN
 ROOT = Path(__file__).resolve().parents[3]
 _ALL = (
     *TESTS,
-    "tests/unit/protocol/conventions",
-    "tests/unit/protocol/test_overdue.py",
-    "tests/unit/protocol/test_restore.py",
-    "tests/unit/protocol/test_seal.py",
-    "tests/unit/protocol/test_snapshot.py",
-    "tests/unit/protocol/test_table_checksum_rule.py",
-    "tests/unit/protocol/test_values.py",
-    "tests/unit/engine/test_watchdog.py",
+    "tests/processor/unit/protocol/test_overdue.py",
+    "tests/processor/unit/protocol/test_restore.py",
+    "tests/processor/unit/protocol/test_seal.py",
+    "tests/processor/unit/protocol/test_snapshot.py",
+    "tests/processor/unit/protocol/test_table_checksum_rule.py",
+    "tests/processor/unit/protocol/test_values.py",
+    "tests/processor/unit/engine/test_watchdog.py",
 )
 
 

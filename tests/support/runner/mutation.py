@@ -20,14 +20,15 @@ BUILD = ROOT / "build" / "mutation"
 COPY, PYTHON = BUILD / "copy", BUILD / "venv" / "bin" / "python"
 MUTMUT = "mutmut==3.8.1"
 TESTS = (
-    "tests/unit/protocol/test_fold_rows.py",
-    "tests/unit/protocol/test_fold_vectors.py",
-    "tests/unit/protocol/test_records.py",
-    "tests/unit/protocol/test_admission.py",
-    "tests/unit/protocol/test_partition.py",
-    "tests/unit/protocol/test_invariants.py",
-    "tests/unit/protocol/test_documented_table.py",
-    "tests/unit/protocol/test_ledger_rows.py",
+    "tests/processor/unit/protocol/test_fold_rows.py",
+    "tests/processor/unit/protocol/test_fold_vectors.py",
+    "tests/processor/unit/protocol/test_records.py",
+    "tests/processor/unit/protocol/test_admission.py",
+    "tests/processor/unit/protocol/test_partition.py",
+    "tests/processor/unit/protocol/test_invariants.py",
+    "tests/processor/unit/protocol/test_documented_table.py",
+    "tests/processor/unit/protocol/test_ledger_rows.py",
+    "tests/processor/unit/protocol/test_keeping.py",
 )
 """Those that hold the protocol and take seconds: mutmut runs for each mutant the ones that reach it."""
 # mutmut knows a source root by the name of src.
@@ -35,7 +36,6 @@ CONFIGURATION = f"""
 [tool.mutmut]
 source_paths = ["src"]
 only_mutate = ["src/epochfence/protocol/*"]
-do_not_mutate = ["src/epochfence/protocol/conventions/*"]
 also_copy = ["schemas", "docs"]
 pytest_add_cli_args_test_selection = {list(TESTS)}
 pytest_add_cli_args = ["-p", "no:cacheprovider"]

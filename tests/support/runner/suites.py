@@ -1,8 +1,9 @@
 """Runs the suites of tests, and prints the result of each.
 
-    python -m tests.support.runner.suites [--types] [quick | rest | SUITE]...
+    python -m tests.support.runner.suites [--types] [PART]... [quick | rest | SUITE]...
 
 `quick` names the suites of `make test`, and `rest` those of `make test-all`. Without a name, all suites run.
+A suite is the folders `tests/PART/SUITE` of the named parts, or of all.
 With `--types`, mypy runs beside them, and its failure fails the run.
 
 Some suites often wait, for Kafka or a timeout. The others only compute, so they run at the same time with a lower
@@ -45,8 +46,14 @@ GROUPS = {
     "rest": ("unit", "system", "property", "model", "compiled", "packaging", "integration"),
 }
 SUITES = (*GROUPS["quick"], *GROUPS["rest"])
-CORE_PACKAGES = ("protocol", "wire", "engine", "log", "stories", "simulation", "system", "text", "cli", "repository")
-"""The suite `core` is these folders of tests/unit, and `unit` the rest. They need only the extra `dev-core`."""
+PARTS = ("processor", "clients", "agents", "mcp_proxy", "tools")
+CORE_FOLDERS = (
+    *(f"tests/processor/unit/{package}" for package in ("protocol", "wire", "engine", "log", "system", "text")),
+    *(f"tests/clients/unit/{package}" for package in ("conventions", "stories")),
+    "tests/agents/unit/ledgers",
+    *(f"tests/tools/unit/{package}" for package in ("simulation", "cli", "repository")),
+)
+"""The suite `core` is these unit tests, and `unit` the rest. They need only the extra `dev-core`."""
 TOTALS = "EPOCHFENCE_TEST_TOTALS"
 FAILURES = "EPOCHFENCE_TEST_FAILURES"
 CLUSTER_FACE = "EPOCHFENCE_TEST_CLUSTER"
@@ -72,6 +79,7 @@ LOW_PRIORITY_TIMEOUT_S = 900
 MYPY_WITHOUT_FRAMEWORKS = [
     "--ignore-missing-imports",
     "--allow-subclassing-any",
+    "--allow-untyped-decorators",
     "--no-warn-return-any",
     "--no-warn-unused-ignores",
     "--disable-error-code=valid-type",
@@ -84,47 +92,42 @@ COMPILED = ROOT / "build" / "compiled"
 # The tests of the modules that hatch_build.py compiles, and of the values that users give to them. Their own suites run
 # them on the source, except those with the mark `once`.
 TESTS_OF_COMPILED = [
-    *(
-        f"tests/unit/{name}.py"
-        for name in (
-            "clients/test_argument_types",
-            "protocol/test_admission",
-            "audit/test_audit_verify",
-            "protocol/test_fold_rows",
-            "protocol/test_fold_vectors",
-            "protocol/test_invariants",
-            "protocol/test_ledger_rows",
-            "engine/test_closed_calls_in_memory",
-            "engine/test_merge",
-            "engine/test_overdue_transaction",
-            "operations/test_outcome_store",
-            "stories/test_pickles",
-            "protocol/test_partition",
-            "audit/test_proof",
-            "protocol/test_records",
-            "engine/test_recovery",
-            "engine/test_repeated_undos",
-            "engine/test_call_counts",
-            "engine/test_closed_calls_on_disk",
-            "engine/test_table_checksum",
-            "engine/test_task",
-            "engine/test_transactions",
-            "protocol/test_values",
-            "protocol/test_vectors",
-            "engine/test_watchdog",
-        )
-    ),
-    "tests/property/test_compiled_codec.py",
-    "tests/property/test_fold_stateful.py",
-    "tests/property/test_task_faults.py",
-    "tests/property/test_task_inputs.py",
-    "tests/replay",
-    "tests/model/test_fold_agrees.py",
-    "tests/compiled",
+    "tests/clients/unit/clients/test_argument_types.py",
+    "tests/clients/unit/stories/test_pickles.py",
+    "tests/processor/unit/engine/test_call_counts.py",
+    "tests/processor/unit/engine/test_closed_calls_in_memory.py",
+    "tests/processor/unit/engine/test_closed_calls_on_disk.py",
+    "tests/processor/unit/engine/test_merge.py",
+    "tests/processor/unit/engine/test_overdue_transaction.py",
+    "tests/processor/unit/engine/test_recovery.py",
+    "tests/processor/unit/engine/test_repeated_undos.py",
+    "tests/processor/unit/engine/test_table_checksum.py",
+    "tests/processor/unit/engine/test_task.py",
+    "tests/processor/unit/engine/test_transactions.py",
+    "tests/processor/unit/engine/test_watchdog.py",
+    "tests/processor/unit/protocol/test_admission.py",
+    "tests/processor/unit/protocol/test_fold_rows.py",
+    "tests/processor/unit/protocol/test_fold_vectors.py",
+    "tests/processor/unit/protocol/test_invariants.py",
+    "tests/processor/unit/protocol/test_ledger_rows.py",
+    "tests/processor/unit/protocol/test_partition.py",
+    "tests/processor/unit/protocol/test_records.py",
+    "tests/processor/unit/protocol/test_values.py",
+    "tests/processor/unit/protocol/test_vectors.py",
+    "tests/tools/unit/audit/test_audit_verify.py",
+    "tests/tools/unit/audit/test_proof.py",
+    "tests/tools/unit/operations/test_outcome_store.py",
+    "tests/processor/property/test_compiled_codec.py",
+    "tests/processor/property/test_fold_stateful.py",
+    "tests/processor/property/test_task_faults.py",
+    "tests/processor/property/test_task_inputs.py",
+    "tests/processor/replay",
+    "tests/processor/model/test_fold_agrees.py",
+    "tests/processor/compiled",
 ]
 UNDER_DEBUG_ALLOCATOR = [
-    *(f"tests/unit/protocol/test_{name}.py" for name in ("fold_rows", "fold_vectors", "partition")),
-    *(f"tests/unit/engine/test_{name}.py" for name in ("closed_calls_in_memory", "recovery", "task")),
+    *(f"tests/processor/unit/protocol/test_{name}.py" for name in ("fold_rows", "fold_vectors", "partition")),
+    *(f"tests/processor/unit/engine/test_{name}.py" for name in ("closed_calls_in_memory", "recovery", "task")),
 ]
 """These run a second time with `PYTHONMALLOC=debug`, which aborts on a write outside an object."""
 
@@ -205,7 +208,7 @@ def report_path(suite: str) -> Path:
 
 def run_suite(suite: str, *targets: Path, options: Sequence[str] = (), **variables: str) -> Outcome:
     """Run pytest over `targets` and count."""
-    if not all(target.exists() for target in targets):
+    if not targets or not all(target.exists() for target in targets):
         return Outcome(suite)
     report = report_path(suite)
     report.unlink(missing_ok=True)
@@ -250,64 +253,72 @@ def is_compiled() -> bool:
     return any(COMPILED.glob("epochfence/*.so"))
 
 
-def run_compiled() -> Outcome:
+def list_targets(suite: str, parts: Sequence[str]) -> list[Path]:
+    """The folders and files of a suite that belong to these parts."""
+    if suite in ("core", "compiled"):
+        return select_by_part(CORE_FOLDERS if suite == "core" else TESTS_OF_COMPILED, parts)
+    return [folder for part in parts if (folder := ROOT / "tests" / part / suite).is_dir()]
+
+
+def select_by_part(paths: Sequence[str], parts: Sequence[str]) -> list[Path]:
+    return [ROOT / path for path in paths if Path(path).parts[1] in parts]
+
+
+def run_compiled(parts: Sequence[str]) -> Outcome:
     """Run the tests of the hot path on its machine code: a few under the debug allocator, and if they pass, all."""
     if not is_compiled():
         return Outcome("compiled")
 
-    def run(paths: Sequence[str], **variables: str) -> Outcome:
-        targets = [ROOT / path for path in paths]
+    def run(targets: Sequence[Path], **variables: str) -> Outcome:
         here = ["-o", f"pythonpath={COMPILED} .", "-m", "not interpreted"]
         return run_suite("compiled", *targets, options=here, **{PACKAGE_VARIABLE: str(COMPILED)}, **variables)
 
-    checked = run(UNDER_DEBUG_ALLOCATOR, PYTHONMALLOC="debug")
-    if checked.failed or checked.broken or not checked.ran():
-        return replace(checked, broken=True, output=f"With PYTHONMALLOC=debug:\n{checked.output}")
-    return run(TESTS_OF_COMPILED)
+    if first := select_by_part(UNDER_DEBUG_ALLOCATOR, parts):
+        checked = run(first, PYTHONMALLOC="debug")
+        if checked.failed or checked.broken or not checked.ran():
+            return replace(checked, broken=True, output=f"With PYTHONMALLOC=debug:\n{checked.output}")
+    return run(list_targets("compiled", parts))
 
 
-def run_named(suite: str, options: Sequence[str]) -> Outcome:
+def run_named(suite: str, parts: Sequence[str], options: Sequence[str]) -> Outcome:
     """Run one suite with all that it needs. `options` are for the suites that test the source."""
     if suite == "compiled":
-        return run_compiled()
-    core = [ROOT / "tests" / "unit" / package for package in CORE_PACKAGES]
-    if suite == "core":
-        return run_suite(suite, *core, options=options)
+        return run_compiled(parts)
     if suite == "unit":
-        options = [*options, *(f"--ignore={folder}" for folder in core)]
+        options = [*options, *(f"--ignore={folder}" for folder in list_targets("core", parts))]
     with what_users_run() if suite == "integration" else nullcontext({}) as variables:
-        return run_suite(suite, ROOT / "tests" / suite, options=options, **variables)
+        return run_suite(suite, *list_targets(suite, parts), options=options, **variables)
 
 
-def run_suites(suites: list[str]) -> list[Outcome]:
+def run_suites(suites: list[str], parts: Sequence[str]) -> list[Outcome]:
     """Run them all, also after one that failed: a person wants the whole list."""
     outcomes = []
     options = ["-m", "not alone and not once" if "compiled" in suites and is_compiled() else "not alone"]
     with ThreadPoolExecutor(1) as thread:
-        beside = {suite: thread.submit(run_named, suite, options) for suite in suites if suite in COMPUTING}
+        beside = {suite: thread.submit(run_named, suite, parts, options) for suite in suites if suite in COMPUTING}
         try:
             # The suites with a broker wait most, so they run while the computing suites have work left.
             for suite in sorted(suites, key=lambda suite: (suite in beside, suite not in ("integration", "smoke"))):
                 print(f"\n--- suite {suite}", flush=True)
-                outcomes.append(beside[suite].result() if suite in beside else run_named(suite, options))
+                outcomes.append(beside[suite].result() if suite in beside else run_named(suite, parts, options))
                 print(outcomes[-1].output, end="", flush=True)
         finally:
             thread.shutdown(cancel_futures=True)  # after Ctrl-C no further suite starts
-    if "integration" in suites and not os.environ.get(CLUSTER_FACE):
+    if "integration" in suites and "tools" in parts and not os.environ.get(CLUSTER_FACE):
         # The suite has just run on the local broker. Where a container engine answers, show that face too.
         print("\n--- suite container", flush=True)
-        faces = ROOT / "tests" / "integration" / "test_cluster_faces.py"
+        faces = ROOT / "tests" / "tools" / "integration" / "test_cluster_faces.py"
         outcomes.append(run_suite("container", faces, **{CLUSTER_FACE: "container"}))
-    if files := list_files_with_mark("alone", suites):
+    if files := list_files_with_mark("alone", suites, parts):
         print("\n--- suite alone", flush=True)
         with what_users_run() if "integration" in suites else nullcontext({}) as variables:
             outcomes.append(run_suite("alone", *files, options=["-m", "alone"], **variables))
     return outcomes
 
 
-def list_files_with_mark(mark: str, suites: Sequence[str]) -> list[Path]:
+def list_files_with_mark(mark: str, suites: Sequence[str], parts: Sequence[str]) -> list[Path]:
     """Search the text, because collecting the suites again would take longer than these tests."""
-    files = (file for suite in suites for file in (ROOT / "tests" / suite).rglob("test_*.py"))
+    files = (file for part in parts for suite in suites for file in (ROOT / "tests" / part / suite).rglob("test_*.py"))
     return sorted(file for file in files if f"@pytest.mark.{mark}\n" in file.read_text("utf-8"))
 
 
@@ -318,11 +329,14 @@ def suites_named(names: Sequence[str]) -> list[str]:
 
 def main() -> int:
     """Run the suites that are named, or all."""
-    wanted = suites_named([name for name in sys.argv[1:] if name != "--types"])
+    parts = [part for part in PARTS if part in sys.argv[1:]]
+    wanted = suites_named([name for name in sys.argv[1:] if name not in ("--types", *PARTS)])
     unknown = [suite for suite in wanted if suite not in SUITES]
     if unknown:
-        print(f"no such suite: {', '.join(unknown)}; there are {', '.join(SUITES)}", file=sys.stderr)
+        print(f"no such part or suite: {', '.join(unknown)}; there are {', '.join(PARTS + SUITES)}", file=sys.stderr)
         return 2
+    if parts:
+        wanted = [suite for suite in wanted if list_targets(suite, parts)]
     os.environ["JDK_JAVA_OPTIONS"] = f"{SHORT_LIVED_JVM_OPTIONS} {QUICK_JAVA_START}"
     share = os.environ.get(rotation.VARIABLE) or rotation.derive_from_commit(ROOT)
     os.environ[rotation.VARIABLE] = share
@@ -331,7 +345,7 @@ def main() -> int:
     failures_file = os.environ.pop(FAILURES, None)
     with ThreadPoolExecutor(1) as thread:
         mypy = thread.submit(type_errors) if "--types" in sys.argv else None
-        outcomes = run_suites(wanted)
+        outcomes = run_suites(wanted, parts or PARTS)
     mypy_errors = mypy.result() if mypy else []
     print_times(outcomes)
     print(f"CASES: {rotation.VARIABLE}={share}")

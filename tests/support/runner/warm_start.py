@@ -70,7 +70,7 @@ def _imports_of(command):
         case [sys.executable, "-m", "epochfence", "mcp", "login" | "logout", *_]:
             return (*_COMMAND_LINE, "epochfence.mcp_proxy.transport.login")
         case [sys.executable, "-m", "epochfence", "mcp", "status" | "check" | "probe", *_]:
-            return (*_COMMAND_LINE, *(f"epochfence.mcp_proxy.{verb}" for verb in ("status", "authoring.probe")))
+            return (*_COMMAND_LINE, "epochfence.mcp_proxy.status", "epochfence.testing.probing.mcp.probe")
         case [sys.executable, "-m", module, *_] if module in _WITH_COMMAND_LINE:
             return _COMMAND_LINE
     return None

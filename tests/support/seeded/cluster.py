@@ -6,8 +6,7 @@ from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from itertools import count, product
 
-from epochfence.clients.connections.interface import Appended
-from epochfence.clients.connections.log_reader import Batch
+from epochfence.clients.connections.interface import Appended, Batch
 from epochfence.engine.process.assignment import ends_with_last_commit
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import ClusterError, FencedError, LogError

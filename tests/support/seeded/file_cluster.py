@@ -1,8 +1,8 @@
 """The same runs on a log in a file: its processor on a real SQLite file, which dies, leaves, and finds the disk full.
 
-What is not here is the socket between the clients and the processor (tests/system/test_file_kills.py has it). What a
-client does when it has lost the processor is: an event that is in the file by then is acknowledged, another one is sent
-again.
+What is not here is the socket between the clients and the processor (tests/processor/system/test_file_kills.py has it).
+What a client does when it has lost the processor is: an event that is in the file by then is acknowledged, another one
+is sent again.
 """
 
 import asyncio

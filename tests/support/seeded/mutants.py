@@ -18,13 +18,13 @@ from unittest import mock
 
 from epochfence.clients import planner_call
 from epochfence.clients.gateway import ToolGateway
+from epochfence.clients.start_election import find_winning_event_id
 from epochfence.engine import startup_recovery, timeout_gate
 from epochfence.engine.process import assignment
 from epochfence.engine.task import PartitionTask
 from epochfence.engine.watchdog import Watchdog
 from epochfence.log.committed_decision import CommittedDecision, decode_committed
 from epochfence.log.interface import CommittedRecord, LogRecord
-from epochfence.protocol.conventions.start_election import find_winning_event_id
 from epochfence.protocol.table_checksum import Completeness
 from tests.support.mutants.catalogue import ENGINE
 from tests.support.mutants.swap import in_place

@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine, Iterable
 from typing import Any
 
 from epochfence.clients.planner_call import AbandonedStartRights
-from epochfence.system.contexts import keep_in_empty_context
+from epochfence.system.tasks import keep_in_empty_context
 from epochfence.testing import VirtualTimeLoop
 from epochfence.testing.virtual_time import NothingWillComeError
 from tests.support.seeded.chance import Chance

@@ -35,6 +35,7 @@ class Pod:
 
     def __init__(self, workload, number, stored, directory):
         self.name = f"{workload}-{number}"
+        self._number = number
         self.port = free_port_pair()
         self._spec = WORKLOADS[workload]
         (self._container,) = self._spec["template"]["spec"]["containers"]
@@ -81,6 +82,8 @@ class Pod:
                 return self._stored[name][key]
             case {"valueFrom": {"fieldRef": {"fieldPath": "metadata.name"}}}:
                 return self.name
+            case {"valueFrom": {"fieldRef": {"fieldPath": "metadata.labels['apps.kubernetes.io/pod-index']"}}}:
+                return str(self._number)
         return self._localized(variable["value"])
 
     def _localized(self, text):

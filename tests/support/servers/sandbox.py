@@ -278,11 +278,11 @@ class Sandbox:
         producer.init_transactions(30)
         return producer
 
-    def read(self, name: str) -> list[list[Record]]:
+    def read(self, name: str, partitions: int | None = None) -> list[list[Record]]:
         """The committed records of a topic, a list for each partition."""
         consumer = Consumer(reader_config(self._settings, self.bootstrap))
-        records: list[list[Record]] = [[] for _ in range(self.partitions)]
-        unread = set(range(self.partitions))
+        records: list[list[Record]] = [[] for _ in range(partitions or self.partitions)]
+        unread = set(range(len(records)))
         consumer.assign([TopicPartition(self.prefix + name, n, OFFSET_BEGINNING) for n in unread])
         deadline = time.monotonic() + SILENCE_S
         while unread:

@@ -103,7 +103,7 @@ class Workload:
         hasty = tool("hasty", timeout=_SHORT_S)
         final = tool("final", undo=None)
         self._tools = {
-            "key": tool("keyed", key="order"),
+            "key": tool("keyed", key="order", share_result=True),
             "resource": tool("locking", resource=lambda args: f"row {args['order']}", before=read),
             "inner call": tool("outer", write_by_inner_call, undo=nothing),
             "finish": finishing,
@@ -164,7 +164,7 @@ class Workload:
             decisions = self._operator.keep(story.call_id)
         elif kind == "operator undoes":
             self.effects[order] = 0
-            decisions = self._operator.done(story.call_id)
+            decisions = self._operator.no_effect(story.call_id)
         else:
             self._failing_undos.discard(order)  # the backend is fixed, and the agent retries by itself
             return

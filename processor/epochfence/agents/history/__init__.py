@@ -8,5 +8,6 @@ book again. So before each model request, the history is compared with the log a
 - A *bookmark* is a cursor into the conversation's ledger (its append-only list of calls), saved with the history.
 - A *turn* is a user message and everything up to the model's final reply.
 
-Start with `rules`. Then read `turn_reader`, which finds what to add, and `ordering`, which decides where it goes.
+Start with `rules`. Then read `turn_reader` and `history_comparison`, which find what to add, and `ordering`, which
+decides where it goes.
 """

@@ -22,12 +22,12 @@ from itertools import count
 from typing import NamedTuple
 
 from epochfence.agents.history import matching, restored_ids
-from epochfence.agents.history.missed_calls import Audience, MissedCall, PendingUpdate
-from epochfence.agents.history.notice_lines import (
+from epochfence.agents.history.call_descriptions import (
     format_earlier_attempt_line,
     format_earlier_turn_line,
     prefix_call_reference,
 )
+from epochfence.agents.history.missed_calls import Audience, MissedCall, PendingUpdate
 from epochfence.agents.history.rules import ModelToolCall
 
 

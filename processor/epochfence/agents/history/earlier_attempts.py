@@ -12,13 +12,13 @@ from typing import Any
 from epochfence.agents.history.call_descriptions import to_missed_call
 from epochfence.agents.history.missed_calls import MissedCall
 from epochfence.agents.history.missed_reader import MissedCallsReader
+from epochfence.calls import ledgers
 from epochfence.calls.call_log import CallLog, LedgerRecord
 from epochfence.calls.conversation.listing import attach_parent_undo, fetch_calls
 from epochfence.calls.conversation.pending_rollbacks import PendingRollbacks
+from epochfence.calls.ledgers import CallRequested, TurnMark
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Committed
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRequested, TurnMark
 
 
 @dataclass
@@ -61,6 +61,8 @@ async def fetch_earlier_attempts(
             entry = record.entry
             if entry.agent != turn_start.agent:
                 continue
+            if isinstance(entry, ledgers.HistoryDeleted):
+                break
             if isinstance(entry, TurnMark):
                 if entry.turn == current_turn:
                     attempts.call_ids.update(entry.adopted_call_ids)

@@ -11,8 +11,8 @@ from collections.abc import Callable, Container, Sequence
 from epochfence.agents.history.missed_calls import CallPath
 from epochfence.agents.history.restored_ids import list_restored_ids
 from epochfence.agents.history.turns import Turn
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.request_metadata import RequestView
+from epochfence.calls import ledgers
+from epochfence.calls.ledgers.request_metadata import RequestView
 
 _LEGACY_ID_SUFFIX = re.compile(r"_restored\d+$")
 """Version 0.3.0 gave this suffix to the id of a call that it added back to a history."""

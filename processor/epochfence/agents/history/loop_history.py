@@ -11,18 +11,25 @@ The first comparison covers all answers. It yields a *bookmark* (a log position)
 """
 
 from collections import Counter
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from epochfence.agents.history import ordering
-from epochfence.agents.history.loop_messages import LoopMessageWriter, list_results
-from epochfence.agents.history.provider_messages import CONTENT_READER, MessageFormat, get_text
-from epochfence.agents.history.rules import MessageKind
-from epochfence.agents.history.saved_results import group_results
+from epochfence.agents import restoring
+from epochfence.agents.adapter import MissedCall
+from epochfence.agents.history import ordering, rules
+from epochfence.agents.history.provider_messages import (
+    CONTENT_READER,
+    MessageFormat,
+    build_text_item,
+    get_content,
+    get_text,
+    group_results,
+)
+from epochfence.agents.history.rules import Message, MessageKind, ModelToolCall
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
-from epochfence.agents.restoring import History
+from epochfence.agents.restoring import History, Restored
 
 _IdAndTool = tuple[str, str]
 
@@ -62,7 +69,7 @@ class HistoryTracker:
         unreturned_ids.remove(tool_call_id)
         self._returned_calls[tool_call_id or "", name] += 1
 
-    def build_history(self, tools: Collection[str], writer: LoopMessageWriter) -> History:
+    def build_history(self, tools: Collection[str], writer: "LoopMessageWriter") -> History:
         messages = self._format.wrap_all(self._messages)
         returned_tool_by_id = dict(self._returned_calls.keys())  # each key is (tool_call_id, tool)
         answers = group_results(messages, returned_tool_by_id)
@@ -79,6 +86,7 @@ class HistoryTracker:
             messages=messages,
             turn=find_current_turn(messages, CONTENT_READER, self._turn_ids),
             begins_run=self._is_first_request,
+            run_key=self,
             bypassed=ordering.find_result_ids_since_last_reply(messages) - returned_tool_by_id.keys(),
             answers_to=list_answers_to_verify,
             # What the model already knows, and must not be told twice.
@@ -100,3 +108,75 @@ class HistoryTracker:
         if self._unreturned_ids:
             return None
         return find_current_turn(self._format.wrap_all(self._messages), CONTENT_READER, self._turn_ids)
+
+
+# ---- restoring -------------------------------------------------------------------------------------------------------
+# Write the tool calls that a crash has lost back into the message list of a `ToolLoop`, in the provider's format.
+#
+# If the list has the call `book(seat=12)` without its result, the logged result is filled in. If it lacks the call too,
+# both are added. `restoring` has found these `additions` by comparing the list with the log.
+
+
+class LoopMessageWriter:
+    """Edits `messages` in place. `render` turns a tool's name and result into message content."""
+
+    def __init__(
+        self, messages: list[Any], message_format: MessageFormat, render: Callable[[str, Any], str | list[Any]]
+    ) -> None:
+        self._messages = messages
+        self._format = message_format
+        self._render = render
+
+    def insert(self, history: History, additions: Restored) -> None:
+        """Append what is missing, then let `arrange_messages` move it to where providers accept it."""
+        message_format = self._format
+        added = []
+        # 1. Results for calls that have none.
+        pairs = additions.for_each(history.unanswered)
+        for index in ordering.order_for_answering(history.messages) if pairs else ():
+            unanswered, call = pairs[index]
+            text = rules.PLACEHOLDER_RESULT if call is None else self._render_result(call, additions)
+            added.append(message_format.build_result(unanswered.tool_call_id, text))
+        # 2. A filler assistant message, which some providers require between a tool result and a user message.
+        filler = build_text_item("assistant", rules.FILLER_REPLY)
+        if message_format.needs_filler and ordering.needs_filler([*history.messages, *message_format.wrap_all(added)]):
+            added.append(filler)
+        # 3. Notes, such as "book(seat=12) was undone".
+        if additions.note:
+            added.append(build_text_item("user", additions.note))
+        # 4. Calls that the messages have lost entirely.
+        for call in additions.calls:
+            added.append(message_format.build_call(ModelToolCall(call.tool_call_id, call.name, call.arguments)))
+            added.append(message_format.build_result(call.tool_call_id, self._render_result(call, additions)))
+        messages = [*history.messages, *message_format.wrap_all(added)]
+        arranged = ordering.arrange_messages(messages, message_format.wrap(filler), build_text_item)
+        if added or arranged != messages:
+            self._messages[:] = message_format.unwrap_all(arranged)
+
+    def has_result(self, messages: list[Message[Any]], call: MissedCall) -> bool:
+        """Return whether the messages already contain the result that restoring `call` would add."""
+
+        def normalize(content: Any) -> Any:
+            if isinstance(content, str):
+                return rules.without_notes(content).strip()
+            blocks = [block for block in content or () if rules.NOTE_HEADER not in str(block)]
+            item = {"content": blocks}
+            return blocks if CONTENT_READER.attachments(item) else get_text(item).strip()
+
+        results = list_results(messages, call.tool_call_id)
+        if not call.is_direct or not results:  # direct: made by the model, not inside another tool
+            return False
+        restored = normalize(self._render_result(call, Restored()))
+        return all(normalize(result) == restored for result in results)
+
+    def _render_result(self, call: MissedCall, additions: Restored) -> str | list[Any]:
+        if call.error is not None:
+            return str(call.error)
+        try:
+            return self._render(call.name, call.answer)
+        except Exception as error:  # noqa: BLE001 - `render` is application code
+            return restoring.log_and_withhold_result(call, error, additions)
+
+
+def list_results(messages: list[Message[Any]], tool_call_id: str) -> list[Any]:
+    return [get_content(message.item) for message in messages if message.answers == tool_call_id]

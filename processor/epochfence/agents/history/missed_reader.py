@@ -22,17 +22,17 @@ from epochfence.agents.tool_options import FencedTool
 from epochfence.calls.conversation.exclusive_runs import ExclusiveRun
 from epochfence.calls.conversation.forgotten_calls import build_late_retry_error
 from epochfence.calls.conversation.logged_calls import ConversationUpdates, LoggedCall
-from epochfence.calls.runtime import CallRuntime
+from epochfence.calls.ledgers.request_metadata import RequestView
+from epochfence.calls.runtime import Calls
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Committed, Kept
-from epochfence.protocol.conventions.request_metadata import RequestView
 
 
 @dataclass(frozen=True)
 class MissedCallsReader:
     """Use it only on the fence's event loop."""
 
-    runtime: CallRuntime
+    runtime: Calls
     tools: Mapping[str, FencedTool]  # by name in the log
     scope: CallScope | None  # the tool calls that this agent runs inside
     agent: str
@@ -151,9 +151,16 @@ class MissedCallsReader:
             calls=calls,
             news=updates,
             tools_by_id=tools_by_id,
+            suspended_ids=_list_direct_ids(changes.suspended, len(agent_path)),
             notes=[update.note for update in updates if update.audience is Audience.EVERY],
             corrections={update.mark: update.note for update in updates if update.audience is not Audience.EVERY},
         )
+
+
+def _list_direct_ids(calls: list[LoggedCall], depth: int) -> list[str]:
+    """Return the tool_call_ids of the calls that the agent at `depth` has made itself."""
+    paths = [logged.request.path for logged in calls if logged.request.is_direct]
+    return [path[depth].tool_call_id for path in paths if len(path) == depth + 1]
 
 
 def add_undos_to_report(changes: ConversationUpdates, may_be_in_history: Callable[[LoggedCall], bool]) -> None:

@@ -11,11 +11,11 @@ from epochfence.agents.history.missed_reader import MissedCallsReader
 from epochfence.agents.history.model_messages import NotDone, append_nested_effects
 from epochfence.agents.scope.call_sites import CallScope
 from epochfence.agents.tool_options import FencedTool
+from epochfence.calls import ledgers
 from epochfence.calls.conversation.listing import attach_parent_undo, fetch_calls
 from epochfence.calls.conversation.logged_calls import LoggedCall
 from epochfence.clients.outcomes import Committed, Escalated
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.finishing import uses_forward_recovery
+from epochfence.conventions.endings import uses_forward_recovery
 
 
 def may_have_nested_effects(scope: CallScope) -> bool:

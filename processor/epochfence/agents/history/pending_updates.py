@@ -25,14 +25,14 @@ from epochfence.agents.history.missed_calls import Audience, CallPath, PendingUp
 from epochfence.agents.history.model_messages import describe_completion, describe_repeat, describe_retried_call
 from epochfence.agents.scope.call_numbering import short_hash
 from epochfence.agents.tool_options import FencedTool
+from epochfence.calls import ledgers
 from epochfence.calls.advice.texts import describe_rollback
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import parse_call_kind
 from epochfence.calls.conversation.logged_calls import ConversationUpdates, LoggedCall
+from epochfence.calls.ledgers.request_metadata import RequestView
 from epochfence.clients.outcomes import Committed
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.relations import TRANSACTION
-from epochfence.protocol.conventions.request_metadata import RequestView
+from epochfence.wire.call_names import TRANSACTION
 
 
 class _UpdateDraft(NamedTuple):

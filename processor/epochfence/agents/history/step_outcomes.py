@@ -14,13 +14,13 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
+from epochfence.calls import ledgers
 from epochfence.calls.call_log import CallLog
+from epochfence.calls.ledgers import OutcomeReported
+from epochfence.calls.ledgers.request_metadata import RequestView
 from epochfence.calls.request import CallResult
-from epochfence.calls.runtime import CallRuntime, Started
+from epochfence.calls.runtime import Calls, Started
 from epochfence.clients.outcomes import Committed
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import OutcomeReported
-from epochfence.protocol.conventions.request_metadata import RequestView
 from epochfence.system.bounded_dict import BoundedDict, BoundedSuspects
 
 _MAX_TRACKED = 10_000
@@ -39,7 +39,7 @@ class StepOutcomes:
         self.interrupted_model_calls = BoundedSuspects[str](_MAX_TRACKED)
         """Hashed ids of framework calls that a cancellation or an outage has ended. See `overridden_results`."""
 
-    async def wait(self, runtime: CallRuntime, started: Started) -> CallResult:
+    async def wait(self, runtime: Calls, started: Started) -> CallResult:
         """Wait for a call's result, and record whether its caller got it."""
         request = started.call.request
         if request.conversation is None or not RequestView(request.note).is_step_call:
@@ -59,7 +59,7 @@ class StepOutcomes:
             self._returned[request.conversation, call_result.outcome.call_id] = request.note
         return call_result
 
-    async def _wait_for_framework_call(self, runtime: CallRuntime, started: Started) -> CallResult:
+    async def _wait_for_framework_call(self, runtime: Calls, started: Started) -> CallResult:
         """Wait for a call made through a framework, and record a cancellation under the model's tool call."""
         enclosing_calls = RequestView(started.call.request.note).path
         if not enclosing_calls:

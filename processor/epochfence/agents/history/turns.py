@@ -7,7 +7,7 @@ whose reply it has stored). A framework's message id would not do, because a res
 Each agent run of a named turn has an `ExclusiveRun`, which stops it once it is superseded.
 """
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from types import EllipsisType
@@ -17,9 +17,9 @@ from epochfence.agents.history.rules import ContentReader, Item, Message, Messag
 from epochfence.agents.history.text_digests import TurnDigests, hash_turns
 from epochfence.calls.conversation.exclusive_runs import ExclusiveRun
 from epochfence.calls.conversation.turn_order import TurnId, hash_turn_id, validate_turn_id
+from epochfence.calls.ledgers import TurnMark
+from epochfence.calls.ledgers.request_metadata import build_turn_metadata
 from epochfence.errors import UsageError, require_type
-from epochfence.protocol.conventions.ledgers import TurnMark
-from epochfence.protocol.conventions.request_metadata import build_turn_metadata
 
 
 def create_run(turn: object, *, exclusive: bool) -> ExclusiveRun | None:
@@ -82,6 +82,8 @@ class Turn:
     """Whether lost calls have already been put back into the history after the user message."""
     hash_texts: Callable[[str], list[TurnDigests]] = lambda conversation: []
     """Reads the entire history. See `text_digests`."""
+    unanswered_before: int = 0
+    """How many user messages directly precede this turn's, with no reply between them."""
 
     @property
     def run(self) -> ExclusiveRun | None:
@@ -112,14 +114,27 @@ def find_current_turn(
 ) -> Turn | None:
     """Like `turn_of`, for wrapped messages."""
     later_kinds = set[MessageKind]()
-    for message in reversed(messages):
+    newest_first = reversed(messages)
+    for message in newest_first:
         if message.kind is MessageKind.USER:
             return Turn(
                 ids,
                 is_unanswered=MessageKind.MODEL not in later_kinds,
                 has_restored_calls=MessageKind.RESTORED in later_kinds,
                 hash_texts=partial(hash_turns, messages, content),
+                unanswered_before=_count_unanswered(newest_first, content),
             )
         later_kinds.add(message.kind)
     # There may be no user message if the provider stores the history.
     return None if ids is None else Turn(ids)
+
+
+def _count_unanswered(newest_first: Iterator[Message[Item]], content: ContentReader[Item]) -> int:
+    """An empty message is no reply. Applications store one before the reply is streamed into it."""
+    count = 0
+    for message in newest_first:
+        is_reply = message.kind is MessageKind.MODEL and (content.text(message.item) or "").strip()
+        if is_reply or message.kind is MessageKind.ANSWER:
+            break
+        count += message.kind is MessageKind.USER
+    return count

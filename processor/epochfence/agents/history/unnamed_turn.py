@@ -9,11 +9,11 @@ from collections.abc import Sequence
 
 from epochfence.agents.history.text_digests import TurnDigests, has_other_attachments, list_equal_messages
 from epochfence.agents.history.turns import Turn
+from epochfence.calls import ledgers
 from epochfence.calls.call_log import CallLog, LedgerRecord
 from epochfence.calls.conversation.listing import bookmark_to_position
+from epochfence.calls.ledgers import CallRequested, TurnFingerprint
 from epochfence.clients.ledgers import LedgerHead
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRequested, TurnFingerprint
 
 
 class UnnamedTurnReader:

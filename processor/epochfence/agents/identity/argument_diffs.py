@@ -24,10 +24,11 @@ from decimal import Decimal
 from typing import Any, NamedTuple
 from uuid import UUID
 
-from epochfence.agents.values.arguments import CallArguments, to_json_value
+from epochfence.agents.values.arguments import CallArguments
 from epochfence.agents.values.classes import find_class, get_short_name
 from epochfence.agents.values.codec import ValueCodec
 from epochfence.agents.values.differences import Difference, iter_differences
+from epochfence.agents.values.fingerprints import to_json_value
 from epochfence.agents.values.shapes import BYTES, Snapshot, get_classes_by_path, get_snapshot
 from epochfence.agents.values.stored_arguments import SECRETS_DIGEST_KEY, StoredArguments
 from epochfence.agents.values.type_tags import has_enum

@@ -19,17 +19,18 @@ from epochfence.agents.identity.argument_diffs import (
     has_same_signature,
     secrets_differ,
 )
-from epochfence.agents.values.arguments import CallArguments, to_json_value
+from epochfence.agents.values.arguments import CallArguments
 from epochfence.agents.values.differences import Difference, iter_differences
+from epochfence.agents.values.fingerprints import to_json_value
 from epochfence.agents.values.stored_arguments import StoredArguments
 from epochfence.agents.values.type_tags import has_enum
 from epochfence.agents.values.whole_values import list_texts
 from epochfence.calls.keys.equality import Equality
 from epochfence.calls.keys.key_conflicts import find_differing_keys
-from epochfence.protocol.conventions.ledgers import fit_into_label
-from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
-from epochfence.protocol.conventions.requests import parse_request
+from epochfence.conventions.arguments import parse_request
+from epochfence.conventions.relations import CONVERSATION_LABEL
 from epochfence.protocol.events import ToolCall
+from epochfence.wire.call_names import fit_into_label
 
 _UNKNOWN_NAME = "a value that is not logged"
 

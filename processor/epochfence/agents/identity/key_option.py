@@ -10,7 +10,7 @@ from typing import Any
 
 from epochfence.agents.tool_options import ArgumentsCallback, FencedTool
 from epochfence.errors import UsageError
-from epochfence.system.usage_hints import suggest_name
+from epochfence.text.names import suggest_name
 
 KeyOption = str | tuple[str, ...] | ArgumentsCallback
 

@@ -6,13 +6,14 @@ A keyed call's id is derived from the text of its key, which those releases form
 from typing import Any
 
 from epochfence.agents.identity.key_text import SECRET_PREFIX, format_key
-from epochfence.agents.values.arguments import CallArguments, to_json_value
+from epochfence.agents.values.arguments import CallArguments
+from epochfence.agents.values.fingerprints import to_json_value
 from epochfence.agents.values.stored_arguments import StoredArguments
-from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
+from epochfence.conventions.relations import CONVERSATION_LABEL
 from epochfence.protocol.events import ToolCall
 
 
-def is_older_than_0_4_0(call: ToolCall) -> bool:
+def may_have_legacy_id(call: ToolCall) -> bool:
     """Return whether a legacy id may match this call. For a newer call, the same id could mean a different key."""
     return not StoredArguments.parse(call.arguments).includes_defaults
 
@@ -28,7 +29,7 @@ def list_legacy_key_texts(arguments: CallArguments, keys: list[Any], tool_name: 
     return texts
 
 
-def is_equal_in_0_2_0(arguments: CallArguments, logged: StoredArguments, call: ToolCall) -> bool:
+def has_equal_raw_arguments(arguments: CallArguments, logged: StoredArguments, call: ToolCall) -> bool:
     """Return whether 0.2.0 stored this call with the same arguments. It logged them raw, and set no labels."""
     if logged.includes_defaults or logged.digests or CONVERSATION_LABEL in call.labels:
         return False

@@ -1,19 +1,26 @@
 """Give the running code access to the tool call and conversation that enclose it."""
 
 import inspect
-from collections.abc import Callable, Coroutine, Iterator
+from collections import Counter
+from collections.abc import Callable, Coroutine, Hashable, Iterator
 from contextlib import contextmanager
 from functools import wraps
 from typing import Any, TypeVar, cast
 
 from epochfence.agents.history.model_messages import FenceAwayError
-from epochfence.agents.scope.call_sites import ModelCall, enter_scope, get_certain_scope, get_current_scope
+from epochfence.agents.scope.call_sites import (
+    ModelCall,
+    enter_scope,
+    get_agent_scope,
+    get_certain_scope,
+    get_current_scope,
+)
 from epochfence.agents.tool_options import FenceInterface
 from epochfence.calls.call_states import parse_call_kind
 from epochfence.calls.conversation.exclusive_runs import SupersededError
 from epochfence.calls.run_state import READING_CALL, ExecutionContext
 from epochfence.errors import LateRetryError, UsageError
-from epochfence.protocol.conventions.relations import TRANSACTION
+from epochfence.wire.call_names import TRANSACTION
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
@@ -42,10 +49,17 @@ def current_conversation() -> str | None:
 
 def current_model_call() -> ModelCall | None:
     """Return the innermost enclosing model tool call, or None."""
-    scope = get_current_scope()
+    scope = get_agent_scope()
     if scope is not None and scope.model_tool_calls:
         return scope.model_tool_calls[-1].call
     return None
+
+
+def record_agent_with_turn() -> None:
+    """An agent that names its turn keeps its own conversation if the unfenced tool around it has none to give."""
+    scope = get_current_scope()
+    if scope is not None and scope.is_model_tool_call and scope.parent_execution is None and not scope.conversation():
+        scope.model_tool_calls[-1].hosts_main_agent = True
 
 
 def list_enclosing_call_ids(fence: FenceInterface) -> list[str]:
@@ -73,7 +87,7 @@ def record_fatal_error(error: FenceAwayError | SupersededError | LateRetryError)
             model_call.call.exclusive_run.late_retry = error
 
 
-def record_sub_agent_step(*, begins_run: bool = False) -> None:
+def record_sub_agent_step(run_key: Hashable, *, begins_run: bool = False) -> None:
     """If this agent runs inside a model's tool call, it owes that call a final reply.
 
     Raises that call's fatal error, before this agent's model can act on a result that a hook made up in its place.
@@ -83,16 +97,30 @@ def record_sub_agent_step(*, begins_run: bool = False) -> None:
         if error := scope.model_tool_calls[0].fatal_error:
             raise error
         parent_call = scope.model_tool_calls[-1]
-        parent_call.unfinished_sub_agents = max(parent_call.unfinished_sub_agents + begins_run, 1)
+        unfinished = parent_call.unfinished_sub_agents
+        unfinished[run_key] = max(unfinished[run_key] + begins_run, 1)
         parent_call.has_unread_notes = False
 
 
-def record_sub_agent_reply() -> None:
-    """Counterpart of `record_sub_agent_step`."""
+def record_sub_agent_tool_call(run_key: Hashable) -> None:
+    """Like `record_sub_agent_step`, for a framework that tells its runs apart only in their tool calls."""
     scope = get_current_scope()
     if scope is not None and scope.model_tool_calls:
-        parent_call = scope.model_tool_calls[-1]
-        parent_call.unfinished_sub_agents = max(parent_call.unfinished_sub_agents - 1, 0)
+        scope.model_tool_calls[-1].unfinished_sub_agents[run_key] = 1
+
+
+def record_sub_agent_reply(run_key: Hashable) -> None:
+    """Counterpart of `record_sub_agent_step`. A run may report its reply twice, which must not finish another run."""
+    scope = get_current_scope()
+    if scope is not None and scope.model_tool_calls:
+        scope.model_tool_calls[-1].unfinished_sub_agents -= Counter([run_key])
+
+
+def record_all_sub_agents_replied() -> None:
+    """For a tool that consists of one sub-agent, and has returned."""
+    scope = get_current_scope()
+    if scope is not None and scope.model_tool_calls:
+        scope.model_tool_calls[-1].unfinished_sub_agents.clear()
 
 
 def record_sub_agent_failure() -> None:

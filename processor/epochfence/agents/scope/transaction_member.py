@@ -14,7 +14,7 @@ from functools import partial
 
 from epochfence.agents.scope.pool_threads import find_thread_future, is_waiter_cancelled
 from epochfence.calls.request import CallResult
-from epochfence.calls.runtime import CallRuntime, Started
+from epochfence.calls.runtime import Calls, Started
 from epochfence.calls.transactions.transaction import NestedCall, Transaction
 from epochfence.clients.outcomes import Compensating
 
@@ -42,7 +42,7 @@ class TransactionMember:
         self._call: NestedCall | None = None  # set by `add_to_transaction`, and cleared when the caller leaves
         self._thread_future = find_thread_future()  # None unless the caller is in a thread pool
 
-    def add_to_transaction(self, tool_name: str, runtime: CallRuntime, call_handle: Started) -> None:
+    def add_to_transaction(self, tool_name: str, runtime: Calls, call_handle: Started) -> None:
         self._call = NestedCall(tool_name, call_handle.task, partial(_roll_back, runtime, call_handle))
         self.transaction.add(self._call)
         if self._thread_future is not None:
@@ -71,7 +71,7 @@ class TransactionMember:
             self.transaction.abandon(call, may_be_repeated=self._should_defer_rollback)
 
 
-async def _roll_back(runtime: CallRuntime, call_handle: Started) -> CallResult | None:
+async def _roll_back(runtime: Calls, call_handle: Started) -> CallResult | None:
     """Abort the call. Request its undo explicitly, or a tool with `in_doubt="finish"` could still complete it."""
     call_result = await runtime.take_back(call_handle)
     if call_result is not None and isinstance(call_result.outcome, Compensating):

@@ -33,8 +33,8 @@ from epochfence.clients.tool_errors.messages import (
     safe_str,
 )
 from epochfence.clients.tool_errors.responses import extract_http_response
-from epochfence.clients.tool_errors.table import ErrorKind, get_mro_names, get_top_package
 from epochfence.clients.tool_errors.user_code import is_raised_by_user, is_user_class
+from epochfence.system.introspection import get_mro_names, get_top_package
 from epochfence.text.secret_masking import mask_credentials
 
 _MAX_MESSAGE_LENGTH = 16_384
@@ -141,9 +141,7 @@ def format_refusal(error: BaseException | None) -> str:
 
 def _is_backend_error(error: BaseException) -> bool:
     """Return whether this is a library's exception class that describes a failed request."""
-    kind, response = classify(error)
-    is_request_error = response is not None or kind is not ErrorKind.UNKNOWN
-    return is_request_error and not is_user_class(type(error))
+    return classify(error).is_about_request and not is_user_class(type(error))
 
 
 def _serialize_class(error: BaseException) -> dict[str, Any]:

@@ -16,7 +16,7 @@ from typing import Any
 
 from epochfence.agents.tool_errors.masking import Mask, filter_safe_headers, get_attributes
 from epochfence.clients.tool_errors.responses import extract_http_response, find_status, find_text, iter_attributes
-from epochfence.clients.tool_errors.table import get_mro_names, get_top_package
+from epochfence.system.introspection import get_mro_names, get_top_package
 
 _MAX_BODY_LENGTH = 16_384
 

@@ -7,6 +7,7 @@ A successful call is never undone just because its result cannot be serialized:
 | serializable as JSON | `returned`, plus the type metadata `shape` and `kind` if needed to restore it |
 | has a method such as `to_dict` | `returned` holds that method's output, and `converted` is set |
 | JSON from which the annotation would rebuild another value | the same as for JSON, and `lossy` is set |
+| has a key that is named like a secret | `returned` lacks that key, `withheld` lists its path, and `converted` is set |
 | has no JSON form, or is too large | `not_stored` gives the reason |
 
 `awaited` is set if a sync function returned an awaitable, and the payload holds the awaited value.
@@ -20,10 +21,10 @@ from typing import Any, get_args
 
 from epochfence.agents.values.codec import StoredValue, ValueCodec
 from epochfence.agents.values.serialization import pack_value
-from epochfence.agents.values.shapes import decode_bytes, get_snapshot, has_omitted_fields
+from epochfence.agents.values.shapes import decode_bytes, get_snapshot, has_omitted_fields, needs_annotation
 from epochfence.clients.bodies import NoBodyError, as_bytes
 from epochfence.errors import PortableError
-from epochfence.wire.jsonl import ordered_json
+from epochfence.text.formatting import ordered_json
 
 RETURN_VALUE = "returned"
 NEEDS_USER_INPUT = "asks"  # the tool has stopped before it had any effect
@@ -31,6 +32,7 @@ RETURNED_FAILURE = "refused"  # the tool has reported a failure through its retu
 AWAITED = "awaited"
 CONVERTED = "converted"
 LOSSY = "lossy"
+WITHHELD = "withheld"
 NOT_STORED = "not_stored"
 TOO_LARGE_PAYLOAD = as_bytes({NOT_STORED: "it is larger than max_body_bytes"})
 
@@ -48,8 +50,8 @@ def serialize_result(codec: ValueCodec, returned: Any) -> tuple[dict[str, Any], 
     if not would_be_consumed:
         with suppress(Exception):  # the user's serializers run here
             payload, encoded = _serialize(codec, returned, (*_RECORD_METHODS, *_RESPONSE_METHODS))
-            return _with_bytes(payload | {LOSSY: True}) if _is_lossy(codec, returned, payload) else (payload, encoded)
-    return _with_bytes({NOT_STORED: f"this {type(returned).__name__} has no JSON form"})
+            return with_bytes(payload | {LOSSY: True}) if _is_lossy(codec, returned, payload) else (payload, encoded)
+    return with_bytes({NOT_STORED: f"this {type(returned).__name__} has no JSON form"})
 
 
 def _is_lossy(codec: ValueCodec, returned: Any, payload: dict[str, Any]) -> bool:
@@ -84,6 +86,11 @@ def deserialize_result(
     return value if to_framework_type is None else to_framework_type(value)
 
 
+def has_lost_objects(payload: dict[str, Any], restored: Any) -> bool:
+    """Whether a result had objects, such as a dataclass, and was restored without any for lack of an annotation."""
+    return needs_annotation(payload.get("shape")) and isinstance(restored, dict | list | tuple)
+
+
 def extract_result_json(payload: dict[str, Any]) -> Any:
     """Return the result as JSON values with bytes decoded, or None if it was not stored."""
     return decode_bytes(payload.get(RETURN_VALUE), payload.get("shape"))
@@ -95,7 +102,7 @@ def is_too_large(payload: bytes | None) -> bool:
 
 
 def mark_awaited(payload: dict[str, Any]) -> tuple[dict[str, Any], bytes]:
-    return _with_bytes(payload | {AWAITED: True})
+    return with_bytes(payload | {AWAITED: True})
 
 
 def serialize_lookup_result(codec: ValueCodec, value: Any) -> tuple[dict[str, Any], bytes]:
@@ -129,12 +136,12 @@ def _serialize(codec: ValueCodec, value: Any, methods: tuple[str, ...]) -> tuple
             payload["shape"] = shape
         if type_tag and codec.is_annotated:
             payload["kind"] = type_tag
-        return _with_bytes(payload)
+        return with_bytes(payload)
     json_form, shape = pack_value(_convert_objects(value, methods), keep_order=True)
-    return _with_bytes({RETURN_VALUE: json_form, "shape": shape, CONVERTED: True})
+    return with_bytes({RETURN_VALUE: json_form, "shape": shape, CONVERTED: True})
 
 
-def _with_bytes(payload: dict[str, Any]) -> tuple[dict[str, Any], bytes]:
+def with_bytes(payload: dict[str, Any]) -> tuple[dict[str, Any], bytes]:
     return payload, as_bytes(ordered_json(dict(sorted(payload.items()))))
 
 

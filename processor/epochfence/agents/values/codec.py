@@ -41,7 +41,7 @@ from epochfence.agents.values.shapes import (
 from epochfence.agents.values.type_tags import compute_type_tag, matches_type_tag
 from epochfence.agents.values.whole_values import are_equal_values
 from epochfence.clients.bodies import NoBodyError
-from epochfence.system.annotations import get_raw_annotations
+from epochfence.system.introspection import get_raw_annotations
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
@@ -161,7 +161,7 @@ class ValueCodec:
         def is_original(restored: Any) -> bool:
             # A dataclass may leave an excluded field out of `==`, and a default must not pass for its value.
             is_equal = _is_strictly_equal(restored, value)
-            return is_equal and (not exclusions.exceeds_0_8 or are_equal_values(restored, value))
+            return is_equal and (not exclusions.needs_excluding_format or are_equal_values(restored, value))
 
         # Try ANNOTATION, except for bytes, whose base64 Pydantic would not decode.
         if not has_bytes(shape):
@@ -180,10 +180,24 @@ class ValueCodec:
             try:
                 snapshot = Snapshot(shape, *pack(with_classes=True))
             except (NoBodyError, RecursionError):  # the raw fields may not be serializable
-                snapshot = Snapshot(shape, None, OMITTED) if exclusions.exceeds_0_8 else Snapshot(shape, as_json, shape)
+                snapshot = (
+                    Snapshot(shape, None, OMITTED)
+                    if exclusions.needs_excluding_format
+                    else Snapshot(shape, as_json, shape)
+                )
             if (snapshot.as_json, snapshot.shape) != (as_json, shape):
                 return _store_snapshot(as_json, snapshot)
         return StoredValue(as_json, shape, compute_type_tag(restored))
+
+    def accepts(self, value: Any) -> bool:
+        """Whether the value has the annotated type as it is. True if the annotation cannot tell."""
+        if self._adapter is None or not self.is_annotated:
+            return True
+        try:
+            self._adapter.validate_python(value, strict=True)
+        except ValueError:
+            return False
+        return True
 
     def is_lossless(self, value: Any, as_json: Any, shape: Shape) -> bool:
         if has_omitted_fields(shape):

@@ -23,6 +23,7 @@ from epochfence.agents.values.classes import (
     get_tuple_fields,
     is_flat_list,
     is_model,
+    is_plain_json,
     resolve_hints,
 )
 
@@ -57,8 +58,8 @@ class Exclusions:
 
     def __init__(self) -> None:
         self._found: dict[int, tuple[Any, frozenset[str]]] = {}  # it keeps each object, so that no id is reused
-        self.exceeds_0_8 = False
-        """Whether any of them is not an `exclude=True` of a model, which is all that 0.8.0 knew."""
+        self.needs_excluding_format = False
+        """Whether any of them is not an `exclude=True` of a model, which is all that format 4 leaves out."""
 
     def __bool__(self) -> bool:
         return bool(self._found)
@@ -72,23 +73,23 @@ class Exclusions:
         return frozenset(name for name, field in declared.items() if field.hides(_read_field(part, name)))
 
     def is_new_within(self, part: Any) -> bool:
-        """Whether a part of the value contains an excluded field that 0.8.0 did not know."""
+        """Whether a part of the value contains an excluded field that format 4 shows."""
         search = _Search(self)
         search.visit(part, [], ())
-        return search.exclusions.exceeds_0_8
+        return search.exclusions.needs_excluding_format
 
     def _add(self, part: Any, names: frozenset[str]) -> None:
         self._found[id(part)] = part, names | self._found.get(id(part), (None, names))[1]
         is_known = is_model(type(part)) and all(_get_declarations(type(part))[name].exclude for name in names)
-        self.exceeds_0_8 |= not is_known
+        self.needs_excluding_format |= not is_known
 
 
 NO_EXCLUSIONS = Exclusions()
-"""Gives a value the form that 0.8.0 logged. That form may show excluded fields, so never store it."""
+"""Gives a value the form of format 4. That form may show excluded fields, so never store it."""
 
 
 def find_exclusions(value: Any, annotation: Any = Any) -> Exclusions:
-    if type(value) in JSON_SCALARS:
+    if type(value) in JSON_SCALARS or (is_plain_json(value) and not _may_name_typed_dict(annotation)):
         return NO_EXCLUSIONS
     search = _Search(NO_EXCLUSIONS)
     with suppress(RecursionError):  # such a value cannot be serialized either
@@ -170,6 +171,16 @@ def _read_field(record: Any, name: str) -> Any:
 
 def _is_typed_dict(cls: Any) -> bool:
     return isinstance(cls, type) and hasattr(cls, "__required_keys__")
+
+
+def _may_name_typed_dict(annotation: Any) -> bool:
+    """True also for what only `iter_alternatives` can see through, such as a type alias."""
+    if annotation is Any or annotation is str:
+        return False
+    cls = get_origin(annotation) or annotation
+    if (cls is not Union and not isinstance(cls, type)) or _is_typed_dict(cls):
+        return True
+    return any(map(_may_name_typed_dict, get_args(annotation)))
 
 
 def _fits(value: Mapping[Any, Any], cls: Any) -> bool:

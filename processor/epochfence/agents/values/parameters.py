@@ -18,7 +18,7 @@ from epochfence.agents.values.codec import StoredValue, ValueCodec, resolve_anno
 from epochfence.agents.values.context_parameters import declares_context, is_context
 from epochfence.agents.values.whole_values import ValueCopier
 from epochfence.clients.bodies import NoBodyError, as_bytes
-from epochfence.system.annotations import get_signature
+from epochfence.system.introspection import get_signature
 
 _VARIADIC = (Parameter.VAR_POSITIONAL, Parameter.VAR_KEYWORD)
 _MAX_DEFAULT_BYTES = 4096

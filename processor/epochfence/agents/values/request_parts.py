@@ -40,7 +40,6 @@ class RequestParts:
         self._defaults = tool.parameters.whole_defaults
         self._sent = None if sent is None else _copy_sent(tool, sent)
         self._values = dict(self._defaults)
-        self._field_defaults: list[Any] = []
         self.hidden: dict[str, Any] = {}
         self.added_hidden: dict[str, Any] = {}
         self.added_opaque_names: list[str] = []
@@ -74,7 +73,6 @@ class RequestParts:
         # What the model sent may have ended up where the copy does not reach, such as in a private attribute.
         if copier.is_incomplete and (lost := _find_lost_texts((self._sent or {}).get(name), list_texts(copied))):
             self._values[name] = [copied, copier.copy_hidden(lost)]
-        self._field_defaults += copier.fixed_defaults
         if copier.hidden:
             self.hidden[name] = copier.hidden
         if copier.has_hidden_fields and not (is_unlogged and copied is OPAQUE and self._sent is None):
@@ -113,11 +111,6 @@ class RequestParts:
         if self.has_added_logged or (has_uncompared_values and self._tool.key is not None):
             parts["within"] = RequestPart(conversation)
         return parts
-
-    def may_be_generated(self, logged: Any) -> bool:
-        """Whether logged JSON has a value that neither the model nor a fixed default has supplied."""
-        supplied = list_texts([self._sent, self._defaults, self._field_defaults])
-        return not set(map(_normalize, list_texts(logged))) <= set(map(_normalize, supplied))
 
     def find_hidden_texts(self, sent: Any) -> frozenset[str]:
         """Return what the log does not show of a model's JSON. A validator may have dropped or hashed a password."""

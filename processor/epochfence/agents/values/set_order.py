@@ -13,7 +13,7 @@ from typing import Any
 
 from epochfence.agents.values.exclusions import Exclusions
 from epochfence.agents.values.serialization import pack_value
-from epochfence.clients.dumped_parts import iter_dumped_parts
+from epochfence.clients.bodies import iter_dumped_parts
 
 _Place = tuple[str | int | None, ...]
 """A path into the JSON, with None for any member of a set."""

@@ -4,19 +4,17 @@
 |---|---|
 | `@unlogged` | a digest of the secret and unlogged values |
 | `@object` | for a method, a tag that identifies `self` |
-| `@asked` | a digest of the model's normalized arguments, if the framework changed them |
+| `@asked` | a digest of the model's normalized arguments. It is only read: see input_digests.py |
 | `@types` | the shape (type metadata) of each value that its annotation cannot restore, and the keys below |
 
 | key in `@types` | holds |
 |---|---|
-| `@format` | 4, 5 or 6. Versions 0.2.0 and 0.3.0 wrote none of these keys |
+| `@format` | 4 or 6, and 5 in older calls. Versions 0.2.0 and 0.3.0 wrote none of these keys |
 | `@signature` | a digest of the function's parameters, annotations and defaults |
 | `@defaults` | the default of each omitted parameter, or null if it is not serializable |
 | `@kinds` | the type tag of each non-JSON value: a digest of its types, and its class names |
-| `@sent` | a digest of the model's verbatim arguments, if they differ from what the tool received |
+| `@sent` | a digest of the model's verbatim arguments, which is only read too |
 | `@request` | the digests that identify the request, unless the logged arguments are all of it |
-
-Version 0.3.0 ignores non-list values in `@types` when it compares calls, which is why the newer keys are nested there.
 """
 
 from dataclasses import dataclass, field
@@ -25,7 +23,7 @@ from typing import Any
 from epochfence.agents.values.codec import StoredValue
 from epochfence.agents.values.shapes import Shape
 from epochfence.calls.call_log import parse_json_object
-from epochfence.protocol.conventions.requests import NO_REQUEST, REQUEST_KEY, StoredRequest
+from epochfence.conventions.arguments import NO_REQUEST, REQUEST_KEY, StoredRequest
 
 CURRENT_FORMAT = 4
 TYPES_KEY = "@types"
@@ -39,10 +37,10 @@ _DEFAULTS_KEY = "@defaults"
 _TYPE_TAGS_KEY = "@kinds"
 _VERBATIM_INPUT_KEY = "@sent"
 _LEGACY_FORMAT = 3
-REQUEST_ONLY_FORMAT = 5
-"""Format 4, for a call that only `@request` identifies. 0.7 refuses its replay, where it would run the tool again."""
+_REQUEST_ONLY_FORMAT = 5
+"""Releases 0.8 to 0.10 wrote this for some calls with `@request`. It reads like format 4."""
 EXCLUDING_FORMAT = 6
-"""Format 4, for a call that hides a field which 0.8.0 logs. That release refuses its replay, which it would miss."""
+"""Format 4, for a call that leaves out a field which calls of format 4 may show. A retry compares in the same form."""
 
 
 @dataclass(slots=True)
@@ -68,7 +66,7 @@ class StoredArguments:
         metadata = logged.get(TYPES_KEY, {})
         stored.format = metadata.get(_FORMAT_KEY, _LEGACY_FORMAT)
         stored.had_excluding_format = stored.format == EXCLUDING_FORMAT
-        if stored.format in (REQUEST_ONLY_FORMAT, EXCLUDING_FORMAT) and REQUEST_KEY in metadata:
+        if stored.format in (_REQUEST_ONLY_FORMAT, EXCLUDING_FORMAT) and REQUEST_KEY in metadata:
             stored.format = CURRENT_FORMAT
         if stored.has_newer_format:
             return stored
@@ -86,7 +84,6 @@ class StoredArguments:
             _SIGNATURE_KEY: self.signature,
             _DEFAULTS_KEY: self.defaults,
             _TYPE_TAGS_KEY: self.type_tags,
-            _VERBATIM_INPUT_KEY: self.verbatim_input_digest,
             REQUEST_KEY: self.request.scheme and self.request.to_json(),
         }
         non_empty = {name: value for name, value in metadata.items() if value}

@@ -3,7 +3,8 @@
 An undo must never act on different values than the tool received. On a mismatch, `PersonNeeded` escalates the call to
 an operator:
 
-1. If a logged parameter no longer exists, escalate at once, because the undo cannot know that it needs the value.
+1. If a logged parameter was removed, escalate at once, because the undo cannot know that it needs the value. If a new
+   one has taken its place, as after a rename, escalate when the undo reads either.
 2. If the current annotation would alter a value, escalate when the undo reads it.
 3. Do the same for a parameter added since the call, whose default says nothing about that call.
 
@@ -58,6 +59,12 @@ class UndoArguments(dict[str, Any]):
 
     def __contains__(self, name: object) -> bool:
         return name in self._withheld or super().__contains__(name)
+
+    def escalate_for_secret(self, name: str) -> NoReturn:
+        """For a key of the call's result that was not stored."""
+        advice = "If it may be stored, list it in logged="
+        self.decode_error = PersonNeeded(f"it reads {name!r:.60} of the answer, which is named like a secret. {advice}")
+        raise self.decode_error
 
     def _escalate(self, name: str) -> NoReturn:
         self.decode_error = PersonNeeded(self.mismatches[name].reason)
@@ -118,21 +125,30 @@ def recover_arguments(
         return {}, {"": ArgumentMismatch(MismatchConsequence.ESCALATES, reason)}
     values: dict[str, Any] = {}
     mismatches: dict[str, ArgumentMismatch] = {}
-    for name in (*stored.defaults, *stored.explicit):
+    logged_names = dict.fromkeys((*stored.defaults, *stored.explicit))
+    for name in logged_names:
         try:
             values[name] = _recover_value(parameters, stored, name)
         except ValueChangedError as error:
             values[name] = _UNRECOVERABLE
             reason = f"the value of {name!r:.60} is in the log, but {error}"
             mismatches[name] = ArgumentMismatch(MismatchConsequence.ESCALATES_IF_READ, reason)
-        if not parameters.accepts(name):
-            reason = f"the call had {name!r:.60}, and the tool has no such parameter now"
-            mismatches[name] = ArgumentMismatch(MismatchConsequence.ESCALATES, reason)
-    for name in parameters.logged:
-        if name in values or name in stored.explicit.get(parameters.kwargs_name or "", ()):
-            continue
+    logged_kwargs = stored.explicit.get(parameters.kwargs_name or "", ())
+    removed = [name for name in logged_names if not parameters.accepts(name)]
+    added = [name for name in parameters.logged if name not in values and name not in logged_kwargs]
+    # Without logged defaults, a parameter that the call omitted would pass for the new name.
+    is_rename = 0 < len(removed) <= len(added) and stored.includes_defaults
+    for name in removed:
+        reason = f"the call had {name!r:.60}, and the tool has no such parameter now"
+        consequence = MismatchConsequence.ESCALATES_IF_READ if is_rename else MismatchConsequence.ESCALATES
+        values[name] = _UNRECOVERABLE
+        mismatches[name] = ArgumentMismatch(consequence, reason)
+    for name in added:
         reason = f"the log has no value of {name!r} for this call"
-        mismatches[name] = ArgumentMismatch(MismatchConsequence.NEW_PARAMETER, reason)
+        consequence = MismatchConsequence.ESCALATES_IF_READ if is_rename else MismatchConsequence.NEW_PARAMETER
+        mismatches[name] = ArgumentMismatch(consequence, reason)
+        if is_rename:  # so that `get` raises too
+            values[name] = _UNRECOVERABLE
     return values, mismatches
 
 

@@ -14,7 +14,13 @@ from enum import Enum
 from hashlib import file_digest, sha256
 from typing import Any
 
-from epochfence.agents.values.classes import DYNAMIC_DEFAULT, get_field_values, get_model_default, is_secret
+from epochfence.agents.values.classes import (
+    DYNAMIC_DEFAULT,
+    get_field_values,
+    get_model_default,
+    is_plain_json,
+    is_secret,
+)
 from epochfence.agents.values.exclusions import NO_EXCLUSIONS, Exclusions
 from epochfence.agents.values.serialization import JSON_PRIMITIVES, pack_value
 from epochfence.clients.bodies import NoBodyError
@@ -46,7 +52,6 @@ class ValueCopier:
         self.hidden_objects: list[Any] = []
         """The hidden values that could not be copied."""
         self.generated_secrets: list[Any] = []
-        self.fixed_defaults: list[Any] = []
         self.has_hidden_fields = False
         """Whether there is a place for a hidden value, even if it holds only its default."""
         self.has_generated_hidden_values = False
@@ -133,8 +138,6 @@ class ValueCopier:
             else:
                 try:
                     copied[name] = self._copy(item, path)
-                    if name not in given_names:
-                        self.fixed_defaults.append(copied[name])
                 except _OpaqueError:
                     needs_dump = True
         # A tool that patches a record clears a field that is null, and leaves an omitted one alone.
@@ -211,7 +214,7 @@ def are_equal_values(first: Any, second: Any) -> bool:
 
 def has_hidden_fields(value: Any, path: _Path = ()) -> bool:
     """Whether a value contains a secret or an excluded field. This is much cheaper than a copy."""
-    if type(value) in JSON_PRIMITIVES or id(value) in path:
+    if is_plain_json(value) or id(value) in path:
         return False
     if isinstance(value, dict | list | tuple | set | frozenset):
         children = value.values() if isinstance(value, dict) else value
@@ -250,7 +253,7 @@ def list_texts(copied: Any, *, with_keys: bool = False) -> set[str]:
 
 def read_lazy_fields(value: Any, path: _Path = ()) -> None:
     """Turn the `Iterable` fields of Pydantic objects into lists, or logging would leave no items for the tool."""
-    if id(value) in path or len(path) > _MAX_DEPTH:
+    if is_plain_json(value) or id(value) in path or len(path) > _MAX_DEPTH:
         return
     if hasattr(type(value), "__pydantic_validator__"):
         children = getattr(value, "__dict__", {})

@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import subprocess
 import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -19,7 +20,8 @@ _LOCKED_SUFFIX = ".scratch"
 class ScratchDirectory:
     """A private temporary directory. `close` deletes it, and so do garbage collection and the program's exit.
 
-    If the program is killed, the user's next ScratchDirectory deletes it.
+    If the program is killed, a shell that waits for its end deletes it. If that is killed too, as in a power failure,
+    the user's next ScratchDirectory does.
     """
 
     def __init__(self) -> None:
@@ -29,7 +31,14 @@ class ScratchDirectory:
         descriptor = os.open(unlocked, os.O_RDONLY)
         wait_for_lock(descriptor)
         self.path = unlocked.rename(f"{unlocked}{_LOCKED_SUFFIX}")
-        self._delete = weakref.finalize(self, _delete, self.path, descriptor)
+        cleaner = subprocess.Popen(
+            ["/bin/sh", "-c", 'read line || rm -rf -- "$0"', self.path.absolute()],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.DEVNULL,
+            start_new_session=True,
+        )
+        self._delete = weakref.finalize(self, _delete, self.path, descriptor, cleaner)
         for other in self.path.parent.glob(f"{_PREFIX}*{_LOCKED_SUFFIX}"):
             with suppress(OSError):  # it is another user's, or already gone
                 _delete_if_abandoned(other)
@@ -38,8 +47,9 @@ class ScratchDirectory:
         self._delete()
 
 
-def _delete(directory: Path, descriptor: int) -> None:
+def _delete(directory: Path, descriptor: int, cleaner: subprocess.Popen[bytes]) -> None:
     shutil.rmtree(directory, ignore_errors=True)
+    cleaner.communicate(b"done\n")
     os.close(descriptor)
 
 

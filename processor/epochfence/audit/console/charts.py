@@ -14,16 +14,16 @@ from epochfence.audit.render.report_charts import Chart, build_chart
 from epochfence.audit.report import BUCKET_WIDTHS_MS
 from epochfence.stories import State
 
-_MAX_BARS = 100
-_MAX_TICKS = 6
-_TICK_MARGIN_PERCENT = 7
+_MAX_BARS = 80
+_MAX_TICKS = 5
+_TICK_MARGIN_PERCENT = 9
 _MIN_WIDTH_MS = 1_000
 _DAY_MS = 86_400_000
-_MARGIN_BARS = 5
 _NOT_DONE = [state for state in reversed(State) if state is not State.DONE]
 """Reversed, so that escalated calls are at the bottom of each bar."""
 _SERIES_BY_HAPPENING = {
     Happening.UNDO_FAILED: ("Failed undos", "attempts", State.BEING_UNDONE),
+    Happening.UNDO_SUCCEEDED: ("Successful undos", "undos", State.UNDONE),
     Happening.ESCALATED: ("Escalations", "escalated", State.NEEDS_A_PERSON),
 }
 """A chart's title, the name of its series, and the state whose colour that has."""
@@ -64,29 +64,23 @@ def build_time_charts(
     since_ms: int,
     until_ms: int,
 ) -> list[TimeChart]:
-    """Chart all calls, those that are not done, the failed undos and the escalations. Empty charts are left out.
+    """Chart the calls that began, the undos and the escalations, over one range. Empty charts are left out.
 
-    Done calls would dwarf the rest, hence the second chart. It zooms in on when the escalated calls started.
+    Done calls would dwarf the rest, hence a second chart without them.
     """
     starts_ms = [*buckets, *happenings]
     if not starts_ms:
         return []
-    first_ms, last_ms = max(min(starts_ms), since_ms), max(*starts_ms, until_ms)
-    full_range = zoom_range = first_ms, last_ms
-    escalated = [start_ms for start_ms, counts in buckets.items() if counts[State.NEEDS_A_PERSON]]
-    if escalated:
-        margin_ms = max((max(escalated) - min(escalated)) // 2, _MARGIN_BARS * bucket_ms)
-        zoom_range = max(min(escalated) - margin_ms, first_ms), min(max(escalated) + margin_ms, last_ms)
-    title = "Without the done calls" if zoom_range == full_range else "Around the escalations, without the done calls"
+    range_ms = max(min(starts_ms), since_ms), max(*starts_ms, until_ms)
     *not_done, done = (_Series(state, state, state) for state in (*_NOT_DONE, State.DONE))
     began = {"at": str(Happening.BEGAN)}
-    charts = [
-        _build_time_chart("Calls by outcome", [*not_done, done], began, buckets, bucket_ms, full_range),
-        _build_time_chart(title, not_done, began | {"outcome": "not-done"}, buckets, bucket_ms, zoom_range),
-    ]
+    charts = [_build_time_chart("Calls by outcome", [*not_done, done], began, buckets, bucket_ms, range_ms)]
+    if any(counts[State.DONE] for counts in buckets.values()):
+        parameters = began | {"outcome": "not-done"}
+        charts.append(_build_time_chart("Without the done calls", not_done, parameters, buckets, bucket_ms, range_ms))
     for happening, (title, name, colour) in _SERIES_BY_HAPPENING.items():
         series = [_Series(happening, name, colour)]
-        charts.append(_build_time_chart(title, series, {"at": str(happening)}, happenings, bucket_ms, full_range))
+        charts.append(_build_time_chart(title, series, {"at": str(happening)}, happenings, bucket_ms, range_ms))
     return [chart for chart in charts if chart is not None]
 
 

@@ -1,12 +1,13 @@
 """Render the console's HTML pages with the audit templates.
 
-The dashboard and the lists of escalated and overdue calls come from the `LogFollower`, and so do searches and
-conversations, as far as its index reaches. Everything else reads the log through a `LogSource`.
+The escalated and the overdue calls come from the `LogFollower`, and all counts and searches from its index. Only a
+call's own page and an old conversation read the log.
 """
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
+from difflib import get_close_matches
 from functools import partial
 from typing import Any
 
@@ -14,46 +15,39 @@ from epochfence.audit.archive import LogSource
 from epochfence.audit.console import queries
 from epochfence.audit.console.charts import build_time_charts
 from epochfence.audit.console.dashboard import LogFollower
-from epochfence.audit.console.filters import Happening, PageFilter, Query, build_address, parse_filter
-from epochfence.audit.console.groups import count_tenants, group_escalated, group_overdue
+from epochfence.audit.console.filters import PageFilter, Query, build_address, parse_filter
+from epochfence.audit.console.groups import (
+    EscalatedGroup,
+    count_tenants,
+    format_dry_run,
+    group_escalated,
+    group_overdue,
+    list_recovered_tenants,
+)
 from epochfence.audit.console.paging import select_page, sort_key, without_position
 from epochfence.audit.console.recent_calls import RecentCalls
-from epochfence.audit.outcome_counts import OutcomeFilter
+from epochfence.audit.console.steps import list_steps
 from epochfence.audit.render import timeline
 from epochfence.audit.render.pages import render_page
 from epochfence.audit.render.sections import OVERDUE_ADVICE
-from epochfence.audit.search import find_calls, require_known_tool
+from epochfence.audit.search import require_known_tool
 from epochfence.audit.successors import read_successors
-from epochfence.audit.summaries import read_conversation
-from epochfence.audit.time_ranges import TimeRange, format_timestamp
+from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS, read_conversation
+from epochfence.audit.time_ranges import ALL_TIME, TimeRange, format_timestamp
 from epochfence.audit.timeline import Timeline, read_timeline, read_timelines
 from epochfence.errors import EpochfenceError, UsageError
-from epochfence.stories.causes import has_cause
-from epochfence.stories.commands import SuggestedCommand, format_resolve_by_cause
-from epochfence.stories.sentences import format_state_counts, matches_tool_name
-from epochfence.stories.story import CallSummary
+from epochfence.stories import State
+from epochfence.stories.commands import SuggestedCommand, format_command
+from epochfence.stories.sentences import format_state_counts
+from epochfence.stories.story import Story
 from epochfence.system.clock import wall_clock_ms
 from epochfence.text.formatting import pluralize
 from epochfence.wire.routing import partition_for_key
 
-_DASHBOARD_MAX_CALLS = 5
-_DASHBOARD_PARAMETERS = ("tool", "tenant", "since", "until")
 _MAX_EXPANDED_CALLS = 20
-_MAX_SCANNED_RESULTS = 1_000
-"""A scan of the log reads the summaries of all its results for each page."""
-_LIST_DEFAULTS: dict[str, Any] = {
-    "is_search": False,
-    "is_conversation": False,
-    "is_expanded": False,
-    "summaries": (),
-    "notes": (),
-    "advice": "",
-    "links": {},
-    "commands": (),
-    "tenants": Counter(),
-    "page": None,
-    "now_ms": None,
-}
+_MAX_INDEX_WAIT_S = 3.0
+"""After this time, a page says that the log is still being read, and reloads itself."""
+_MAX_OFFERED_NAMES = 500
 
 
 class NotFoundError(EpochfenceError):
@@ -63,167 +57,126 @@ class NotFoundError(EpochfenceError):
 class PageRenderer:
     """Renders one log's pages. `log_options` holds the CLI options that select the log in suggested commands."""
 
-    def __init__(self, follower: LogFollower, log_options: str) -> None:
+    def __init__(self, follower: LogFollower, log_options: str, log_name: str = "") -> None:
         self._follower = follower
         self._log_options = log_options
+        self._log_name = log_name
 
     def render_dashboard(self, query: Query) -> str:
-        """The heading is always about the whole log. The rest can be narrowed to a tool, a tenant and a time."""
-        query = {name: query[name] for name in _DASHBOARD_PARAMETERS if query.get(name, "").strip()}
-        page_filter = parse_filter(query)
-        now_ms = wall_clock_ms()
-        # Without the seconds, so that an idle page does not change on refresh.
-        window_start_ms = max(0, now_ms - self._follower.window_ms) // 60_000 * 60_000
-        since_ms = max(page_filter.since_ms or 0, window_start_ms)
-        overview = self._follower.count_calls(tuple(query.items()), page_filter._replace(since_ms=since_ms))
-        charts = []
-        if overview is not None:
-            until_ms = min(now_ms, (page_filter.until_ms or now_ms) - 1)
-            charts = build_time_charts(overview.over_time, overview.happenings, overview.width_ms, since_ms, until_ms)
-        work = self._follower.work
-        escalated = self._follower.with_successors(_select(work.escalated, page_filter))
+        """The heading is always about the whole log. The rest shows the calls that the filter selects."""
+        page_filter, follower, now_ms = self._parse_filter(query), self._follower, wall_clock_ms()
+        index = follower.wait_for_index(page_filter.since_ms, 0 if page_filter.has_only_names else _MAX_INDEX_WAIT_S)
+        overview = None if index is None else follower.count_calls(index, page_filter)
+        charts, since_ms = [], page_filter.since_ms or 0
+        if index is not None and overview is not None:
+            since_ms = since_ms if index.has_whole_log else max(since_ms, index.since_ms)
+            until_ms = now_ms if page_filter.until_ms is None else min(now_ms, page_filter.until_ms - 1)
+            charts = build_time_charts(overview.began, overview.happenings, overview.width_ms, since_ms, until_ms)
+        work = follower.work
+        counts = None if overview is None else overview.counts
+        escalated = follower.with_successors(_select(work.escalated, page_filter, counts))
+        groups = group_escalated(escalated) if page_filter.parameters else work.groups
+        if page_filter.cause is not None:  # a group's link and command must not widen a narrow key
+            groups = [group._replace(key=max(group.key, page_filter.cause, key=len)) for group in groups]
         return self._render_page(
-            "console",
-            query,
+            "home",
+            page_filter,
+            path="./",
             work=work,
-            is_stale=self._follower.is_stale,
+            is_stale=follower.is_stale,
             escalated=escalated,
-            groups=work.groups if len(escalated) == len(work.escalated) else group_escalated(escalated),
-            overdue_groups=group_overdue(_select(work.overdue, page_filter)),
+            groups=groups,
+            overdue_groups=group_overdue(_select(work.overdue, page_filter, counts)),
             overview=overview,
             charts=charts,
-            max_calls=_DASHBOARD_MAX_CALLS,
-            group_command=partial(format_resolve_by_cause, log_options=self._log_options, tenant=page_filter.tenant),
+            since_ms=since_ms,
+            has_whole_log=index is not None and index.has_whole_log,
+            notes=self._list_hints(index, page_filter),
+            dry_run=partial(
+                format_dry_run, page_filter=page_filter, escalated=work.escalated, log_options=self._log_options
+            ),
+            recovered_tenants=follower.index and partial(list_recovered_tenants, latest_ms=follower.index.latest_ms),
             overdue_advice=OVERDUE_ADVICE,
             count_tenants=count_tenants,
             log_options=self._log_options,
-            now_ms=now_ms,
-            window_ms=self._follower.window_ms,
-            since_ms=since_ms,
-            until_ms=page_filter.until_ms,
-            is_range_cut=page_filter.since_ms is not None and page_filter.since_ms < window_start_ms,
         )
 
     def render_escalated(self, query: Query) -> str:
-        """List the escalated calls, optionally filtered by `tool`, `tenant` and `cause`."""
-        page_filter, cause = parse_filter(query), query.get("cause")
-        escalated = self._follower.work.escalated
-        calls = [call for call in _select(escalated, page_filter) if not cause or has_cause(call, cause)]
-        commands = []
-        for tool in sorted({call.tool for call in calls}) if cause else ():  # a short name may stand for several
-            dry_run = format_resolve_by_cause(tool, cause or "", self._log_options, page_filter.tenant)
-            commands.append(SuggestedCommand(f"The dry run for the calls of {tool}", dry_run))
-        return self._render_waiting("waiting", "Calls that need a person", calls, escalated, query, commands=commands)
+        return self._render_waiting("waiting", "Calls that need a person", self._follower.work.escalated, query)
 
     def render_overdue(self, query: Query) -> str:
-        overdue = self._follower.work.overdue
-        calls = _select(overdue, parse_filter(query))
-        return self._render_waiting("overdue", "Overdue calls", calls, overdue, query, advice=OVERDUE_ADVICE)
+        return self._render_waiting("overdue", "Overdue calls", self._follower.work.overdue, query)
 
-    def _render_waiting(
-        self, path: str, title: str, calls: list[CallSummary], of_all: list[CallSummary], query: Query, **context: Any
-    ) -> str:
-        calls = sorted(calls, key=sort_key)
+    def _render_waiting(self, path: str, title: str, of_all: list[Story], query: Query) -> str:
+        page_filter, index, counts = self._parse_filter(query), self._follower.index, None
+        if not page_filter.has_only_names:
+            index = self._follower.wait_for_index(page_filter.since_ms, _MAX_INDEX_WAIT_S)
+            if index is None:
+                return self._render_reading(path, page_filter)
+            counts = queries.search(index, page_filter).counts
+        calls = sorted(_select(of_all, page_filter, counts), key=sort_key)
         page = select_page(path, query, list(map(sort_key, calls)))
-        narrowed_to = [query[name] for name in ("tool", "tenant", "cause") if query.get(name)]
-        none_found = "None matches this filter." if narrowed_to else "There are none."
+        notes = ["None matches this filter." if page_filter.parameters else "There are none."]
+        if calls:
+            notes = ["The oldest call comes first.", *([OVERDUE_ADVICE] if path == "overdue" else [])]
+        commands = []
+        for tool in sorted({call.tool for call in calls}) if page_filter.cause else ():  # a short name may fit several
+            group = EscalatedGroup(tool, page_filter.cause or "", [call for call in calls if call.tool == tool], 1)
+            if dry_run := format_dry_run(group, page_filter, of_all, self._log_options):
+                commands.append(SuggestedCommand(f"The dry run for the calls of {tool}", dry_run))
         return self._render_list(
-            ": ".join((title, *narrowed_to)),
-            query,
+            title,
+            page_filter,
+            self._follower.with_successors(calls[page.rows]),
             path=path,
-            summaries=self._follower.with_successors(calls[page.rows]),
-            notes=["The oldest call comes first." if calls else none_found],
+            notes=notes + self._list_hints(index, page_filter),
             links={f"All {len(of_all):,}, without the filter": path} if len(calls) < len(of_all) else {},
+            commands=commands,
             tenants=count_tenants(calls),
             page=page,
-            now_ms=wall_clock_ms(),
-            **context,
         )
 
-    def render_search(self, open_log: Callable[[], LogSource], query: Query) -> str:
-        """Search the index of recent calls. Scan the log if the range begins earlier, or if only that can help."""
-        page_filter = parse_filter(query)
-        if page_filter == PageFilter():
-            raise UsageError("enter a search text, or filter by tool, tenant, outcome or time")
-        index = self._follower.index
-        needs_index = page_filter.happening is not Happening.ACTIVE or page_filter.not_done or page_filter.problem
-        if index is None and needs_index:
-            raise EpochfenceError("the console is still reading the log: try again in a moment")
+    def render_search(self, query: Query) -> str:
+        page_filter = self._parse_filter(query)
+        index = self._follower.wait_for_index(page_filter.since_ms, _MAX_INDEX_WAIT_S)
         if index is None:
-            return self._render_scan(open_log(), page_filter, query, "The console is still reading the log.")
-        is_bounded = page_filter.since_ms is not None
-        lacks_calls = not index.has_whole_log and (page_filter.since_ms or 0) < index.since_ms
-        if needs_index or not lacks_calls or not is_bounded:
-            found = queries.search(index, page_filter)
-            if found.keys or needs_index or not lacks_calls:
-                return self._render_found(index, found, page_filter, query, lacks_calls=lacks_calls)
-        return self._render_scan(open_log(), page_filter, query, "This search includes older calls.")
-
-    def _render_found(
-        self, index: RecentCalls, found: queries.Found, page_filter: PageFilter, query: Query, *, lacks_calls: bool
-    ) -> str:
-        if not found.keys and page_filter.tool is not None and index.has_whole_log:
-            require_known_tool(page_filter.tool, queries.list_tools(index))
-        notes, links = [], {}
+            return self._render_reading("find", page_filter)
+        counts, keys = queries.search(index, page_filter)
+        lacks_calls = page_filter.since_ms is None and not index.has_whole_log
+        if lacks_calls and not keys and (page_filter.text or page_filter.until_ms is not None):
+            return self.render_search({**query, "since": "0"})
+        if not keys and page_filter.tool is not None and index.has_whole_log:
+            require_known_tool(page_filter.tool, index.tools)
+        notes = [_describe_found(counts.by_state, counts.first_ms, counts.last_ms, "newest")]
+        links = {"Show these calls in the charts": page_filter.link("./")} if keys else {}
         if lacks_calls:
             notes.append(_describe_reach(index))
-            if page_filter.since_ms is None:
-                links["Search the whole log"] = build_address("find", without_position(query), since=0)
-
-        def read_summaries(keys: Sequence[str]) -> list[CallSummary]:
-            return self._follower.with_successors(index.read_summaries(keys))
-
-        return self._render_results(found, read_summaries, page_filter, query, notes, links)
-
-    def _render_scan(self, log: LogSource, page_filter: PageFilter, query: Query, reason: str) -> str:
-        """Run the same search as `epochfence audit find`."""
-        call_filter = OutcomeFilter(
-            page_filter.tool, page_filter.state, page_filter.unanswered, page_filter.finished, tenant=page_filter.tenant
-        )
-        within = TimeRange(page_filter.since_ms, page_filter.until_ms)
-        result = find_calls(
-            log, page_filter.text, call_filter, within, limit=_MAX_SCANNED_RESULTS, anywhere=page_filter.anywhere
-        )
-        by_key = {sort_key(call): call for call in result.summaries}
-        notes = []
-        if page_filter.text:
-            notes.append(f"{reason} So it covers what calls have sent and returned, but not the console's own words.")
-        if result.total > len(by_key):
-            notes.append(f"These are the newest {len(by_key):,} of {result.total:,} calls. Set Until to see others.")
-        found = _summarize_list(result.summaries)._replace(partial_matches=result.partial_matches)
-        return self._render_results(found, lambda keys: [by_key[key] for key in keys], page_filter, query, notes, {})
-
-    def _render_results(
-        self,
-        found: queries.Found,
-        read_summaries: Callable[[Sequence[str]], list[CallSummary]],
-        page_filter: PageFilter,
-        query: Query,
-        notes: list[str],
-        links: dict[str, str],
-    ) -> str:
-        page = select_page("find", query, found.keys, newest_first=True)
-        if found.by_state.total() > len(found.keys):
-            notes.append(f"The newest {len(found.keys):,} are listed. Set Until to see others.")
-        if found.partial_matches:
-            text = f"{found.partial_matches:,} more with the text inside a longer word or number"
-            links[text] = build_address("find", without_position(query), anywhere="on")
-        if "overdue" in (page_filter.text or "").lower():  # it depends on the clock, so no index has that word
+            links["Search the whole log"] = page_filter.link("find", since=0)
+        if counts.by_state.total() > len(keys):
+            notes.append(f"The newest {len(keys):,} are listed. Set Until to see others.")
+        if counts.partial_matches:
+            text = f"{counts.partial_matches:,} more with the text inside a longer word or number"
+            links[text] = page_filter.link("find", anywhere="on")
+        if "overdue" in page_filter.text.lower():  # it depends on the clock, so no index has that word
             links[pluralize(len(self._follower.work.overdue), "overdue call")] = "overdue"
-        if scope := {name: query[name] for name in _DASHBOARD_PARAMETERS if query.get(name)}:
-            links["Show this tool, tenant and time in the charts"] = build_address("./", scope)
+        page = select_page("find", query, keys, newest_first=True)
         return self._render_list(
-            _describe_search(page_filter),
-            query,
+            "",
+            page_filter,
+            self._follower.with_successors(index.read_summaries(keys[page.rows])),
             path="find",
-            summaries=read_summaries(found.keys[page.rows]),
-            notes=[_describe_found(found, "newest"), *notes],
+            notes=notes + self._list_hints(index, page_filter),
             links=links,
-            tenants=found.by_tenant,
+            tenants=Counter({tenant: by_state.total() for tenant, by_state in counts.by_tenant.items()}),
             page=page,
-            is_search=True,
             is_expanded=page.total <= _MAX_EXPANDED_CALLS,
         )
+
+    def _render_reading(self, path: str, page_filter: PageFilter) -> str:
+        search = format_command("audit find", page_filter.text, self._log_options)
+        commands = [SuggestedCommand("In a long log, this finds a text sooner", search)] if page_filter.text else []
+        heading, notes = "The console is still reading the log", ["This page reloads itself until it has the calls."]
+        return self._render_list(heading, page_filter, path=path, notes=notes, commands=commands, is_reading=True)
 
     def render_conversation(self, open_log: Callable[[], LogSource], query: Query) -> str:
         conversation_id = query.get("id", "")
@@ -245,41 +198,70 @@ class PageRenderer:
         if not calls:
             raise NotFoundError(f"no calls found for conversation {conversation_id!r:.300}")
         page = select_page("conversation", query, list(map(sort_key, calls)))
+        found = _describe_found(Counter(call.state for call in calls), calls[0].began_ms, calls[-1].began_ms, "oldest")
         return self._render_list(
             f"Conversation {conversation_id}",
-            query,
-            summaries=calls[page.rows],
-            notes=[_describe_found(_summarize_list(calls), "oldest"), *notes],
+            PageFilter(),
+            calls[page.rows],
+            notes=[found, *notes],
             links=links,
             page=page,
-            is_conversation=True,
             is_expanded=page.total <= _MAX_EXPANDED_CALLS,
         )
 
     def render_call(self, open_log: Callable[[], LogSource], query: Query) -> str:
-        call_id = query.get("id", "")
-        history = self._read_timeline(open_log(), call_id)
+        call_id, log = query.get("id", ""), open_log()
+        history = self._read_timeline(log, call_id)
         if history is None:
             raise NotFoundError(f"no call found with the id {call_id!r:.300}")
         if history.story is not None:
             history = replace(history, story=self._to_shown([history.story])[0])
-        return timeline.page(history, served=True, warnings=self._follower.list_warnings())
+        if query.get("view") == "protocol":
+            return timeline.page(history, **self._build_context(PageFilter()))
+        story, undo = history.story, None
+        if story is not None and story.undo_call_id is not None:
+            undo = _read_own_timeline(log, story.undo_call_id, TimeRange(max(0, story.began_ms - MAX_CLOCK_SKEW_MS)))
+        steps = list_steps(history.moments, undo.moments if undo else ())
+        return self._render_page("call", PageFilter(), timeline=history, steps=steps)
 
     def _read_timeline(self, log: LogSource, call_id: str) -> Timeline | None:
         """If the index has the call's current summary, the log need not be scanned for its rollback and successor."""
         index = self._follower.index
         indexed = None if index is None else index.read_call(call_id)
         if indexed is not None:
-            partition = partition_for_key(call_id.encode(), log.facts.partition_count)
-            history = read_timelines(log, partition, [call_id], rollbacks=False).get(call_id)
+            history = _read_own_timeline(log, call_id)
             if history is not None and history.story is not None and history.story.seq <= indexed.seq:
                 return replace(history, story=self._follower.with_successors([indexed])[0])
         return read_timeline(log, call_id)
 
-    def render_error(self, text: str, query: Query, *, is_search: bool) -> str:
-        return self._render_list(text[:1].upper() + text[1:], query, is_search=is_search)
+    def render_error(self, text: str, query: Query, path: str | None) -> str:
+        """With the `path` of a page that takes a filter, the form stays as it was typed."""
+        as_typed = PageFilter(tuple((name, value) for name, value in without_position(query).items() if path and value))
+        return self._render_list(text[:1].upper() + text[1:], as_typed, path=path)
 
-    def _to_shown(self, summaries: Sequence[CallSummary]) -> list[CallSummary]:
+    def _parse_filter(self, query: Query) -> PageFilter:
+        page_filter = parse_filter(query)
+        return page_filter._replace(is_tool_exact=page_filter.tool in self._list_tools())
+
+    def _list_tools(self) -> set[str]:
+        index = self._follower.index
+        return {group.tool for group in self._follower.work.groups}.union(() if index is None else index.tools)
+
+    def _list_hints(self, index: RecentCalls | None, page_filter: PageFilter) -> list[str]:
+        """Say so if a name in the filter may be mistyped."""
+        if index is None:
+            return []
+        hints = []
+        if page_filter.tenant is not None and page_filter.tenant not in index.tenants:
+            hints.append(_describe_unknown_name("tenant", page_filter.tenant, index.tenants))
+        if page_filter.tool is not None:
+            try:
+                require_known_tool(page_filter.tool, index.tools)
+            except UsageError:
+                hints.append(_describe_unknown_name("tool", page_filter.tool, index.tools))
+        return hints
+
+    def _to_shown(self, summaries: Sequence[Story]) -> list[Story]:
         """Return copies that say whether the call is overdue, and whose suggested commands name the log."""
         due_times_ms = {(call.call_id, call.incarnation): call.due_at_ms for call in self._follower.work.overdue}
         return [
@@ -287,61 +269,59 @@ class PageRenderer:
             for call in summaries
         ]
 
-    def _render_list(self, heading: str, query: Query, **context: Any) -> str:
-        context = _LIST_DEFAULTS | context
-        context["summaries"] = self._to_shown(context["summaries"])
-        return self._render_page("calls", query, heading=heading, **context)
+    def _render_list(self, heading: str, page_filter: PageFilter, calls: Sequence[Story] = (), **context: Any) -> str:
+        return self._render_page("calls", page_filter, heading=heading, summaries=self._to_shown(calls), **context)
 
-    def _render_page(self, name: str, query: Query, **context: Any) -> str:
-        return render_page(
-            name,
-            served=True,  # adds the console's search box and links
-            warnings=self._follower.list_warnings(),
-            form_values=without_position(query),
-            address=build_address,
-            **context,
-        )
+    def _render_page(self, name: str, page_filter: PageFilter, **context: Any) -> str:
+        return render_page(name, **(self._build_context(page_filter) | context))
+
+    def _build_context(self, page_filter: PageFilter) -> dict[str, Any]:
+        index = self._follower.index
+        return {
+            "served": True,  # adds the console's header and links
+            "log_name": self._log_name,
+            "warnings": self._follower.list_warnings(),
+            "now_ms": wall_clock_ms(),
+            "window_ms": self._follower.window_ms,
+            "path": None,
+            "filter": page_filter,
+            "address": build_address,
+            "form_values": dict(page_filter.parameters),
+            "known_names": {
+                "tool": sorted(self._list_tools())[:_MAX_OFFERED_NAMES],
+                "tenant": sorted(() if index is None else index.tenants)[:_MAX_OFFERED_NAMES],
+            },
+        }
 
 
-def _select(calls: Sequence[CallSummary], page_filter: PageFilter) -> list[CallSummary]:
-    tool, tenant = page_filter.tool, page_filter.tenant
-    return [
-        call for call in calls if (tool is None or matches_tool_name(call.tool, tool)) and tenant in (None, call.tenant)
-    ]
+def _select(calls: Sequence[Story], page_filter: PageFilter, counts: queries.Counts | None) -> list[Story]:
+    """Select among open calls. Without `counts`, a filter that needs the index selects none."""
+    if page_filter.has_only_names:
+        return list(filter(page_filter.matches_names, calls))
+    return [] if counts is None else [call for call in calls if sort_key(call) in counts.open_keys]
 
 
-def _summarize_list(calls: Sequence[CallSummary]) -> queries.Found:
-    times_ms = [call.began_ms for call in calls] or [0]
-    keys = sorted(map(sort_key, calls), reverse=True)
-    by_state = Counter(call.state for call in calls)
-    return queries.Found(keys, by_state, count_tenants(calls), min(times_ms), max(times_ms), partial_matches=0)
+def _read_own_timeline(log: LogSource, call_id: str, within: TimeRange = ALL_TIME) -> Timeline | None:
+    partition = partition_for_key(call_id.encode(), log.facts.partition_count)
+    return read_timelines(log, partition, [call_id], within, rollbacks=False).get(call_id)
+
+
+def _describe_unknown_name(kind: str, name: str, known: Collection[str]) -> str:
+    similar = get_close_matches(name.lower(), known) or [one for one in sorted(known) if name.lower() in one.lower()]
+    hint = f" Did you mean {' or '.join(similar[:3])}?" if similar else ""
+    return f"The console has seen no call of the {kind} {name!r:.100}.{hint}"
 
 
 def _describe_reach(index: RecentCalls) -> str:
-    return f"Only calls that were active since {format_timestamp(index.since_ms)} were searched."
+    return f"Only open calls and those that were active since {_format_time(index.since_ms)} were searched."
 
 
-def _describe_found(found: queries.Found, first: str) -> str:
-    counts = f"{format_state_counts(found.by_state)}."
-    if len(found.keys) < 2:
+def _describe_found(by_state: Counter[State], first_ms: int, last_ms: int, first: str) -> str:
+    counts = f"{format_state_counts(by_state)}."
+    if by_state.total() < 2:
         return counts
-    times = f"They began from {format_timestamp(found.first_ms)} to {format_timestamp(found.last_ms)}."
-    return f"{counts} {times} The {first} comes first."
+    return f"{counts} They began from {_format_time(first_ms)} to {_format_time(last_ms)}. The {first} comes first."
 
 
-def _describe_search(page_filter: PageFilter) -> str:
-    """Say how the filter was understood, above all its times."""
-    verbs = {
-        Happening.BEGAN: "that began",
-        Happening.UNDO_FAILED: "whose undo failed",
-        Happening.ESCALATED: "escalated",
-    }
-    parts = (
-        "Calls",
-        page_filter.text and f"with {page_filter.text}",
-        page_filter.problem and f"with the problem “{page_filter.problem}”",
-        verbs.get(page_filter.happening),
-        page_filter.since_ms and f"since {format_timestamp(page_filter.since_ms)}",
-        page_filter.until_ms and f"until {format_timestamp(page_filter.until_ms)}",
-    )
-    return " ".join(str(part).replace(".000 UTC", " UTC") for part in parts if part)
+def _format_time(time_ms: int) -> str:
+    return format_timestamp(time_ms - time_ms % 1000).replace(".000", "")

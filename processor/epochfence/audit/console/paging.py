@@ -12,13 +12,13 @@ from zlib import crc32
 
 from epochfence.audit.console.filters import Query, build_address
 from epochfence.errors import UsageError
-from epochfence.stories.story import CallSummary
+from epochfence.stories.story import Story
 
 PAGE_SIZE = 50
 _POSITION_PARAMETERS = ("after", "before", "page")
 
 
-def sort_key(call: CallSummary) -> str:
+def sort_key(call: Story) -> str:
     """Order by start time. Within a millisecond, nested calls follow the others."""
     is_nested = call.outer is not None
     return f"{call.began_ms:013d}-{is_nested:d}{call.incarnation or 0:012x}{crc32(call.call_id.encode()):08x}"

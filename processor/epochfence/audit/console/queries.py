@@ -1,5 +1,6 @@
-"""Count and search the calls in a `RecentCalls` index. Charts, tables and lists share one filter, so they agree."""
+"""Count and list the calls of a `RecentCalls` index. `_select` alone applies the filter, so all the results agree."""
 
+import json
 import re
 import sqlite3
 from collections import Counter, defaultdict
@@ -15,22 +16,23 @@ from epochfence.stories import State
 
 MAX_LISTED_CALLS = 10_000
 _MAX_BUCKETS = 3_000
-"""Far more than a chart has bars, to leave resolution for zooming in."""
+"""Far more than a chart has bars, because the charts go on until now, and merge buckets as they need."""
 
-_CALL_CONDITION = f"""
-    (:tool IS NULL OR tool = :tool OR substr(tool, -length(:tool) - 1) = '/' || :tool)
+_HAPPENING, _AT_MS = "json_extract(value, '$[0]')", "json_extract(value, '$[1]')"
+_IS_IN_RANGE = f"{_AT_MS} >= :since_ms AND {_AT_MS} < :until_ms"
+_IS_SELECTED = f"""
+    (:tool IS NULL OR tool = :tool OR (NOT :is_tool_exact AND substr(tool, -length(:tool) - 1) = '/' || :tool))
     AND (:tenant IS NULL OR tenant = :tenant)
+    AND (:cause IS NULL OR instr(cause || '.', :cause || '.') = 1)
     AND (:state IS NULL OR state = :state) AND (state != '{State.DONE}' OR NOT :not_done)
     AND (:problem IS NULL OR problem = :problem)
-    AND (unanswered OR NOT :unanswered) AND (finished OR NOT :finished)"""
-_IN_RANGE = "at_ms >= :since_ms AND at_ms < :until_ms"
-_HAPPENED_IN_RANGE = f"key IN (SELECT key FROM happenings WHERE happening = :happening AND {_IN_RANGE})"
-_TIME_CONDITIONS = {
-    Happening.ACTIVE: "last_ms >= :since_ms AND began_ms < :until_ms",
-    Happening.BEGAN: "began_ms >= :since_ms AND began_ms < :until_ms",
-    Happening.UNDO_FAILED: _HAPPENED_IN_RANGE,
-    Happening.ESCALATED: _HAPPENED_IN_RANGE,
-}
+    AND (unanswered OR NOT :unanswered) AND (finished OR NOT :finished)
+    AND CASE :happening
+        WHEN '{Happening.ACTIVE}' THEN last_ms >= :since_ms AND began_ms < :until_ms
+        WHEN '{Happening.BEGAN}' THEN began_ms >= :since_ms AND began_ms < :until_ms
+        ELSE happenings IS NOT NULL
+            AND EXISTS (SELECT 1 FROM json_each(happenings) WHERE {_HAPPENING} = :happening AND {_IS_IN_RANGE}) END"""
+_OPEN_STATES = ", ".join(f"'{state}'" for state in State if state.is_open)
 
 
 class Problem(NamedTuple):
@@ -46,60 +48,105 @@ class Problem(NamedTuple):
     last_ms: int
 
 
-class Overview(NamedTuple):
-    """The counts of the calls that began in a range. The two series over time have buckets of `width_ms`."""
+class Counts(NamedTuple):
+    """About the calls that a filter selects."""
 
     by_tool: dict[str, Counter[State]]
     by_tenant: dict[str, Counter[State]]
-    problems: list[Problem]
-    width_ms: int
-    over_time: dict[int, Counter[State]]
-    happenings: dict[int, Counter[Happening]]
-    """Also those of calls that began earlier."""
-
-
-class Found(NamedTuple):
-    keys: list[str]
-    """Of the newest calls, newest first."""
-    by_state: Counter[State]
-    by_tenant: Counter[str]
     first_ms: int
     last_ms: int
+    """When the first and the last of them began."""
+    open_keys: set[str]
     partial_matches: int
     """The number of calls left out because they have the text only inside a longer word or number."""
 
+    @property
+    def by_state(self) -> Counter[State]:
+        return sum(self.by_tool.values(), Counter())
+
+
+class Overview(NamedTuple):
+    """The two series have buckets of `width_ms`."""
+
+    counts: Counts
+    problems: list[Problem]
+    width_ms: int
+    began: dict[int, Counter[State]]
+    happenings: dict[int, Counter[Happening]]
+
+
+class Found(NamedTuple):
+    counts: Counts
+    keys: list[str]
+    """Of the newest calls, newest first."""
+
+
+def search(index: RecentCalls, page_filter: PageFilter) -> Found:
+    with index.connect() as db:
+        counts = _select(db, page_filter)
+        rows = db.execute(f"SELECT key FROM selected ORDER BY 1 DESC LIMIT {MAX_LISTED_CALLS}")
+        return Found(counts, [key for (key,) in rows])
+
 
 def count_calls(index: RecentCalls, page_filter: PageFilter) -> Overview:
+    """With an `at`, only its own series is filled. A bar of another could not link to its calls with one time range."""
     values = _to_values(page_filter)
-    calls = f"FROM calls WHERE {_CALL_CONDITION} AND {_TIME_CONDITIONS[Happening.BEGAN]}"
-    happenings = f"FROM happenings CROSS JOIN calls USING (key) WHERE {_CALL_CONDITION} AND {_IN_RANGE}"
+    if not index.has_whole_log:  # before its start, the index has only the open calls
+        values["since_ms"] = max(values["since_ms"], index.since_ms)
     with index.connect() as db:
-        counts = db.execute(
-            f"SELECT tool, tenant, state, count(*), min(began_ms), max(began_ms) {calls} GROUP BY 1, 2, 3", values
-        ).fetchall()
-        times_ms = [time_ms for row in counts for time_ms in row[4:]]
-        times_ms += filter(None, db.execute(f"SELECT min(at_ms), max(at_ms) {happenings}", values).fetchone())
-        width_ms = choose_interval_ms(max(times_ms, default=0) - min(times_ms, default=0), _MAX_BUCKETS)
+        counts = _select(db, page_filter)
+        (last_ms,) = db.execute("SELECT ifnull(max(last_ms), 0) FROM selected").fetchone()
+        span_ms = min(last_ms, values["until_ms"]) - max(counts.first_ms, values["since_ms"])
+        width_ms = choose_interval_ms(span_ms, _MAX_BUCKETS)
         bucket = f"/ {width_ms} * {width_ms}"
-        over_time = _tally(
-            db.execute(f"SELECT began_ms {bucket}, state, count(*) {calls} GROUP BY 1, 2", values), State
-        )
-        happened = db.execute(f"SELECT at_ms {bucket}, happening, count(*) {happenings} GROUP BY 1, 2", values)
-        happenings_over_time = _tally(happened, Happening)
-        problems = _list_problems(db, calls, values)
-    by_tool = _tally(((tool, state, count) for tool, _, state, count, *_ in counts), State)
-    by_tenant = _tally(((tenant, state, count) for _, tenant, state, count, *_ in counts if tenant), State)
-    return Overview(_worst_first(by_tool), _worst_first(by_tenant), problems, width_ms, over_time, happenings_over_time)
+        began = f"""
+            SELECT began_ms {bucket}, state, count(*) FROM selected
+            WHERE :happening IN ('', '{Happening.BEGAN}') AND began_ms >= :since_ms GROUP BY 1, 2"""
+        happenings = f"""
+            SELECT {_AT_MS} {bucket}, {_HAPPENING}, count(*) FROM selected, json_each(happenings)
+            WHERE happenings IS NOT NULL AND :happening IN ('', {_HAPPENING}) AND {_IS_IN_RANGE} GROUP BY 1, 2"""
+        series = _tally(db.execute(began, values), State), _tally(db.execute(happenings, values), Happening)
+        return Overview(counts, _list_problems(db), width_ms, *series)
 
 
-def _list_problems(db: sqlite3.Connection, calls: str, values: dict[str, Any]) -> list[Problem]:
-    """Escalated calls are left out, because groups.py groups those of all times."""
+def _select(db: sqlite3.Connection, page_filter: PageFilter) -> Counts:
+    """Fill the table `selected`. As in `audit find`, a whole-word match hides the others, even if it is filtered out.
+
+    Raises UsageError for an invalid text.
+    """
+    values = _to_values(page_filter)
+    match = _prepare_match(db, page_filter.text, values) if page_filter.text else f"{Match.WHOLE_WORD:d}"
+    columns = f"key, tool, tenant, state, reason, problem, began_ms, last_ms, happenings, {match} AS match"
+    db.execute("DROP TABLE IF EXISTS selected")
+    db.execute(f"CREATE TABLE selected AS SELECT {columns} FROM calls WHERE {_IS_SELECTED}", values)
+    partial_matches = 0
+    if page_filter.text:
+        db.execute("DELETE FROM selected WHERE NOT match")
+        if not page_filter.anywhere:
+            has_whole_word = f"EXISTS (SELECT 1 FROM calls WHERE {match} = {Match.WHOLE_WORD:d})"
+            statement = f"DELETE FROM selected WHERE match = {Match.INSIDE:d} AND {has_whole_word}"
+            partial_matches = db.execute(statement, values).rowcount
+    rows = db.execute(
+        "SELECT tool, tenant, state, count(*), min(began_ms), max(began_ms) FROM selected GROUP BY 1, 2, 3"
+    ).fetchall()
+    by_tool = _tally(((tool, state, count) for tool, _, state, count, *_ in rows), State)
+    by_tenant = _tally(((tenant, state, count) for _, tenant, state, count, *_ in rows if tenant), State)
+    times_ms = [time_ms for row in rows for time_ms in row[4:]] or [0]
+    open_keys = {key for (key,) in db.execute(f"SELECT key FROM selected WHERE state IN ({_OPEN_STATES})")}
+    return Counts(
+        _worst_first(by_tool), _worst_first(by_tenant), min(times_ms), max(times_ms), open_keys, partial_matches
+    )
+
+
+def _list_problems(db: sqlite3.Connection) -> list[Problem]:
+    """Open calls come first, and then those whose undo had failed. groups.py groups the escalated calls."""
     statement = f"""
         SELECT tool, state, problem, CASE WHEN min(reason) = max(reason) THEN reason ELSE problem END,
             count(*), count(DISTINCT tenant), min(began_ms), max(began_ms)
-        {calls} AND reason != '' AND state != '{State.NEEDS_A_PERSON}' GROUP BY 1, 2, 3"""
-    problems = [Problem(row[0], State(row[1]), *row[2:]) for row in db.execute(statement, values)]
-    return sorted(problems, key=lambda problem: (not problem.state.is_open, -problem.calls, problem))
+        FROM selected WHERE reason != '' AND state != '{State.NEEDS_A_PERSON}' GROUP BY 1, 2, 3
+        ORDER BY state NOT IN ({_OPEN_STATES}), NOT max(ifnull(instr(happenings, '{Happening.UNDO_FAILED}'), 0)),
+            5 DESC, 1, 2, 3"""
+    return [Problem(row[0], State(row[1]), *row[2:]) for row in db.execute(statement)]
 
 
 def _tally(rows: Iterable[tuple[Any, str, int]], kind: Any) -> dict[Any, Counter[Any]]:
@@ -116,34 +163,6 @@ def _worst_first(counts_by_name: dict[str, Counter[State]]) -> dict[str, Counter
         return -unresolved, counts[State.DONE] + counts[State.RUNNING] - counts.total(), -counts.total(), name
 
     return {name: counts_by_name[name] for name in sorted(counts_by_name, key=rank)}
-
-
-def search(index: RecentCalls, page_filter: PageFilter) -> Found:
-    """As in `audit find`, whole-word matches hide the others. Raises UsageError for an invalid text."""
-    values = _to_values(page_filter)
-    calls = f"calls WHERE {_CALL_CONDITION} AND {_TIME_CONDITIONS[page_filter.happening]}"
-    columns = "key, state, tenant, began_ms"
-    with index.connect() as db:
-        db.execute("DROP TABLE IF EXISTS found")
-        if page_filter.text:
-            match = _prepare_match(db, page_filter.text, values)
-            statement = f"SELECT {columns}, {match} AS match FROM texts JOIN (SELECT * FROM {calls}) USING (key)"
-        else:
-            statement = f"SELECT {columns}, {Match.WHOLE_WORD:d} AS match FROM {calls}"
-        db.execute(f"CREATE TABLE found AS {statement}", values)
-        matches = Counter(dict(db.execute("SELECT match, count(*) FROM found WHERE match GROUP BY 1")))
-        hides_partial = matches[Match.WHOLE_WORD] > 0 and not page_filter.anywhere
-        listed = f"FROM found WHERE match >= {Match.WHOLE_WORD if hides_partial else Match.INSIDE:d}"
-        keys = [key for (key,) in db.execute(f"SELECT key {listed} ORDER BY 1 DESC LIMIT {MAX_LISTED_CALLS}")]
-        counts = db.execute(
-            f"SELECT state, tenant, count(*), min(began_ms), max(began_ms) {listed} GROUP BY 1, 2"
-        ).fetchall()
-    by_state, by_tenant = Counter[State](), Counter[str]()
-    for state, tenant, count, *_ in counts:
-        by_state[State(state)] += count
-        by_tenant.update({tenant: count} if tenant else {})
-    times_ms = [time_ms for row in counts for time_ms in row[3:]] or [0]
-    return Found(keys, by_state, by_tenant, min(times_ms), max(times_ms), matches[Match.INSIDE] * hides_partial)
 
 
 def _prepare_match(db: sqlite3.Connection, text: str, values: dict[str, Any]) -> str:
@@ -167,13 +186,10 @@ def _prepare_match(db: sqlite3.Connection, text: str, values: dict[str, Any]) ->
 
 def list_conversation(index: RecentCalls, name: str) -> list[str]:
     with index.connect() as db:
-        return [key for (key,) in db.execute("SELECT key FROM conversations WHERE name = ?", [name])]
-
-
-def list_tools(index: RecentCalls) -> set[str]:
-    with index.connect() as db:
-        return {tool for (tool,) in db.execute("SELECT DISTINCT tool FROM calls")}
+        rows = db.execute("SELECT key, conversations FROM calls WHERE instr(conversations, ?)", [json.dumps(name)])
+        return [key for key, conversations in rows if name in json.loads(conversations)]
 
 
 def _to_values(page_filter: PageFilter) -> dict[str, Any]:
-    return page_filter._asdict() | {"since_ms": page_filter.since_ms or 0, "until_ms": page_filter.until_ms or 2**62}
+    until_ms = 2**62 if page_filter.until_ms is None else page_filter.until_ms
+    return page_filter._asdict() | {"since_ms": page_filter.since_ms or 0, "until_ms": until_ms}

@@ -33,6 +33,7 @@ _SECURITY_HEADERS = {
     "Referrer-Policy": "no-referrer",
     "X-Content-Type-Options": "nosniff",
 }
+_FILTERED_PAGES = {"/": "./", "/find": "find", "/waiting": "waiting", "/overdue": "overdue"}
 _AUTH_CHALLENGE = {"WWW-Authenticate": 'Basic realm="epochfence", charset="UTF-8"'}
 
 
@@ -49,8 +50,8 @@ class Console:
             "/waiting": pages.render_escalated,
             "/overdue": pages.render_overdue,
         }
-        self._log_routes = {
-            "/find": pages.render_search,
+        self._log_routes: dict[str, Callable[[Callable[[], LogSource], Query], str]] = {
+            "/find": lambda _, query: pages.render_search(query),
             "/conversation": pages.render_conversation,
             "/call": pages.render_call,
         }
@@ -70,7 +71,7 @@ class Console:
         try:
             return HTMLResponse(await self._render_page(path, query), headers=_SECURITY_HEADERS)
         except EpochfenceError as error:
-            page = self._pages.render_error(str(error), query, is_search=path in ("/", "/find"))
+            page = self._pages.render_error(str(error), query, _FILTERED_PAGES.get(path))
             return HTMLResponse(page, _to_http_status(error), _SECURITY_HEADERS)
 
     async def _render_page(self, path: str, query: Query) -> str:

@@ -10,15 +10,14 @@ result. OK is the result of a successful undo, and is *final* if the tool promis
 
 from collections.abc import Collection, Mapping, Sequence
 
-from epochfence.protocol.conventions.relations import TRANSACTION
-from epochfence.protocol.conventions.resolutions import Closer, parse_resolution, prepares_manual_resolution
+from epochfence.conventions.endings import Closer, parse_resolution, prepares_manual_resolution
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.vocabulary import EventType, Reason, Status, Verdict
 from epochfence.stories import State, state_after
 from epochfence.stories.commands import SuggestedCommand, format_tool_option
 from epochfence.stories.sentences import describe_orphan, short_tool_name
-from epochfence.text.formatting import ellipsize, pluralize
-from epochfence.text.printable import printable
+from epochfence.text.formatting import ellipsize, pluralize, printable
+from epochfence.wire.call_names import TRANSACTION
 
 
 def truncate(text: str, max_chars: int) -> str:
@@ -109,6 +108,8 @@ def explain_decision(decision: Decision) -> str:
         template = _STATE_QUERY_TEMPLATES[decision.reason]
     elif decision.reason is Reason.CONFLICT and decision.event is EventType.TOOL_CALL:
         template = "Rejected: a call with this call_id exists already. Its sender learns how that call stands."
+    elif state_after(decision) is State.ERROR:
+        return "Closed after the tool's error. Its effect is unknown, and no undo runs."
     elif state_after(decision) is State.KEPT:
         template = _KEPT_TEMPLATES[parse_resolution(decision).closed_by]
     elif _is_recorded_as_undone(decision):
@@ -131,6 +132,8 @@ def explain_decision(decision: Decision) -> str:
         sentences.append(f"It reports {describe_orphan(decision.outcome)}.")
     if decision.unsettled:
         sentences.append("The call is unsettled: any late effect must be undone.")
+    if decision.reported and decision.verdict in (Verdict.COMMIT, Verdict.SETTLE):
+        sentences.append("This may have missed a late effect, so a person must act.")
     if decision.status is Status.ESCALATED and decision.verdict is not Verdict.ESCALATE:
         sentences.append("A person must still act.")
     return " ".join(sentences)
@@ -178,7 +181,7 @@ def suggest_commands(
         tool_flag = format_tool_option(tool)
         list_command = f"epochfence audit find --outcome needs-a-person {tool_flag}{log_flags}"
         if tool in without_undo:
-            purpose = f"{_format_tool(tool)} has no undo. To list its calls, and close each with --done or --keep"
+            purpose = f"{_format_tool(tool)} has no undo. To list its calls, and close each with --no-effect or --keep"
             steps.append(SuggestedCommand(purpose, list_command))
         elif short_tool_name(tool) == TRANSACTION:  # whether it can be undone depends on its calls
             purpose = f"To list the calls of {_format_tool(tool)}, each with its commands"

@@ -17,8 +17,7 @@ from epochfence.audit.render.messages import format_dispatch, truncate
 from epochfence.audit.render.sections import iter_summary_fields
 from epochfence.audit.time_ranges import format_duration, format_timestamp
 from epochfence.stories import State, bodies, causes, commands, narrative
-from epochfence.text.formatting import pluralize
-from epochfence.text.printable import printable
+from epochfence.text.formatting import pluralize, printable
 
 if TYPE_CHECKING:
     from jinja2 import Environment
@@ -42,11 +41,11 @@ def render_page(
     style = _load_asset("page.css") + _load_asset(f"{name}.css") + (_load_asset("served.css") if served else "")
     script = _load_asset(f"{name}.js") + (_load_asset("served.js") if served else "")
     inline_sources = f"style-src '{_compute_csp_hash(style)}'; script-src '{_compute_csp_hash(script)}'"
-    policy = f"default-src 'none'; {inline_sources}; base-uri 'none'; "
-    policy += "form-action 'self'; connect-src 'self'" if served else "form-action 'none'"
+    policy = f"default-src 'none'; {inline_sources}; "
+    target = "'self'" if served else "'none'"
+    policy += f"base-uri {target}; form-action {target}" + ("; connect-src 'self'" if served else "")
     page_context = {"policy": Markup(policy), "style": Markup(style), "script": Markup(script), "served": served}
-    # `form_values` holds the query parameters that prefill the search form.
-    return environment.get_template(f"{name}.html").render({"form_values": {}} | context | page_context)
+    return environment.get_template(f"{name}.html").render(context | page_context)
 
 
 @cache
@@ -76,7 +75,7 @@ def _get_environment() -> Environment:
         trim_blocks=True,
         undefined=StrictUndefined,
     )
-    environment.globals.update(states=list(State), max_rows=_MAX_ROWS, summary_fields=iter_summary_fields)
+    environment.globals.update(states=list(State), max_rows=_MAX_ROWS, summary_fields=iter_summary_fields, zip=zip)
     environment.filters.update(
         age=_format_age,
         as_text=bodies.format_body,

@@ -37,6 +37,7 @@ from epochfence.audit.report import (
     format_verdict,
 )
 from epochfence.audit.time_ranges import TimeRange, format_duration, format_timestamp
+from epochfence.log.restores import Restore
 from epochfence.stories.commands import SuggestedCommand, format_tenant_option
 
 CallEntryT = TypeVar("CallEntryT", CallProblem, LateCall, WaitingCall, SlowCall)
@@ -95,6 +96,7 @@ def _suggest_commands(report: Report, log_options: str) -> list[SuggestedCommand
 
 def describe_report_range(report: Report) -> str:
     missing_suffix = f" In part: {'; '.join(report.lacks)}." if report.lacks else ""
+    missing_suffix += "".join(f" {describe_restore(restore)}" for restore in report.restores)
     range_suffix = format_range_suffix(within=report.asked)
     if report.first_ms is None or report.last_ms is None:
         return f"Nothing was decided in this range{range_suffix}.{missing_suffix}"
@@ -235,3 +237,10 @@ def _format_late(call: LateCall) -> list[str]:
 
 def _format_slow(call: SlowCall) -> list[str]:
     return [str(call.epochs), format_duration(call.open_to_commit_ms)]
+
+
+def describe_restore(restore: Restore) -> str:
+    return (
+        f"The log was restored at {format_timestamp(restore.restored_at_ms)}, from the recovery point "
+        f"{format_timestamp(restore.recovery_point_ms)}. It lacks any call that the old log decided after that point."
+    )

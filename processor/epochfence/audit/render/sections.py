@@ -14,7 +14,7 @@ from epochfence.stories.bodies import get_call_arguments, get_call_result
 from epochfence.stories.causes import cause_key
 from epochfence.stories.sentences import format_labels
 from epochfence.stories.states import State
-from epochfence.stories.story import CallSummary
+from epochfence.stories.story import Story
 
 OVERDUE_ADVICE = "Start the agent that has the tool, and check that its backend answers. It then goes on by itself."
 
@@ -87,9 +87,7 @@ class SummaryField(NamedTuple):
     kind: FieldKind = FieldKind.TEXT
 
 
-def iter_summary_fields(
-    summary: CallSummary, *, detailed: bool = False, conversation: bool = True
-) -> Iterator[SummaryField]:
+def iter_summary_fields(summary: Story, *, detailed: bool = False, conversation: bool = True) -> Iterator[SummaryField]:
     """Yield the non-empty details of a call's summary. `detailed` adds those shown only in a single-call view."""
     if detailed and summary.tool:
         yield SummaryField("tool", summary.tool)
@@ -115,7 +113,7 @@ def iter_summary_fields(
         yield from _iter_open_call_fields(summary)
 
 
-def _iter_open_call_fields(summary: CallSummary) -> Iterator[SummaryField]:
+def _iter_open_call_fields(summary: Story) -> Iterator[SummaryField]:
     if summary.state is State.NEEDS_A_PERSON:
         yield SummaryField("cause", cause_key(summary))
     if summary.due_at_ms is not None:

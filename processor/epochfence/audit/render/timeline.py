@@ -20,15 +20,13 @@ from epochfence.wire.jsonl import to_json
 _BODY_FIELDS = ("arguments", "payload", "evidence")
 
 
-def page(timeline: Timeline, *, served: bool = False, warnings: Sequence[str] = ()) -> str:
-    """Render the timeline as HTML, including the call's arguments and result. `served` adds console navigation."""
+def page(timeline: Timeline, **console_context: Any) -> str:
+    """Render the timeline as HTML, including the call's arguments and result. The console adds its header."""
     x_by_lane = _layout_lanes(timeline)
     rows = list(_layout_rows(timeline, x_by_lane))
     return render_page(
         "timeline",
         {"fields": lambda value: list(_flatten_fields("", value))},
-        served=served,
-        warnings=warnings,
         timeline=timeline,
         shown_range=describe_timeline_range(timeline),
         width=max(_MIN_WIDTH, _LEFT_MARGIN + _RIGHT_MARGIN + _LANE_WIDTH * len(x_by_lane)),
@@ -37,6 +35,7 @@ def page(timeline: Timeline, *, served: bool = False, warnings: Sequence[str] = 
         lanes=[_Lane(name, x, _format_sources(timeline, name)) for name, x in x_by_lane.items()],
         bands=list(_layout_bands(rows)),
         rows=rows,
+        **console_context,
     )
 
 

@@ -178,7 +178,7 @@ class CallInvariantChecker:
 
 
 def _to_logged_dispatch(decision: Decision, offset: int, timestamp_ms: int) -> _LoggedDispatch | None:
-    if decision.is_lost_outcome:  # an operator may close the call in this epoch
+    if decision.is_lost_outcome or decision.starts_epoch_by_hand:  # an operator may close the call in this epoch
         return _LoggedDispatch(Action.COMPENSATE, decision.live_epoch, offset, timestamp_ms)
     dispatch = decision.dispatch
     return None if dispatch is None else _LoggedDispatch(dispatch.action, dispatch.epoch, offset, timestamp_ms)

@@ -54,6 +54,15 @@ class DiskDict(MutableMapping[Key, Value]):
             evicted_key, evicted_value = self._cache.popitem(last=False)
             self._db.execute("INSERT INTO evicted VALUES (?, ?)", (evicted_key, pickle.dumps(evicted_value)))
 
+    def __contains__(self, key: object) -> bool:
+        return key in self._cache or bool(self._db.execute("SELECT 1 FROM evicted WHERE key = ?", (key,)).fetchall())
+
+    def items(self) -> Iterator[tuple[Key, Value]]:  # type: ignore[override]
+        """Leave each entry where it is. So do not read or change another entry meanwhile."""
+        for key, value in self._db.execute("SELECT key, value FROM evicted"):
+            yield key, pickle.loads(value)
+        yield from self._cache.items()
+
     def __delitem__(self, key: Key) -> None:
         self[key]  # moves the entry into the cache, or raises KeyError
         del self._cache[key]

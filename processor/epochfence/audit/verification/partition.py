@@ -52,11 +52,11 @@ from epochfence.log.archive_marks import is_for_noop_timeout
 from epochfence.log.replay.input_matching import InputCursors, InputMatcher
 from epochfence.log.replay.sealed_runs import LoggedDecision
 from epochfence.log.running_hash import RunningChain
-from epochfence.protocol.admission import RETAIN_UNTIL_ARCHIVED_MS, Parameters
+from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.ledgers import is_ledger_decision
 from epochfence.protocol.seal import SealHead
-from epochfence.protocol.vocabulary import RULES_VERSION, Reason, Verdict
+from epochfence.protocol.vocabulary import RETAIN_UNTIL_ARCHIVED_MS, RULES_VERSION, Reason, Verdict
 from epochfence.wire.codec import EventDecoder
 
 _COUNTER_BY_VERDICT: Final = {Verdict.COMMIT: "commits", Verdict.REJECT: "rejections"}

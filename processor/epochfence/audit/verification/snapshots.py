@@ -68,7 +68,11 @@ class SnapshotChecker:
         incarnation = decision.incarnation or 0  # never None for a listed decision
         awaits_undo = decision.unsettled
         accepts_result_or_undo = decision.verdict in (Verdict.COMMIT, Verdict.SETTLE)
-        if accepts_result_or_undo and not awaits_undo:
+        if decision.reported and accepts_result_or_undo:
+            self._expected.setdefault(incarnation, SnapshotEntry(decision.tool or _UNKNOWN_TOOL, incarnation, []))
+            self._expected[incarnation].add(mark)
+            self._late_effect_at_ms[incarnation] = stream_time_ms
+        elif accepts_result_or_undo and not awaits_undo:
             self._expected.pop(incarnation, None)
             self._late_effect_at_ms.pop(incarnation, None)
             if len(self._finished_seq) < _MAX_TRACKED_CALLS:
@@ -77,7 +81,7 @@ class SnapshotChecker:
             self._expected[incarnation].add(mark)
         elif len(self._expected) < _MAX_TRACKED_CALLS:
             has_final_outcome = decision.status is Status.COMMITTED
-            starts_tool_or_undo = decision.dispatch is not None
+            starts_tool_or_undo = decision.dispatch is not None or decision.starts_epoch_by_hand
             has_work_left = not has_final_outcome or awaits_undo or starts_tool_or_undo
             tracks_late_effects = decision.rules_version > 1  # the protocol's first version did not list them
             has_late_effect = not has_work_left and decision.orphaned_effect and tracks_late_effects

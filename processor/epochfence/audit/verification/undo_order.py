@@ -11,10 +11,11 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
-from epochfence.protocol.conventions.relations import Order, is_undo, parse_undo_order
+from epochfence.conventions.relations import Order, parse_undo_order
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event, ToolCall
 from epochfence.protocol.vocabulary import Verdict
+from epochfence.wire.call_names import is_undo
 
 
 @dataclass(slots=True)

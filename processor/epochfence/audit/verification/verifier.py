@@ -51,13 +51,8 @@ def prove(
     """
     proof = create_proof(archive)
     partition_ids = archive.partitions if partitions is None else partitions
-    try:
-        verify_partitions(proof, archive, partition_ids, at_rest, progress, on_disk, on_table)
-    except sqlite3.Error as error:
-        raise UsageError(
-            f"cannot write a temporary file ({error}): set TMPDIR to a directory with free space"
-        ) from None
-    _check_undos(proof, archive.facts.decisions_topic)
+    verify_partitions(proof, archive, partition_ids, at_rest, progress, on_disk, on_table)
+    check_undos(proof, archive.facts.decisions_topic)
     return proof
 
 
@@ -75,7 +70,7 @@ def create_proof(log: LogSource) -> Proof:
     return proof
 
 
-def _check_undos(proof: Proof, topic: str) -> None:
+def check_undos(proof: Proof, topic: str) -> None:
     """Check that calls were undone newest first, and only once. This comes last, as a rollback spans partitions."""
 
     def add_finding(kind: FindingKind, undo: UndoCall, detail: str) -> None:
@@ -100,8 +95,15 @@ def verify_partitions(
     on_table: Callable[[ReplayedTable], None] | None = None,
 ) -> None:
     decoders = build_event_decoders(log.lookup)
-    for partition in partitions:
-        _verify_partition(PartitionVerifier(log, partition, decoders, proof, on_disk), at_rest, progress, on_table)
+    try:
+        for partition in partitions:
+            _verify_partition(PartitionVerifier(log, partition, decoders, proof, on_disk), at_rest, progress, on_table)
+    except sqlite3.Error as error:
+        if not on_disk:
+            raise
+        raise UsageError(
+            f"cannot write a temporary file ({error}): set TMPDIR to a directory with free space"
+        ) from None
 
 
 def _verify_partition(
@@ -141,7 +143,7 @@ def verify_in_parallel(
             f"one of {processes} worker processes was killed, so nothing is verified. The usual reason is too little "
             "memory, because each process needs its own: use fewer --workers, or more memory"
         ) from None
-    _check_undos(proof, log.facts.decisions_topic)
+    check_undos(proof, log.facts.decisions_topic)
     return proof
 
 

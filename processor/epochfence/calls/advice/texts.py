@@ -25,7 +25,7 @@ from epochfence.calls.advice.rules import (
 from epochfence.calls.reruns.repetition_rules import TAKEN_BACK
 from epochfence.clients.outcomes import Compensated, Escalated, Kept
 from epochfence.clients.tool_errors.returned_errors import ToolReportedError
-from epochfence.protocol.conventions.reason_codes import ERROR_PREFIX
+from epochfence.wire.event_ids import ERROR_PREFIX
 
 ADVICE = {
     Advice.RETRY: "You may retry it, correct it, or try something else.",
@@ -83,6 +83,11 @@ _RETRY_IS_SAFE = "The undo cannot harm a retry with the same arguments, which wa
 _CORRECTION_IS_SAFE = (
     "The undo cannot harm a retry or a corrected call that changes the same thing, which waits for it."
 )
+_REPEAT_SENT_NOTHING = "This repeat sent nothing: the failure above is that of the earlier call."
+_REPORT_IF_MISSING = (
+    "One exception: if the user says in a later message that it has not arrived, call report_not_arrived, which tells "
+    "you whether it can be sent again."
+)
 _LONG_WAIT_MS = 15_000
 
 
@@ -113,6 +118,14 @@ def _describe_undo(effect: ReportedEffect, inputs: AdviceInputs) -> str:
 
 
 def describe_advice(state: AbortedState, inputs: AdviceInputs) -> str:
+    advice = _describe_next_step(state, inputs)
+    is_in_doubt = classify_effect(state, inputs) not in (*NOT_DONE_EFFECTS, ReportedEffect.KEPT)
+    if not (inputs.is_reportable and is_in_doubt):
+        return advice
+    return " ".join(filter(None, (advice, _REPEAT_SENT_NOTHING if inputs.is_repeat else "", _REPORT_IF_MISSING)))
+
+
+def _describe_next_step(state: AbortedState, inputs: AdviceInputs) -> str:
     advice = choose_advice(state, inputs)
     effect = classify_effect(state, inputs)
     if advice is Advice.CHECK_FIRST:

@@ -10,15 +10,16 @@ from typing import NamedTuple
 
 from epochfence.calls.attempts import attempt_state
 from epochfence.calls.call_log import CallLog, TypedLedger
-from epochfence.calls.start_limit import MAX_START_DELAY_MS, max_lost_ms
-from epochfence.protocol.conventions.attempts import (
+from epochfence.calls.ledgers import UNDO_KEEP_MS, undo_leases
+from epochfence.calls.ledgers.attempts import (
     IMPLICIT_FIRST_LEASE,
     LEGACY_UNDO_BARRIER,
     AttemptOutcome,
     Attempts,
     attempts_ledger,
 )
-from epochfence.protocol.conventions.ledgers import UNDO_KEEP_MS, CallRef, undo_leases
+from epochfence.calls.start_limit import MAX_START_DELAY_MS, max_lost_ms
+from epochfence.wire.call_names import CallRef
 
 
 class AttemptSnapshot(NamedTuple):

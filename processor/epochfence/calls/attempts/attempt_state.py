@@ -14,7 +14,7 @@ Attempts are numbered from 1, and timestamps use the event log's clock.
 
 from dataclasses import replace
 
-from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
+from epochfence.calls.ledgers.attempts import AttemptOutcome, Attempts
 
 LEASE_MARGIN_MS = 2_000
 """Grace period for a renewal that arrives after the lease has expired."""

@@ -17,7 +17,7 @@ import zlib
 from functools import partial
 from typing import NamedTuple
 
-from epochfence.calls import landing
+from epochfence.calls import landing, tracing
 from epochfence.calls.attempts import attempt_state
 from epochfence.calls.attempts.lease import AttemptLease
 from epochfence.calls.attempts.lookup import Polling, compute_backoff_ms
@@ -26,19 +26,23 @@ from epochfence.calls.attempts.runner import AttemptRunner, ToolOutcome
 from epochfence.calls.finishing import rules
 from epochfence.calls.finishing.opened_call import OpenedCall
 from epochfence.calls.finishing.waiting_caller import WaitingCaller
+from epochfence.calls.ledgers.attempts import Attempts
 from epochfence.calls.nested_calls import InnerCallsStandError, is_caused_by, roll_back_nested_calls
 from epochfence.calls.request import Services
 from epochfence.calls.run_state import ExecutionContext, ExecutionEvent
-from epochfence.clients import function_runner, tracing
-from epochfence.clients.attempt_verdict import AttemptVerdict, classify_attempt, may_appear_later, may_be_lagging_read
+from epochfence.clients import function_runner
 from epochfence.clients.bodies import NoBodyError
-from epochfence.clients.cluster_retries import retry
 from epochfence.clients.function_runner import NoEffect, warn_unknown_outcome
-from epochfence.clients.tool_errors.classification import classify
+from epochfence.clients.round_trip import retry
+from epochfence.clients.tool_errors.classification import (
+    AttemptVerdict,
+    classify,
+    classify_attempt,
+    may_appear_later,
+    may_be_lagging_read,
+)
 from epochfence.errors import ClusterError
-from epochfence.protocol.conventions.attempts import Attempts
-from epochfence.protocol.conventions.finishing import ResultSource
-from epochfence.protocol.conventions.reason_codes import ERROR_PREFIX
+from epochfence.wire.event_ids import ERROR_PREFIX, ResultSource
 
 _SHUTDOWN_REASON = "stopped: its planner was closed"
 _ALREADY_PASSED_MS = 0

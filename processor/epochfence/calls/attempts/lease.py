@@ -24,9 +24,9 @@ from typing import NamedTuple
 from epochfence.calls.attempts import attempt_state
 from epochfence.calls.attempts.attempt_ledger import AttemptLedger, AttemptSnapshot
 from epochfence.calls.call_log import CallLog
+from epochfence.calls.ledgers.attempts import Attempts
 from epochfence.calls.run_state import ToolExecution
 from epochfence.errors import ClusterError
-from epochfence.protocol.conventions.attempts import Attempts
 from epochfence.system.backoff import grow_allowance
 
 _MIN_FORWARD_RECOVERY_LEASE_MS = 2_000

@@ -19,16 +19,15 @@ from epochfence.calls.call_log import CallLog
 from epochfence.calls.request import Request
 from epochfence.calls.run_state import ExecutionContext
 from epochfence.calls.tools import Effect, Tool
-from epochfence.clients.cluster_retries import retry_delays_s
 from epochfence.clients.compensator import CompensationRun, NoAnswer
 from epochfence.clients.function_runner import NoEffect, ToolRun
+from epochfence.clients.round_trip import retry_delays_s
 from epochfence.clients.tool_errors.classification import classify
 from epochfence.clients.tool_errors.messages import locate_error
-from epochfence.clients.tool_errors.table import ErrorKind
 from epochfence.errors import UsageError
 from epochfence.logger import Logger
-from epochfence.system.asyncio_compat import timeout, timeout_at
 from epochfence.system.backoff import backoff_delay
+from epochfence.system.tasks import timeout, timeout_at
 
 log = Logger()
 
@@ -121,7 +120,7 @@ async def poll_lookup(tool: Tool, effect: Effect, polling: Polling) -> Found | R
 
 
 def _is_permanent(error: Exception) -> bool:
-    return isinstance(error, UsageError) or classify(error).kind is ErrorKind.REFUSED
+    return isinstance(error, UsageError) or classify(error).is_refused
 
 
 def compute_backoff_ms(tool: Tool, retry_count: int) -> int:

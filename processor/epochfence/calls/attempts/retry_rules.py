@@ -22,7 +22,7 @@ rejected a request, say with a 400, but the tool may have done part of its work.
 from enum import Enum, auto
 from typing import NamedTuple
 
-from epochfence.clients.attempt_verdict import AttemptVerdict
+from epochfence.clients.tool_errors.classification import AttemptVerdict
 
 
 class FailedInvocation(NamedTuple):

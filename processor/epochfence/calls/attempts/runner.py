@@ -3,7 +3,7 @@
 Why a tool cannot start twice:
 
 1. Attempt 1 belongs to the one request that the log has elected for the call_id (`lifecycle.py`, by the rule in
-   `protocol/conventions/start_election.py`). All others join it. If the winner dies, nobody else gets attempt 1.
+   `clients/start_election.py`). All others join it. If the winner dies, nobody else gets attempt 1.
 2. There is a later attempt only if it cannot double the effect: the tool is `idempotent`, or it has `in_doubt="finish"`
    and its `lookup` has found nothing after every earlier request has settled.
 3. Such a call has an *attempt ledger* in the log. A later attempt must win `claim_next_attempt`, a compare-and-set on
@@ -18,6 +18,7 @@ one that ends in doubt: `UndoPolicy` lets the call be aborted and undone, and `F
 import asyncio
 from abc import ABC, abstractmethod
 from contextlib import nullcontext
+from dataclasses import replace
 from typing import NamedTuple
 
 from epochfence.calls.attempts.attempt_ledger import AttemptLedger, AttemptSnapshot
@@ -95,7 +96,7 @@ class AttemptRunner(ABC):
         polling = self._handle_error(error)
         if polling is None:
             return ToolOutcome(error=error)
-        effect = build_lookup_argument(context, before_state, self._request)
+        effect = replace(build_lookup_argument(context, before_state, self._request), is_first_look=True)
         answer = await poll_lookup(self._request.tool, effect, polling)
         if isinstance(answer, Found):
             return ToolOutcome(answer.result, is_found_by_lookup=True)

@@ -19,6 +19,7 @@ import asyncio
 from contextlib import suppress
 from functools import partial
 
+from epochfence.calls import ledgers, tracing
 from epochfence.calls.attempts import attempt_state
 from epochfence.calls.attempts.attempt_ledger import AttemptLedger, AttemptSnapshot
 from epochfence.calls.attempts.lease import lease_duration_ms
@@ -26,6 +27,7 @@ from epochfence.calls.attempts.lookup import Found, Polling, Refused, build_look
 from epochfence.calls.attempts.runner import AttemptRunner, ToolOutcome
 from epochfence.calls.call_states import CallState, require_known, to_call_ref
 from epochfence.calls.large_results import replace_if_oversized
+from epochfence.calls.ledgers.attempts import Attempts
 from epochfence.calls.locks.resources import FreeResource
 from epochfence.calls.nested_calls import roll_back_nested_calls
 from epochfence.calls.prerequisites import Prerequisites
@@ -33,18 +35,15 @@ from epochfence.calls.request import Request, Services
 from epochfence.calls.reruns.repetition_rules import RunOutcome
 from epochfence.calls.run_state import ExecutionContext, ExecutionEvent, ExecutionPhase, ToolExecution
 from epochfence.calls.start_limit import MAX_START_DELAY_MS
-from epochfence.clients import tracing
-from epochfence.clients.attempt_verdict import classify_attempt, may_appear_later
 from epochfence.clients.call_state import CallSubscription
-from epochfence.clients.cluster_retries import retry
 from epochfence.clients.function_runner import NoEffect, ToolRun
 from epochfence.clients.outcomes import Committed, Failed, Permit
-from epochfence.clients.round_trip import build_state_query, cancel_and_wait
+from epochfence.clients.round_trip import build_state_query, retry
+from epochfence.clients.tool_errors.classification import classify_attempt, may_appear_later
+from epochfence.conventions.relations import LOCK_COUNT_LABEL
 from epochfence.errors import ClusterError, EpochfenceError
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.attempts import Attempts
-from epochfence.protocol.conventions.relations import LOCK_COUNT_LABEL
 from epochfence.protocol.events import ToolCall
+from epochfence.system.tasks import cancel_and_wait
 
 
 class OtherTryInDoubtError(EpochfenceError):

@@ -9,9 +9,9 @@ import zlib
 from dataclasses import dataclass, field
 from typing import Self
 
+from epochfence.calls import ledgers
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.errors import UsageError
-from epochfence.protocol.conventions import ledgers
 
 _POSITIONS_PATTERN = re.compile("[0-9]{1,18}(/p?[0-9]{1,18})*")
 _LEDGER_ID_PATTERN = re.compile("([0-9a-f]{8})-")

@@ -16,12 +16,12 @@ from contextlib import aclosing
 from dataclasses import replace
 from typing import Any, Final
 
+from epochfence.calls import ledgers
 from epochfence.calls.call_log import CallLog, LedgerRecord, TypedLedger
+from epochfence.calls.ledgers import CallRequested, ConversationEntry, RollbackStarted, TurnMark
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.round_trip import new_id
 from epochfence.errors import EpochfenceError, LateRetryError
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry, RollbackStarted, TurnMark
 
 CALL_OPEN_TIMEOUT_S: Final = 10.0
 """How long a newer run waits for a call that is in the ledger but not yet open, as the two writes are concurrent.

@@ -10,20 +10,19 @@ from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
 
+from epochfence.calls import ledgers
 from epochfence.calls.call_log import CallLog, LedgerRecord
 from epochfence.calls.conversation.standing_requests import Relation, find_standing_requests, has_key, list_relatives
 from epochfence.calls.keys.identity import Identity
 from epochfence.calls.keys.used_keys import fetch_key_use
-from epochfence.calls.rollback.reused_ids import RequestRecord, fetch_opened_ms
+from epochfence.calls.ledgers import CallFailed, CallRequested, ConversationEntry
+from epochfence.calls.rollback.ranges import RequestRecord, fetch_opened_ms
 from epochfence.clients.ledgers import LedgerHead, to_stored_name
 from epochfence.errors import ClusterError, LateRetryError, LogError
-from epochfence.protocol.admission import Parameters
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallFailed, CallRequested, ConversationEntry
 from epochfence.protocol.ledgers import LEDGER_PREFIX
+from epochfence.protocol.vocabulary import DEFAULT_RETENTION_MS
 from epochfence.system.bounded_dict import BoundedDict
 
-_DEFAULT_RETENTION_MS = Parameters().retention_ms
 _MAX_CACHED_CONVERSATIONS = 10_000
 
 _Record = LedgerRecord[ConversationEntry]
@@ -59,7 +58,7 @@ class ForgottenCalls:
     @property
     def _lifetime_ms(self) -> int:
         """The retention may have been raised since a call expired."""
-        return min(self._call_log.info.guaranteed_retention_ms, _DEFAULT_RETENTION_MS)
+        return min(self._call_log.info.guaranteed_retention_ms, DEFAULT_RETENTION_MS)
 
     async def record_failure(self, conversation: str, call_id: str) -> None:
         """Best effort: without the entry, a retry is refused unnecessarily once the call has expired."""

@@ -18,15 +18,16 @@ from epochfence.calls.call_states import CallState, get_failure_kind, has_no_eff
 from epochfence.calls.conversation.listing import load_call
 from epochfence.calls.conversation.logged_calls import LoggedCall
 from epochfence.calls.conversation.scan import ConversationRecord, ConversationScan, IsMissing, RequestRecord
+from epochfence.calls.ledgers import ConversationEntry, InterimReported, OutcomeReported
+from epochfence.calls.ledgers.json_mapping import Fields
+from epochfence.calls.ledgers.request_metadata import RequestView
 from epochfence.calls.reruns.repetition_rules import is_final
 from epochfence.calls.rollback.holding import record_reuse
 from epochfence.clients.outcomes import Cancelled, Committed, Escalated, Permit
-from epochfence.protocol.conventions.json_mapping import Fields
-from epochfence.protocol.conventions.ledgers import ConversationEntry, InterimReported, OutcomeReported, fit_into_label
-from epochfence.protocol.conventions.no_effect import NoEffectKind
-from epochfence.protocol.conventions.relations import CONVERSATION_LABEL, KEY_LABEL
-from epochfence.protocol.conventions.request_metadata import RequestView
-from epochfence.protocol.conventions.requests import are_equal_logged_calls
+from epochfence.conventions.arguments import are_equal_logged_calls
+from epochfence.conventions.endings import NoEffectKind, has_no_undo
+from epochfence.conventions.relations import CONVERSATION_LABEL, KEY_LABEL
+from epochfence.wire.call_names import fit_into_label
 
 _InterimRecord = LedgerRecord[InterimReported]
 
@@ -153,9 +154,10 @@ async def _check_and_subscribe_to_rollback(scan: ConversationScan, success: Comm
 
     Conversations that use the same deduplication key share one call, and the one that opened it may roll it back.
     """
-    labels = (await scan.call_log.fetch_tool_call(success.call_id, success.incarnation)).labels
-    is_shared = KEY_LABEL in labels and labels.get(CONVERSATION_LABEL) != fit_into_label(scan.conversation)
-    if not is_shared:
+    call = await scan.call_log.fetch_tool_call(success.call_id, success.incarnation)
+    is_shared = KEY_LABEL in call.labels and call.labels.get(CONVERSATION_LABEL) != fit_into_label(scan.conversation)
+    # A rollback also withholds a call that was still running. If that succeeds and has no undo, no undo will follow.
+    if not is_shared or has_no_undo(call):
         return False
     # A rollback notifies every conversation that is recorded here. Only a `parent` call could keep it from happening.
     reuse = await record_reuse(scan.call_log, success, scan.conversation, parent=None)

@@ -11,32 +11,51 @@ Every request is appended to the conversation's ledger, an append-only list in t
 
 from collections.abc import Callable, Container
 
+from epochfence.calls import ledgers
 from epochfence.calls.call_log import CallLog, LedgerRecord
 from epochfence.calls.call_states import CallState, OpenedState, is_settled
 from epochfence.calls.conversation.bookmarks import Bookmark
 from epochfence.calls.conversation.logged_calls import LoggedCall
-from epochfence.calls.rollback.ranges import to_listed_call
-from epochfence.calls.rollback.reused_ids import read_original_requests
+from epochfence.calls.ledgers import CallRequested
+from epochfence.calls.rollback.ranges import read_original_requests, to_listed_call
 from epochfence.clients.ledgers import LedgerHead
-from epochfence.clients.outcomes import Cancelled, Committed, Kept, Permit
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRequested
-from epochfence.protocol.conventions.relations import PARENT_LABEL
+from epochfence.clients.outcomes import Cancelled, Committed, Compensated, Kept, Permit
+from epochfence.conventions.relations import PARENT_LABEL
+from epochfence.wire.call_names import TRANSACTION, get_group_kind
 
 _DO_NOT_WAIT = 0  # a deadline in the past
 
 
 async def fetch_calls(
-    call_log: CallLog, agent: str, conversation: str, predicate: Callable[[CallRequested], bool] = lambda request: True
+    call_log: CallLog, agent: str, conversation: str, predicate: Callable[[CallRequested], bool] | None = None
 ) -> list[LoggedCall]:
     """Return the conversation's unexpired calls, oldest first."""
     _, records = await _read_creating_requests(call_log, agent, conversation)
     loaded = [
         await load_call(call_log, request, conversation, await call_log.fetch_state(request.entry.call_id))
         for request in records
-        if predicate(request.entry)
+        if predicate is None or predicate(request.entry)
     ]
-    return [logged_call for logged_call in loaded if logged_call is not None]
+    calls = [logged_call for logged_call in loaded if logged_call is not None]
+    return _mark_emptied_transactions(calls) if predicate is None else calls
+
+
+def _mark_emptied_transactions(calls: list[LoggedCall]) -> list[LoggedCall]:
+    """Show a kept transaction as undone once its calls are, because it has no effect or undo call of its own.
+
+    `calls` are all those of a conversation, oldest first.
+    """
+    stands_by_parent: dict[str | None, bool] = {}
+    marked = []
+    for logged in reversed(calls):
+        state, call, shown = logged.state, logged.call, logged
+        is_empty = stands_by_parent.get(call.call_id) is False
+        if is_empty and isinstance(state, Kept) and get_group_kind(call.call_id, call.tool) == TRANSACTION:
+            shown = logged._replace(undo=Compensated(state.call_id, state.incarnation, state.epoch))
+        parent_id = call.labels.get(PARENT_LABEL)
+        stands_by_parent[parent_id] = stands_by_parent.get(parent_id, False) or shown.may_stand
+        marked.append(shown)
+    return marked[::-1]
 
 
 async def load_call(

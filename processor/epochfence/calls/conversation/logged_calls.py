@@ -8,12 +8,13 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from epochfence.calls.advice.rules import AdviceInputs
-from epochfence.calls.call_states import OpenedState, has_no_effect
+from epochfence.calls.call_states import OpenedState, get_failure_kind, has_no_effect
+from epochfence.calls.ledgers import CallRequested, OutcomeReported
+from epochfence.calls.ledgers.request_metadata import RequestView
 from epochfence.clients.outcomes import Committed
-from epochfence.protocol.conventions.ledgers import CallRequested, OutcomeReported
-from epochfence.protocol.conventions.request_metadata import RequestView
+from epochfence.conventions.endings import NoEffectKind
 from epochfence.protocol.events import ToolCall
-from epochfence.stored.pickles import unpickle_with_defaults
+from epochfence.stored.classes import unpickle_with_defaults
 
 
 class LoggedCall(NamedTuple):
@@ -60,6 +61,8 @@ class ConversationUpdates:
     """The requests that got an earlier call's result, which the model could take for a new effect."""
     forgotten: list[CallRequested] = field(default_factory=list)
     """Calls missing from the history that have expired, although their effects may stand."""
+    suspended: list[LoggedCall] = field(default_factory=list)
+    """Calls missing from the history that have stopped to ask for input, and so have no effect."""
 
     def add_lost(self, lost: LoggedCall, outer: OpenedState | None) -> None:
         """Add a call that is missing from the history. `outer` is the state of a parent being undone, if any."""
@@ -68,3 +71,5 @@ class ConversationUpdates:
             self.lost.append(lost._replace(undo=lost.undo or outer) if has_succeeded else lost)
         elif has_succeeded:
             self.lost_and_undone.append(lost)
+        elif get_failure_kind(lost.state) is NoEffectKind.INPUT_REQUIRED:
+            self.suspended.append(lost)

@@ -17,12 +17,16 @@ from collections.abc import Awaitable, Callable, Container
 from contextlib import aclosing
 from typing import NamedTuple
 
+from epochfence.calls import ledgers
 from epochfence.calls.attempts.attempt_ledger import read_attempt_outcome
 from epochfence.calls.call_log import LedgerRecord
 from epochfence.calls.call_states import CallState, OpenedState, has_no_effect, to_call_ref
 from epochfence.calls.conversation.exclusive_runs import CALL_OPEN_TIMEOUT_S, ExclusiveRun
 from epochfence.calls.conversation.listing import find_unfinished_ancestor, load_call, wait_while_running
 from epochfence.calls.conversation.scan import ConversationScan, RequestRecord
+from epochfence.calls.ledgers import CallRequested, InterimReported
+from epochfence.calls.ledgers.attempts import AttemptOutcome
+from epochfence.calls.ledgers.request_metadata import RequestView
 from epochfence.clients.outcomes import (
     Compensated,
     Compensating,
@@ -30,10 +34,8 @@ from epochfence.clients.outcomes import (
     Permit,
     UnderWay,
 )
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.attempts import AttemptOutcome
-from epochfence.protocol.conventions.finishing import uses_forward_recovery
-from epochfence.protocol.conventions.ledgers import CallRequested, InterimReported
+from epochfence.conventions.endings import uses_forward_recovery
+from epochfence.wire.call_names import KEY_PREFIX
 
 _IsResultMissing = Callable[[CallRequested], bool | None]
 """Returns whether the history lacks the request's result, or None while a caller is still waiting for that result."""
@@ -101,6 +103,10 @@ class LostCallCollector:
         known_ids = await _find_calls_known_by_key(scan, requests_without_result, is_result_missing)
         undone = scan.updates.lost_and_undone
         scan.updates.lost_and_undone = [lost for lost in undone if lost.call.call_id not in known_ids]
+        if scan.updates.suspended:  # only a request's newest run tells whether it still waits
+            newest_ids = {tuple(RequestView(one.entry.to_fields()).path): one.entry.call_id for one in requests}
+            suspended = scan.updates.suspended
+            scan.updates.suspended = [one for one in suspended if one.call.call_id in newest_ids.values()]
         missing_ids = {request.entry.call_id for request in requests_without_result}
         return LostCalls(self._handled_or_deferred_ids - known_ids, self._undo_by_id, missing_ids)
 
@@ -199,7 +205,7 @@ async def _find_calls_known_by_key(
     # A lost call whose effect may exist is reported in any case.
     ids_with_effect = {lost.call.call_id for lost in scan.updates.lost}
     position_by_id = {record.entry.call_id: record.number for record in requests_without_result}
-    shared_ids = {call_id for call_id in position_by_id if call_id.startswith(ledgers.KEY_PREFIX)} - ids_with_effect
+    shared_ids = {call_id for call_id in position_by_id if call_id.startswith(KEY_PREFIX)} - ids_with_effect
     if not shared_ids:
         return set()
     known_ids = set()

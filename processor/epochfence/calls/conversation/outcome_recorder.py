@@ -10,17 +10,17 @@ If a repeated request delivers the final one first, `OutcomeReported` prevents t
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
+from epochfence.calls import ledgers
 from epochfence.calls.advice.rules import NOT_DONE_EFFECTS, AbortedState, AdviceInputs, ReportedEffect, classify_effect
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import parse_call_kind
 from epochfence.calls.conversation.logged_calls import LoggedCall
+from epochfence.calls.ledgers import CallRequested, InterimReported, OutcomeReported, Repeat
 from epochfence.calls.request import CallResult, Request, Services
 from epochfence.calls.reruns.repetition_rules import TAKEN_BACK, RunOutcome, is_final
 from epochfence.clients.outcomes import Cancelled, Committed, Failed, Kept, KeptAnswer, Permit
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.finishing import uses_forward_recovery
-from epochfence.protocol.conventions.ledgers import CallRequested, InterimReported, OutcomeReported, Repeat
-from epochfence.protocol.conventions.relations import TRANSACTION
+from epochfence.conventions.endings import uses_forward_recovery
+from epochfence.wire.call_names import TRANSACTION
 
 
 @dataclass(frozen=True)

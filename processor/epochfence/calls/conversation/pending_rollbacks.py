@@ -4,6 +4,7 @@ A rollback undoes the hotel and then the flight. While the hotel's undo runs, or
 undo and looks like any other success. But a stored rollback runs to completion, so it must not be restored as one.
 """
 
+from epochfence.calls import ledgers
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import OpenedState
 from epochfence.calls.conversation.logged_calls import LoggedCall
@@ -12,8 +13,7 @@ from epochfence.calls.rollback.plan_types import select_calls_to_undo
 from epochfence.calls.rollback.ranges import RollbackRange, load_scope
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Committed, Compensating, Permit
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.failed_undos import has_no_undo
+from epochfence.conventions.endings import has_no_undo
 
 
 class PendingRollbacks:

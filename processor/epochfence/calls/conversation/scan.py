@@ -14,8 +14,8 @@ from epochfence.calls.call_log import CallLog, LedgerRecord
 from epochfence.calls.conversation.bookmarks import Bookmark
 from epochfence.calls.conversation.logged_calls import ConversationUpdates
 from epochfence.calls.conversation.pending_rollbacks import PendingRollbacks
+from epochfence.calls.ledgers import CallRequested, ConversationEntry
 from epochfence.clients.ledgers import LedgerHead
-from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry
 
 IsMissing = Callable[[dict[str, Any]], bool | None]
 """Given a request's fields, whether the chat history lacks its result. None if its caller is still waiting for it."""

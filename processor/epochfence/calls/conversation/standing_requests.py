@@ -5,17 +5,10 @@ from enum import Enum, auto
 
 from epochfence.calls.call_log import LedgerRecord
 from epochfence.calls.call_states import parse_call_kind
-from epochfence.calls.rollback.reused_ids import RequestRecord
+from epochfence.calls.ledgers import CallFailed, CallRequested, CallRolledBack, ConversationEntry, InterimReported
+from epochfence.calls.rollback.ranges import RequestRecord
 from epochfence.clients.call_ids import for_business_key
-from epochfence.protocol.conventions.ledgers import (
-    KEY_PREFIX,
-    CallFailed,
-    CallRequested,
-    CallRolledBack,
-    ConversationEntry,
-    InterimReported,
-)
-from epochfence.protocol.conventions.relations import TRANSACTION
+from epochfence.wire.call_names import KEY_PREFIX, TRANSACTION
 
 _CHANGED = "changed"
 """Such ids look like those of keys. See `keys/changed_requests.py`."""

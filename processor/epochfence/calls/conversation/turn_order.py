@@ -19,8 +19,8 @@ from typing import NamedTuple, TypeAlias
 from uuid import UUID
 
 from epochfence.calls.call_log import LedgerRecord
+from epochfence.calls.ledgers import CallRequested, CallRolledBack, ConversationEntry, TurnMark
 from epochfence.errors import UsageError
-from epochfence.protocol.conventions.ledgers import CallRequested, CallRolledBack, ConversationEntry, TurnMark
 
 TurnId: TypeAlias = str | int | UUID
 
@@ -54,6 +54,9 @@ class TurnOrder:
         an unknown declared id     a new turn, which starts here
         an unknown framework id    the current turn, because frameworks issue a fresh id when they resume one
         no id                      the current turn, until that has ended and the model makes another call
+
+    A hook may open a step before its turn's first model request, which marks the start. So a step between two turns
+    belongs to the later one if it has that turn's id as its name.
     """
 
     def __init__(self, records: Iterable[LedgerRecord[ConversationEntry]], agent: str) -> None:
@@ -61,11 +64,13 @@ class TurnOrder:
         self._predecessor_by_turn: dict[str, str] = {}
         self._overtakers_by_turn: dict[str, set[str]] = {}
         """The turns that started while this one ran, and yet come before it."""
+        self._declared_turns: set[str] = set()
         self._requests: list[_TurnRequest] = []
         self._rollback_position_by_id: dict[str, int] = {}
         # The state of the replay.
         self._current_turn: str | None = None
         self._has_current_ended = False
+        self._steps_between_turns: list[tuple[int, str]] = []  # an index in `_requests`, and the step's hashed name
         self._end_by_turn: dict[str, int] = {}  # oldest first, without the turns that have started again
         self._possibly_stored: set[str] = set()
         """The ended turns that a later one has named, or whose application does not say what it stores."""
@@ -119,10 +124,16 @@ class TurnOrder:
                 self._requests[index] = request._replace(turn=mark.turn, turn_start=position)
 
     def _start_turn(self, position: int, turn: str, *, is_declared: bool) -> None:
+        if is_declared:
+            self._declared_turns.add(turn)
         if is_declared and self._first_declared_start is None:
             self._first_declared_start = position
         if is_declared and turn in self._start_by_turn and turn not in self._possibly_stored:
             self._continue_lost_try(position, turn)
+        for index, name in self._steps_between_turns:
+            if name == turn:
+                self._requests[index] = self._requests[index]._replace(turn=turn, turn_start=position)
+        self._steps_between_turns.clear()
         self._start_by_turn[turn] = position
         self._end_by_turn.pop(turn, None)
         self._current_turn = turn
@@ -162,6 +173,8 @@ class TurnOrder:
             self._start_declared_turn_if_new(position, request.turn_id)
         turn = request.turn_id if request.turn_id in self._start_by_turn else self._current_turn
         turn_start = position if turn is None else self._start_by_turn[turn]
+        if request.step_digest is not None and (turn is None or self._has_current_ended):
+            self._steps_between_turns.append((len(self._requests), request.step_digest))
         self._requests.append(_TurnRequest(position, request.call_id, turn, turn_start))
         if request.is_model_call and self._first_model_call_position is None:
             self._first_model_call_position = position
@@ -186,6 +199,19 @@ class TurnOrder:
         if kept_turn is None:
             return self._find_in_all_turns() if self._start_by_turn else None
         return self._find_in_later_turns(kept_turn) if kept_turn in self._start_by_turn else None
+
+    def find_unplaced_call_ids(self, kept_turn: str) -> set[str]:
+        """Return the calls of the turns that started before `kept_turn`, and that the application may store after it.
+
+        Turn A is stopped, and B is answered. If the user resends A, it moves behind B, but the log sees that only if
+        the new try begins. So the log cannot tell whether a rollback after B is meant to include A.
+        """
+        placed = {*self._iter_earlier_turns(kept_turn), *self._possibly_stored}
+        later_positions = self._find_in_later_turns(kept_turn)
+        earlier = [request for request in self._requests if request.position not in later_positions]
+        unplaced_turns = self._declared_turns - placed
+        unplaced = {request.call_id for request in earlier if request.turn in unplaced_turns}
+        return unplaced - {request.call_id for request in earlier if request.turn in placed}
 
     def _find_in_all_turns(self) -> set[int]:
         first_start = min(self._start_by_turn.values())

@@ -15,9 +15,11 @@ import asyncio
 from collections.abc import Container
 from typing import NamedTuple
 
+from epochfence.calls import ledgers
 from epochfence.calls.call_log import CallLog, LedgerRecord
 from epochfence.calls.call_states import is_settled, parse_call_kind
 from epochfence.calls.conversation.bookmarks import Bookmark
+from epochfence.calls.conversation.deleted_history import drop_deleted, drop_news_of_deleted_calls
 from epochfence.calls.conversation.exclusive_runs import ExclusiveRun, read_unsuperseded_records
 from epochfence.calls.conversation.forgotten_calls import ForgottenCalls
 from epochfence.calls.conversation.interim_results import (
@@ -30,12 +32,12 @@ from epochfence.calls.conversation.lost_calls import LeaseWaiter, LostCallCollec
 from epochfence.calls.conversation.pending_rollbacks import PendingRollbacks
 from epochfence.calls.conversation.scan import ConversationRecord, ConversationScan, IsMissing, RequestRecord
 from epochfence.calls.keys.repeats import find_lost_repeat
+from epochfence.calls.ledgers import CallRequested, CallRolledBack, InterimReported, OutcomeReported
 from epochfence.calls.rollback.ranges import find_first_requests
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Committed
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRequested, CallRolledBack, InterimReported, OutcomeReported
-from epochfence.protocol.conventions.relations import CONVERSATION_LABEL, KEY_LABEL
+from epochfence.conventions.relations import CONVERSATION_LABEL, KEY_LABEL
+from epochfence.wire.call_names import fit_into_label
 
 
 class _Rollback(NamedTuple):
@@ -120,7 +122,7 @@ async def _find_unrecorded_repeats(
     call_log: CallLog, conversation: str, updates: ConversationUpdates, requests: list[RequestRecord]
 ) -> list[OutcomeReported]:
     """Find the repeats that never got their result: their process died, or they left another conversation's call."""
-    label = ledgers.fit_into_label(conversation)
+    label = fit_into_label(conversation)
     joined = [ended for ended in updates.ends if ended.call.labels.get(CONVERSATION_LABEL) != label]
     recorded_ids = {entry.call_id for entry in updates.repeats}
     request_by_id = {record.entry.call_id: record.entry for record in requests}
@@ -150,11 +152,13 @@ async def read_pending_records(
     to_revisit = {*old_bookmark.unreported, *old_bookmark.awaiting_outcome}
     first_number = min([old_bookmark.seen_count + 1, *to_revisit])
     ledger = call_log.ledger(ledgers.conversation(conversation))
-    return [
+    records = await read_unsuperseded_records(ledger, head, max(first_number - 1, 0), agent, exclusive_run)
+    pending = [
         record
-        for record in await read_unsuperseded_records(ledger, head, max(first_number - 1, 0), agent, exclusive_run)
+        for record in drop_deleted(records, agent)
         if record.entry.agent == agent and (record.number > old_bookmark.seen_count or record.number in to_revisit)
     ]
+    return await drop_news_of_deleted_calls(call_log, agent, conversation, head, pending)
 
 
 def _list_rollbacks(

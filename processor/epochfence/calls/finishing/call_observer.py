@@ -8,11 +8,11 @@ the call's new state. The record of its *attempts*, which all processes update, 
 from epochfence.calls.attempts.attempt_ledger import AttemptSnapshot
 from epochfence.calls.call_states import CallState, require_known
 from epochfence.calls.finishing.opened_call import OpenedCall
+from epochfence.calls.ledgers.attempts import AttemptOutcome
 from epochfence.calls.recovery.open_calls import OpenCalls
 from epochfence.clients.call_state import CallSubscription
 from epochfence.clients.planner_call import poll_decision
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.protocol.conventions.attempts import AttemptOutcome
 from epochfence.stories.progress import is_cancellation
 
 

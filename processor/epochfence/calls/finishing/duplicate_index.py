@@ -20,8 +20,8 @@ from operator import attrgetter
 from epochfence.calls.call_log import LedgerRecord
 from epochfence.calls.finishing.resend_offers import ResendOffers
 from epochfence.calls.keys.equality import ComparableRequest
-from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry, InterimReported, OutcomeReported
-from epochfence.protocol.conventions.requests import needs_key
+from epochfence.calls.ledgers import CallRequested, ConversationEntry, InterimReported, OutcomeReported
+from epochfence.conventions.arguments import needs_key
 
 _MatchKey = tuple[str, str | None, str | None]
 RequestRecord = LedgerRecord[CallRequested]

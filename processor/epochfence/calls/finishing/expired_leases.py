@@ -13,8 +13,8 @@ from epochfence.calls.attempts.attempt_state import lease_end_ms
 from epochfence.calls.call_states import to_call_ref
 from epochfence.calls.request import Services
 from epochfence.clients.outcomes import Permit, UnderWay
-from epochfence.protocol.conventions.finishing import uses_forward_recovery
-from epochfence.protocol.conventions.relations import KEY_LABEL
+from epochfence.conventions.endings import uses_forward_recovery
+from epochfence.conventions.relations import KEY_LABEL
 
 
 async def wait_for_expired_lease(services: Services, call_id: str) -> UnderWay | None:

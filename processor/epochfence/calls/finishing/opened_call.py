@@ -13,31 +13,28 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
+from epochfence.calls import ledgers
 from epochfence.calls.attempts.attempt_ledger import AttemptLedger
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.finishing.rules import RecoveryOptions
 from epochfence.calls.large_results import replace_if_oversized
+from epochfence.calls.ledgers import StartEntry
+from epochfence.calls.ledgers.attempts import AttemptOutcome
 from epochfence.calls.tools import Tool
-from epochfence.clients.cluster_retries import retry
-from epochfence.clients.round_trip import new_id, submit_event
-from epochfence.log.interface import TooLargeError
+from epochfence.clients.round_trip import new_id, retry, submit_event
+from epochfence.conventions.endings import RECOVERED_EXECUTION_ID
+from epochfence.errors import TooLargeError
 from epochfence.logger import Logger
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.attempts import AttemptOutcome
-from epochfence.protocol.conventions.finishing import ResultSource, format_recovered_reason
-from epochfence.protocol.conventions.ledgers import CallRef, StartEntry
-from epochfence.protocol.conventions.reason_codes import ReasonCode
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Result
 from epochfence.protocol.vocabulary import Outcome, Reason
+from epochfence.wire.call_names import CallRef
+from epochfence.wire.event_ids import ReasonCode, ResultSource, format_recovered_reason
 
 log = Logger()
 
 FIRST_EPOCH = 1
 """The fencing epoch of all attempts. Aborting the call starts the next one."""
-
-_SUCCESS_EXECUTION_ID = "finishing"
-"""Shared by all successes, so that the processor treats a second result as a duplicate and dispatches no undo."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +66,7 @@ class OpenedCall:
         reason = "" if source is None else format_recovered_reason(source, is_resent=is_resent)
         result = await replace_if_oversized(self.call_log, self.tool, result)
         try:
-            decision = await self._send(Outcome.SUCCESS, result, reason, _SUCCESS_EXECUTION_ID)
+            decision = await self._send(Outcome.SUCCESS, result, reason, RECOVERED_EXECUTION_ID)
         except TooLargeError as error:
             log.warning("an answer could not be sent", call_id=self.ref.call_id, why=str(error))
         else:

@@ -14,18 +14,20 @@ from epochfence.calls.attempts.attempt_ledger import AttemptLedger
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import to_call_ref
 from epochfence.calls.finishing.opened_call import OpenedCall
+from epochfence.calls.ledgers.attempts import Attempts
 from epochfence.calls.run_state import ToolExecution
 from epochfence.calls.tools import Tool
-from epochfence.clients.cluster_retries import retry
 from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import Escalated, Kept, Permit
-from epochfence.clients.round_trip import new_id
-from epochfence.protocol.conventions.attempts import Attempts
-from epochfence.protocol.conventions.finishing import ResultSource
-from epochfence.protocol.conventions.ledgers import CallRef
-from epochfence.protocol.conventions.reason_codes import ReasonCode
+from epochfence.clients.round_trip import new_id, retry
 from epochfence.protocol.events import Timeout
 from epochfence.protocol.vocabulary import Cause
+from epochfence.wire.call_names import CallRef
+from epochfence.wire.event_ids import ReasonCode, ResultSource
+
+
+class PlainError(Exception):
+    """The tool has answered with an error that needs no operator: see `undoing/plain_errors.py`. Its name is stored."""
 
 
 async def release_dead_attempt(call_log: CallLog, tool: Tool, permit: Permit) -> None:

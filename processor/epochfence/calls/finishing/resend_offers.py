@@ -11,7 +11,7 @@ conversation's ledger. That rules out replays, the other calls of reply 2, and a
 from dataclasses import dataclass, field
 
 from epochfence.calls.call_log import LedgerRecord
-from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry, InterimReported
+from epochfence.calls.ledgers import CallRequested, ConversationEntry, InterimReported
 
 
 @dataclass(slots=True)

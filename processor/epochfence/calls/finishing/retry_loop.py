@@ -31,6 +31,7 @@ from epochfence.calls.finishing.call_observer import CallStateCache
 from epochfence.calls.finishing.opened_call import FIRST_EPOCH, OpenedCall
 from epochfence.calls.finishing.rules import RecoveryAction, RecoveryInputs, can_rerun_without_operator
 from epochfence.calls.finishing.waiting_caller import WaitingCaller
+from epochfence.calls.ledgers.attempts import AttemptOutcome, Attempts
 from epochfence.calls.locks.resources import FreeResource
 from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.recovery.restored_calls import add_restore
@@ -42,13 +43,12 @@ from epochfence.clients.function_runner import NoEffect
 from epochfence.clients.outcomes import Compensated, Compensating, Escalated, Permit, UnderWay
 from epochfence.clients.round_trip import build_state_query, new_id
 from epochfence.clients.token import FenceToken
-from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
-from epochfence.protocol.conventions.finishing import ResultSource
-from epochfence.protocol.conventions.ledgers import CallRef
-from epochfence.protocol.conventions.relations import LOCK_COUNT_LABEL
+from epochfence.conventions.relations import LOCK_COUNT_LABEL
 from epochfence.protocol.events import Timeout, ToolCall
 from epochfence.protocol.vocabulary import Cause
-from epochfence.system.bulkhead import ThreadSlot
+from epochfence.system.threads import ThreadSlot
+from epochfence.wire.call_names import CallRef
+from epochfence.wire.event_ids import ResultSource
 
 _GIVE_UP_ACTIONS = (RecoveryAction.CLOSE_NO_EFFECT, RecoveryAction.UNDO, RecoveryAction.ESCALATE)
 _NEVER_MS = 2**62

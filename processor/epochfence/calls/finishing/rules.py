@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from epochfence.calls.attempts import attempt_state
 from epochfence.calls.attempts.attempt_state import KEY_LIFETIME_MS, LEASE_MARGIN_MS, lease_end_ms
-from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
+from epochfence.calls.ledgers.attempts import AttemptOutcome, Attempts
 
 
 class RecoveryOptions(NamedTuple):

@@ -13,7 +13,7 @@ from epochfence.calls.finishing.call_observer import CallStateCache
 from epochfence.calls.prerequisites import Prerequisites
 from epochfence.calls.request import Request, Services
 from epochfence.calls.run_state import ToolExecution
-from epochfence.system.asyncio_compat import TimeLimit, timeout_at
+from epochfence.system.tasks import TimeLimit, timeout_at
 
 
 class InterruptibleWait:

@@ -1,14 +1,13 @@
 """Give a stable call_id to a *changed* request: one whose tool call id already belongs to a different request.
 
-The id cannot be derived from the request's digests. Those depend on `digest_keys`, and a replica of 0.7 looks for an
-id that is derived from the validated arguments, which may differ in each attempt. So the first attempt lists its id
-in a ledger, where the later ones find it.
+The id cannot be derived from the request's digests. Those depend on `digest_keys`, and the validated arguments may
+differ in each attempt. So the first attempt lists its id in a ledger, where the later ones find it.
 """
 
+from epochfence.calls import ledgers
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.keys.equality import DigestKeyMissingError, Equality, RequestHasher
 from epochfence.clients import call_ids
-from epochfence.protocol.conventions import ledgers
 
 
 async def assign_changed_id(
@@ -19,13 +18,14 @@ async def assign_changed_id(
     preferred_id: str,
     *,
     former_hasher: RequestHasher | None = None,
+    tenant: str | None = None,
 ) -> str:
     """Return the id of an equal changed request, or else list a new one. Raises DigestKeyMissingError.
 
-    `former_hasher` hashes the request as 0.8.0 did, if that differs.
+    `former_hasher` hashes the request with its excluded fields, as older entries do, if that differs.
     """
     hashers = [hasher] if former_hasher is None else [hasher, former_hasher]
-    ledger = call_log.ledger(ledgers.changed_calls(taken_id, tool))
+    ledger = call_log.ledger(ledgers.changed_calls(taken_id, tool, tenant))
     call_id = preferred_id
     count = 0
     while True:

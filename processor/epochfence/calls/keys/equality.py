@@ -20,8 +20,8 @@ from enum import Enum, auto
 from hashlib import sha256
 from typing import Any, NamedTuple, Protocol
 
+from epochfence.conventions.arguments import PLAIN, SCRYPT, StoredRequest, needs_key
 from epochfence.errors import UsageError
-from epochfence.protocol.conventions.requests import PLAIN, SCRYPT, StoredRequest, needs_key
 
 _encode = json.JSONEncoder(sort_keys=True).encode
 _DIGEST_LENGTH = 32

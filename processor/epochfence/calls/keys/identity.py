@@ -13,14 +13,16 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, nullcontext
 from functools import partial
 
+from epochfence.calls import ledgers
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.call_states import CallState, has_no_effect
+from epochfence.calls.call_states import CallState, has_no_effect, parse_call_kind
+from epochfence.calls.keys import used_keys
+from epochfence.calls.ledgers import NewestRun
 from epochfence.clients import call_ids
 from epochfence.clients.outcomes import Cancelled
 from epochfence.clients.round_trip import CallConflictError
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import NewestRun
 from epochfence.protocol.events import ToolCall
+from epochfence.wire.call_names import TRANSACTION
 
 KEY_RETENTION_MS = 400 * 24 * 3600 * 1000
 
@@ -168,11 +170,16 @@ class Key(Identity):
         self._ids_before_upgrade = []
         if not earlier_ids:
             return
-        effects = await asyncio.gather(*(has_run_with_effect(calls, call_id) for call_id in earlier_ids))
+        effects = await asyncio.gather(*(self._may_have_effect(calls, call_id) for call_id in earlier_ids))
         for call_id, has_effect in zip(earlier_ids, effects, strict=True):
             if has_effect and (call_id not in self._legacy_ids or await self._legacy_id_belongs_to_key(calls, call_id)):
                 self.first_id = call_id
                 return
+
+    async def _may_have_effect(self, calls: CallLog, first_id: str) -> bool:
+        if await has_run_with_effect(calls, first_id):
+            return True
+        return first_id not in self._legacy_ids and await _has_expired_run_with_effect(calls, first_id)
 
     async def _legacy_id_belongs_to_key(self, calls: CallLog, call_id: str) -> bool:
         state = await calls.fetch_state(call_id)
@@ -211,6 +218,15 @@ async def has_run_with_effect(call_log: CallLog, first_id: str) -> bool:
     return await find_run_with_effect(call_log, partial(build_run_id, first_id)) is not None
 
 
+async def _has_expired_run_with_effect(call_log: CallLog, first_id: str) -> bool:
+    call_id = first_id
+    key_use = await used_keys.fetch_lasting_use(call_log, call_id)
+    if key_use is not None and key_use.next_run:
+        call_id = build_run_id(first_id, key_use.next_run)
+        key_use = await used_keys.fetch_lasting_use(call_log, call_id)
+    return key_use is not None and key_use.may_have_effect and await call_log.may_have_effect(call_id) is not False
+
+
 async def fetch_newest_run(call_log: CallLog, first_id: str) -> int:
     """Return a key's newest run number. No earlier run has an effect."""
     newest = await call_log.ledger(ledgers.key_runs(first_id)).fetch_newest_entry()
@@ -224,6 +240,8 @@ async def advance_newest_run(call_log: CallLog, first_id: str, number: int) -> i
     and send run 0's idempotency key to the backend again. The number is therefore kept in a ledger, an append-only list
     in the log with its own retention.
     """
+    if parse_call_kind(first_id) != TRANSACTION:  # that has no effect of its own to remember
+        number = await used_keys.record_next_run(call_log, first_id, number)
     ledger = call_log.ledger(ledgers.key_runs(first_id))
     while True:
         head = await ledger.fetch_head(keep_ms=KEY_RETENTION_MS)

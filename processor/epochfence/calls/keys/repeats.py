@@ -15,22 +15,23 @@ A *requester* names a tool call of a model, or a step, and is the same in each r
 from collections.abc import Iterable
 from contextlib import suppress
 
+from epochfence.calls import ledgers
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.keys import used_keys
-from epochfence.calls.request import Request
-from epochfence.clients.outcomes import Committed
-from epochfence.errors import LogError
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.json_mapping import Fields
-from epochfence.protocol.conventions.ledgers import (
+from epochfence.calls.ledgers import (
     CallRequested,
     ConversationEntry,
     InterimReported,
     OutcomeReported,
     Repeat,
 )
-from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
-from epochfence.protocol.conventions.request_metadata import RequestView
+from epochfence.calls.ledgers.json_mapping import Fields
+from epochfence.calls.ledgers.request_metadata import RequestView
+from epochfence.calls.request import Request
+from epochfence.clients.outcomes import Committed
+from epochfence.conventions.relations import CONVERSATION_LABEL
+from epochfence.errors import LogError
+from epochfence.wire.call_names import fit_into_label
 
 
 def name_requester(request: Request) -> str | None:
@@ -72,7 +73,7 @@ async def _follows_own_interim_result(call_log: CallLog, request: Request, succe
         return False
     with suppress(LogError):
         labels = (await call_log.fetch_tool_call(success.call_id, success.incarnation)).labels
-        if labels.get(CONVERSATION_LABEL) == ledgers.fit_into_label(request.conversation):
+        if labels.get(CONVERSATION_LABEL) == fit_into_label(request.conversation):
             records = await call_log.ledger(ledgers.conversation(request.conversation)).fetch_records()
             return is_first_delivery((record.entry for record in records), success.call_id, request.note)
     return False

@@ -30,8 +30,8 @@ from epochfence.calls.keys.identity import (
     find_run_with_effect,
 )
 from epochfence.clients.outcomes import Cancelled, Compensating
-from epochfence.protocol.conventions.finishing import uses_forward_recovery
-from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
+from epochfence.conventions.endings import uses_forward_recovery
+from epochfence.conventions.relations import CONVERSATION_LABEL
 from epochfence.protocol.events import ToolCall
 
 

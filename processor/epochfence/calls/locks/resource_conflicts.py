@@ -16,16 +16,17 @@ from collections.abc import Collection, Mapping
 from contextlib import aclosing, suppress
 from typing import NamedTuple
 
+from epochfence.calls import ledgers
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState, to_call_ref
+from epochfence.calls.ledgers import Claim, ClaimPosition
 from epochfence.calls.locks.resources import FreeResource, Resources, get_writer
 from epochfence.calls.tools import PersonNeeded
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Kept, Permit
+from epochfence.conventions.endings import has_no_undo
+from epochfence.conventions.relations import LOCK_COUNT_LABEL, PARENT_LABEL, RESUMED_FROM_LABEL
 from epochfence.errors import LogError
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.failed_undos import has_no_undo
-from epochfence.protocol.conventions.ledgers import CallRef, Claim, ClaimPosition
-from epochfence.protocol.conventions.relations import LOCK_COUNT_LABEL, PARENT_LABEL, RESUMED_FROM_LABEL, to_undo_id
+from epochfence.wire.call_names import CallRef, to_undo_id
 
 RESOURCE_CHANGED_REASON = "a later call has changed the resource"
 PARENT_EFFECT_REASON = "its outer call has the same resource, and the effect of that call stays"

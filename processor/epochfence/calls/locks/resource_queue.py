@@ -14,13 +14,13 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from epochfence.calls.call_log import CallLog, parse_json_object
+from epochfence.calls.ledgers import replica_coordination
+from epochfence.calls.ledgers.replica_coordination import QueueEntry, QueueJoined, QueueLeft
 from epochfence.clients.connections.interface import Watch
 from epochfence.clients.ledgers import LedgerHead, to_stored_name
 from epochfence.clients.planner_call import wait_for_decision
 from epochfence.errors import EpochfenceError, LogError
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.protocol.conventions import replica_coordination
-from epochfence.protocol.conventions.replica_coordination import QueueEntry, QueueJoined, QueueLeft
 from epochfence.protocol.ledgers import LEDGER_PREFIX, parse_ledger_response
 
 _STALL_TIMEOUT_PER_TICKET_S = 1.0

@@ -27,9 +27,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final, NamedTuple
 
-from epochfence.calls import undo_refusals
+from epochfence.calls import ledgers, undo_refusals
 from epochfence.calls.call_log import CallLog, TypedLedger
 from epochfence.calls.call_states import CallState, has_no_effect, is_settled
+from epochfence.calls.ledgers import Claim, ClaimPosition
 from epochfence.calls.locks.resource_queue import Ticket, is_foreign_ticket, watch_queue
 from epochfence.calls.recovery import undos_in_flight
 from epochfence.calls.run_state import ToolExecution
@@ -41,10 +42,9 @@ from epochfence.clients.planner_call import poll_decision
 from epochfence.clients.round_trip import new_id
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Logger
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRef, Claim, ClaimPosition
-from epochfence.system.asyncio_compat import timeout_at
 from epochfence.system.bounded_dict import BoundedDict
+from epochfence.system.tasks import timeout_at
+from epochfence.wire.call_names import CallRef
 
 _CACHE_SIZE = 10_000
 _QueueKey = tuple[str, str]

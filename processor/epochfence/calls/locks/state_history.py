@@ -14,11 +14,13 @@ from collections.abc import Collection
 from functools import partial
 from typing import NamedTuple
 
+from epochfence.calls import ledgers
 from epochfence.calls.call_log import CallLog, parse_json_object
-from epochfence.clients.cluster_retries import retry
+from epochfence.calls.ledgers import UNDO_KEEP_MS, StartEntry, StateChange
 from epochfence.clients.outcomes import Committed
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import AFTER_KEY, UNDO_KEEP_MS, CallRef, StartEntry, StateChange
+from epochfence.clients.round_trip import retry
+from epochfence.conventions.arguments import AFTER_KEY
+from epochfence.wire.call_names import CallRef
 
 
 def get_after(result: bytes | None) -> str | None:
@@ -55,12 +57,18 @@ class LoggedStateHistory(NamedTuple):
         states = [await retry(partial(self.call_log.fetch_state, outer.call_id)) for outer in self.outer_calls]
         return [state.payload if isinstance(state, Committed) else None for state in states]
 
+    async def fetch_outer_arguments(self) -> list[bytes | None]:
+        return [(await retry(partial(self.call_log.fetch_tool_call, *outer))).arguments for outer in self.outer_calls]
+
+    async def fetch_own_changes(self) -> list[StateChange]:
+        return await self._fetch_changes_of(self.call)
+
     async def fetch_changes(self) -> list[StateChange]:
-        changes = []
-        for call in (self.call, *self.outer_calls):
-            records = await retry(self.call_log.ledger(ledgers.state_changes(call)).fetch_records)
-            changes += [record.entry for record in records]
-        return changes
+        return [change for call in (self.call, *self.outer_calls) for change in await self._fetch_changes_of(call)]
+
+    async def _fetch_changes_of(self, call: CallRef) -> list[StateChange]:
+        records = await retry(self.call_log.ledger(ledgers.state_changes(call)).fetch_records)
+        return [record.entry for record in records]
 
     async def record_for_call(self, change: StateChange) -> None:
         await self._append(change, [self.call])

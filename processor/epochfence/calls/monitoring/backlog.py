@@ -15,13 +15,13 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from epochfence.calls.recovery.open_calls import OpenCalls
-from epochfence.protocol.conventions.finishing import parse_result_source
-from epochfence.protocol.conventions.relations import get_group_kind, is_undo
-from epochfence.protocol.conventions.resolutions import Closer
+from epochfence.conventions.endings import Closer
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import EventType, Status
 from epochfence.stories.call_view import CallView
 from epochfence.stories.states import State, state_after
+from epochfence.wire.call_names import get_group_kind, is_undo
+from epochfence.wire.event_ids import parse_result_source
 
 
 class BacklogChange(NamedTuple):

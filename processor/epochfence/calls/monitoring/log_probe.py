@@ -1,14 +1,20 @@
-"""A read-only health probe that checks whether the log is reachable, even while no calls are being made."""
+"""A read-only health probe that checks whether the log and any keyring are reachable, even between calls."""
 
 import asyncio
 import time
 from collections.abc import Awaitable, Callable
 
-from epochfence.clients.connections.interface import Connection, LogConnection, require_write_access
-from epochfence.clients.connections.outage import get_outage_tracker
-from epochfence.clients.round_trip import cancel_and_wait
+from epochfence.clients.connections.interface import (
+    Connection,
+    LogConnection,
+    get_outage_tracker,
+    get_stored_log,
+    require_write_access,
+)
+from epochfence.clients.encryption.detection import get_encryption
 from epochfence.errors import EpochfenceError
 from epochfence.protocol.events import Result
+from epochfence.system.tasks import cancel_and_wait
 
 _PROBE_INTERVAL_S = 2.0
 _MAX_RESPONSE_S = 4.0
@@ -23,7 +29,8 @@ class LogProbe:
     """
 
     def __init__(self, connection: Connection, catch_up: Callable[[], Awaitable[None]]) -> None:
-        self._connection = connection
+        self._connection = get_stored_log(connection)
+        self._encryption = get_encryption(connection)
         self._catch_up = catch_up
         self._outage = get_outage_tracker(connection)
         self._caught_up_at_s = time.monotonic()
@@ -64,6 +71,8 @@ class LogProbe:
             self._caught_up_at_s = started_s
             await require_write_access(self._connection, Result)  # to the topic of this event type
             connection.require_progress()
+            if self._encryption is not None:
+                await self._encryption.keys.load(tenant=None)
         except EpochfenceError as error:
             self._outage.record_failure(self, str(error))
         else:

@@ -12,17 +12,17 @@ from functools import partial
 
 from epochfence.calls.monitoring.backlog import Backlog
 from epochfence.calls.monitoring.log_probe import LogProbe
-from epochfence.calls.runtime import CallRuntime
+from epochfence.calls.runtime import Calls
 from epochfence.calls.undoing.shutdown import SLOW_CLOSE_S
-from epochfence.clients.cluster_retries import retry
-from epochfence.clients.connections.log_reader import as_log_reader
-from epochfence.clients.round_trip import cancel_and_wait
+from epochfence.clients.connections.interface import as_log_reader
+from epochfence.clients.round_trip import retry
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Logger
-from epochfence.protocol.conventions.relations import get_undo_target
 from epochfence.protocol.decisions import Decision
 from epochfence.stories.call_view import CallView
 from epochfence.stories.states import State, state_after
+from epochfence.system.tasks import cancel_and_wait
+from epochfence.wire.call_names import get_undo_target
 
 log = Logger()
 
@@ -50,7 +50,7 @@ class Health:
 class Monitor:
     """Monitors one fence. `agent` is the prefix of its tool names in the log."""
 
-    def __init__(self, runtime: CallRuntime, agent: str) -> None:
+    def __init__(self, runtime: Calls, agent: str) -> None:
         self.backlog = Backlog(runtime.unfinished)  # the calls that are in doubt, being undone or escalated
         self._runtime = runtime
         self._agent = agent

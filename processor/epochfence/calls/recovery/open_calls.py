@@ -17,26 +17,29 @@ The process that makes the call also records its own part, in this order:
 With forward recovery, `track_attempt` stores the execution for each attempt, and only step 4 removes it.
 """
 
+import asyncio
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from hashlib import sha256
 
 from epochfence.calls.keys.equality import ComparableRequest
+from epochfence.calls.recovery.batches import UndoneBatches
+from epochfence.calls.recovery.call_index import GIVEN_UP, CallIndex
 from epochfence.calls.recovery.unfinished_call import UnfinishedCall
 from epochfence.calls.run_state import ToolExecution
 from epochfence.calls.tools import Tool
 from epochfence.clients.call_state import to_decision_metadata
 from epochfence.clients.token import FenceToken
+from epochfence.conventions.arguments import needs_key, parse_request
+from epochfence.conventions.endings import forces_undo
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.protocol.conventions.finishing import parse_result_source
-from epochfence.protocol.conventions.relations import is_undo
-from epochfence.protocol.conventions.requests import needs_key, parse_request
-from epochfence.protocol.conventions.resolutions import forces_undo
 from epochfence.protocol.decisions import Dispatch
 from epochfence.protocol.vocabulary import Action, Reason, Status
 from epochfence.stories.progress import ends_call, is_new_undo_request, is_out_of_epochs
 from epochfence.system.bounded_dict import EvictionAwareDict
+from epochfence.wire.call_names import is_undo
+from epochfence.wire.event_ids import parse_result_source
 
 _MAX_AT_RISK_TARGETS = 40_000  # a call has up to four
 _MAX_DUPLICATES_PER_TARGET = 16
@@ -52,6 +55,8 @@ class OpenCalls:
         self.tools = tools
         self.calls: dict[str, UnfinishedCall] = {}
         self.targets = TargetIndex()
+        self.undone_batches = UndoneBatches()
+        self.index = CallIndex(tools)
         self.missing_tools: set[str] = set()
         """A rollback adds each tool that it needs but this process lacks, so that alerts cover it. Never emptied."""
 
@@ -75,6 +80,8 @@ class OpenCalls:
         decision = record.decision
         if decision.status is None or decision.reason is Reason.WRONG_INCARNATION:
             return None  # the event concerns no call, or another use of this call_id
+        if self.index.is_in_use or decision.status in GIVEN_UP:
+            self.index.apply(decision)
         call = self.calls.get(decision.call_id)
         if decision.dispatch is not None:
             call = self._apply_dispatch(call, record, decision.dispatch)
@@ -110,12 +117,15 @@ class OpenCalls:
         if dispatch.action is Action.CALL:
             self._on_tool_dispatched(call, tool, record, dispatch.arguments)
             return call
+        if call.undo_decision is None and call_id in self.executions:
+            call.abort_read_s = asyncio.get_running_loop().time()
         call.undo_decision = record
         call.is_reconciliation_due = False
         if is_new_undo_request(record.decision):  # e.g. by an operator, as opposed to an automatic retry
             call.is_undo_refused = False
             call.is_undo_forced = forces_undo(record.decision)
         self.targets.add(call_id, tool, dispatch.arguments)
+        self.undone_batches.add(call_id, tool, dispatch.arguments)
         return call
 
     def _on_tool_dispatched(
@@ -182,6 +192,7 @@ class OpenCalls:
         if call_id not in self.calls and not self.is_tool_running(call_id):
             self.executions.pop(call_id, None)
             self.targets.discard(call_id)
+            self.undone_batches.discard(call_id)
 
     def add_local_task(self, call_id: str) -> None:
         """Count a task that enforces the call's timeout itself, so that crash recovery does not."""

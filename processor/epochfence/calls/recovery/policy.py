@@ -32,19 +32,17 @@ from epochfence.calls.undoing.later_calls import LaterCallFinder
 from epochfence.calls.undoing.rules import retry_delay_ms
 from epochfence.calls.undoing.shutdown import SHUTDOWN_GRACE_MS, UndoShutdown
 from epochfence.clients.attention import AttentionFunction
-from epochfence.clients.cluster_retries import retry
 from epochfence.clients.compensator import Compensator
 from epochfence.clients.journal.interfaces import CompensatorJournal
-from epochfence.clients.open_dispatches import OpenDispatch
-from epochfence.clients.recovery_policy import RecoveryPolicy
+from epochfence.clients.open_dispatches import OpenDispatch, RecoveryPolicy
+from epochfence.clients.round_trip import retry
 from epochfence.errors import ClusterError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Logger
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import EventType, Verdict
 from epochfence.stories.progress import is_transient_undo_failure, is_uneventful
-from epochfence.system.abandoned_tasks import inherit_abandonment
-from epochfence.system.asyncio_compat import timeout
+from epochfence.system.tasks import inherit_abandonment, timeout
 
 log = Logger()
 
@@ -57,6 +55,7 @@ class CallRecovery(RecoveryPolicy):
 
     positions_suffix = " 4"
     """Makes the key of the saved read positions "<name> 4". Those that 0.2.0 saved would skip escalated undos."""
+    refuses_unreadable_calls = True
     has_dependent_undos = True
     """A call's undo waits for those of its nested calls, so new undos must still start during shutdown."""
 
@@ -78,6 +77,7 @@ class CallRecovery(RecoveryPolicy):
             is_ours=open_calls.is_local,  # the replica that made or adopted a call tries its undo first
             on_attention=on_attention,
             policy=self,
+            settle_ms=None,  # each undo waits for its own tool's `settle`
             grace_ms=SHUTDOWN_GRACE_MS,
         )
         self.call_log = call_log

@@ -21,10 +21,10 @@ from epochfence.calls.finishing.rules import RecoveryInputs
 from epochfence.calls.keys import used_keys
 from epochfence.calls.recovery.open_calls import OpenCalls
 from epochfence.calls.recovery.unfinished_call import UnfinishedCall
-from epochfence.clients.cluster_retries import retry
+from epochfence.clients.round_trip import retry
+from epochfence.conventions.arguments import parse_tenant
+from epochfence.conventions.relations import KEY_LABEL
 from epochfence.errors import LogError
-from epochfence.protocol.conventions.relations import KEY_LABEL
-from epochfence.protocol.conventions.tenants import parse_tenant
 
 OUTCOME_LOST = "its outcome was lost in a restore, and its caller may rely on the effect"
 STATE_LOST = "the state before the call was lost in a restore"

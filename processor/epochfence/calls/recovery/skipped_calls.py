@@ -16,13 +16,12 @@ from dataclasses import dataclass, field
 
 from epochfence.calls.recovery.open_calls import Target, list_targets
 from epochfence.calls.tools import Tool
-from epochfence.clients.connections.interface import Connection
-from epochfence.clients.connections.log_reader import as_log_reader
-from epochfence.clients.round_trip import cancel_and_wait
+from epochfence.clients.connections.interface import Connection, as_log_reader
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.protocol.conventions.relations import is_undo
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.vocabulary import Verdict
+from epochfence.system.tasks import cancel_and_wait
+from epochfence.wire.call_names import is_undo
 
 _CACHE_TTL_MS = 3_600_000
 

@@ -17,27 +17,28 @@ from collections.abc import Coroutine
 from functools import partial
 from typing import Any
 
+from epochfence.calls import ledgers
 from epochfence.calls.attempts import attempt_state
 from epochfence.calls.attempts.attempt_ledger import AttemptLedger, initial_attempts
 from epochfence.calls.attempts.attempt_state import deadline_ms, lease_end_ms, settled_at_ms
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import to_call_ref
+from epochfence.calls.ledgers.attempts import AttemptOutcome, Attempts
 from epochfence.calls.recovery.open_calls import OpenCalls
 from epochfence.calls.recovery.unfinished_call import UnfinishedCall
 from epochfence.calls.run_state import HEARTBEAT_INTERVAL_MS
-from epochfence.clients.closing_search import may_be_kept_by_operator
+from epochfence.clients.call_state import may_be_kept_by_operator
 from epochfence.clients.compensator import Compensator
 from epochfence.clients.outcomes import Permit
 from epochfence.clients.planner_call import claim_unused_start_right, may_have_unused_start_right
-from epochfence.clients.round_trip import cancel_and_wait, new_id, submit_event
+from epochfence.clients.round_trip import new_id, submit_event
+from epochfence.conventions.endings import NOT_STARTED_PAYLOAD
 from epochfence.errors import EpochfenceError
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
-from epochfence.protocol.conventions.no_effect import NOT_STARTED_PAYLOAD
-from epochfence.protocol.conventions.reason_codes import ReasonCode
-from epochfence.protocol.conventions.relations import NO_RUNNER
 from epochfence.protocol.events import Timeout
 from epochfence.protocol.vocabulary import Cause
+from epochfence.system.tasks import cancel_and_wait
+from epochfence.wire.call_names import NO_RUNNER
+from epochfence.wire.event_ids import ReasonCode
 
 OVERDUE_GRACE_MS = 2_000
 """How long after a deadline the call's own process has to act before other replicas do."""
@@ -116,7 +117,9 @@ class CallSweeper:
             return False
         timeout_ms = call.timeout_ms if runs_tool else 0
         overdue_at_ms = (call.opened_at_ms or 0) + timeout_ms + OVERDUE_GRACE_MS
-        return self._call_log.now_ms() >= max(overdue_at_ms, call.next_check_ms)
+        check_ms, now_ms = max(overdue_at_ms, call.next_check_ms), self._call_log.now_ms()
+        max_wait_ms = call.timeout_limits_ms[1] + OVERDUE_GRACE_MS
+        return now_ms >= check_ms - call.compute_setback_ms(check_ms, now_ms, max_wait_ms)
 
     async def _request_new_epoch(self, call: UnfinishedCall) -> None:
         if call.lacks_epoch:

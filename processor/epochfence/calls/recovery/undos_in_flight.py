@@ -13,17 +13,16 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from epochfence.calls import landing
+from epochfence.calls import landing, ledgers
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.keys.equality import ComparableRequest
 from epochfence.calls.recovery.open_calls import OpenCalls, Target, TargetIndex
 from epochfence.calls.tools import Tool
-from epochfence.clients.cluster_retries import retry_delays_s
+from epochfence.clients.round_trip import retry_delays_s
 from epochfence.errors import LogError
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.vocabulary import Action
+from epochfence.wire.call_names import CallRef
 
 
 async def fetch_remaining_s(call_log: CallLog, undo: CallRef) -> float:

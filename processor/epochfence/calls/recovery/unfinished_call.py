@@ -7,12 +7,13 @@ or its undo, the call uses up one of a limited number of *epochs*.
 import asyncio
 from dataclasses import dataclass, field
 
+from epochfence.calls.recovery.clock_setbacks import SetbackCorrection
 from epochfence.calls.tools import Tool
 from epochfence.clients.call_state import DecisionMetadata
 from epochfence.clients.token import FenceToken
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.stories.progress import CallProgress
+from epochfence.wire.call_names import CallRef
 
 
 @dataclass(slots=True, eq=False)
@@ -37,6 +38,10 @@ class UnfinishedCall(CallProgress):
     """The decision that opened the call. Cleared once the sweeper checks whether the tool ever started."""
     undo_decision: CommittedDecision | None = None
     """The decision that dispatched the current undo."""
+    abort_read_s: float | None = None
+    """When this process read the first such decision, on the event loop's clock."""
+    is_first_look_taken: bool = False
+    """Whether this process has started an undo of the call. What a later one finds may be somebody's edit."""
     late_result_after_close: CommittedDecision | None = None
     """The decision on a late result that reopened the call after it had ended or was handed to an operator."""
     is_undo_refused: bool = False
@@ -50,6 +55,7 @@ class UnfinishedCall(CallProgress):
     next_check_ms: int = 0
     """Set by the sweeper from the call's latest sign of life. The call is not overdue before this time."""
     had_grace_for_stall: bool = False
+    _setback: SetbackCorrection | None = None
     changed: asyncio.Event = field(default_factory=asyncio.Event)
     """Set on each decision about the call, to wake an undo that is waiting."""
 
@@ -87,6 +93,12 @@ class UnfinishedCall(CallProgress):
     @property
     def timeout_ms(self) -> int:
         return self.timeout_limits_ms[0]
+
+    def compute_setback_ms(self, until_ms: int, now_ms: int, max_wait_ms: int) -> int:
+        """Return how much earlier a wait for `until_ms` must end, because the log's clock has been set back."""
+        if self._setback is None:
+            self._setback = SetbackCorrection(max(now_ms, self.opened_at_ms or 0, self.aborted_at_ms or 0))
+        return self._setback.compute_ms(until_ms=until_ms, now_ms=now_ms, max_wait_ms=max_wait_ms)
 
     @property
     def ref(self) -> CallRef:

@@ -24,7 +24,7 @@ Requests with the same key share one success, so each acquires a *hold* on it, w
 
 from dataclasses import replace
 
-from epochfence.calls import undo_refusals
+from epochfence.calls import ledgers, undo_refusals
 from epochfence.calls.admission import CancellableWait
 from epochfence.calls.attempts.attempt_ledger import read_attempt_outcome
 from epochfence.calls.call_log import CallLog, TypedLedger
@@ -32,6 +32,7 @@ from epochfence.calls.call_states import CallState, OpenedState, to_call_ref
 from epochfence.calls.finishing.opened_call import to_recovery_options
 from epochfence.calls.finishing.rules import can_rerun
 from epochfence.calls.keys.identity import Identity
+from epochfence.calls.ledgers import CallRequested, ConversationEntry
 from epochfence.calls.request import CallResult, Request, Services
 from epochfence.calls.reruns import repetition_rules
 from epochfence.calls.reruns.repetition_rules import EarlierRun, RunAction, RunOutcome
@@ -40,10 +41,9 @@ from epochfence.calls.rollback.holding import TakenBackInPartError
 from epochfence.calls.run_state import ExecutionPhase
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.clients.outcomes import Cancelled, Committed, Compensated, Escalated, Failed, Permit
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry
-from epochfence.protocol.conventions.relations import CONVERSATION_LABEL, to_undo_id
+from epochfence.conventions.relations import CONVERSATION_LABEL
 from epochfence.protocol.events import ToolCall
+from epochfence.wire.call_names import fit_into_label, to_undo_id
 
 _MAX_CLOCK_SKEW_MS = 60_000
 
@@ -214,7 +214,7 @@ async def _has_later_call_with_effect(
     if not identity.step or conversation is None:
         return False
     failed_call = await log.fetch_tool_call(failed.call_id, failed.incarnation)
-    label = ledgers.fit_into_label(conversation)
+    label = fit_into_label(conversation)
     if failed_call.labels.get(CONVERSATION_LABEL, label) != label:
         return False  # the step only repeated another conversation's keyed call
     if CONVERSATION_LABEL not in failed_call.labels:

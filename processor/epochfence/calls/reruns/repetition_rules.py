@@ -19,7 +19,7 @@ from epochfence.clients.outcomes import (
     Permit,
     UnderWay,
 )
-from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
+from epochfence.conventions.endings import NoEffectKind, parse_no_effect_reason
 
 TAKEN_BACK = "taken back"
 """The reason in the outcome of a call whose success was rolled back."""

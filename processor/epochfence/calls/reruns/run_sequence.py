@@ -16,8 +16,8 @@ from epochfence.calls.keys.key_conflicts import report_expired_key
 from epochfence.calls.reruns.repetition_rules import EarlierRun, RunAction, RunOutcome
 from epochfence.calls.run_state import Lineage, ToolExecution
 from epochfence.clients.outcomes import Cancelled, Failed
-from epochfence.protocol.conventions.no_effect import NoEffectKind, parse_no_effect_reason
-from epochfence.protocol.conventions.relations import TRANSACTION
+from epochfence.conventions.endings import NoEffectKind, parse_no_effect_reason
+from epochfence.wire.call_names import TRANSACTION
 
 
 class RunSequence:
@@ -129,7 +129,7 @@ class RunSequence:
         self.undone_previous_run_id = outcome.call_id if is_undone else None
 
     async def skip_foreign_run(self, outcome: RunOutcome) -> None:
-        """Leave a run of a shared key that another tenant has made without an effect. Nothing of it is inherited."""
+        """Leave a run that another tenant or conversation has made without an effect. Nothing of it is inherited."""
         own_lineage = self.resumed_from
         await self.advance(RunAction.NEXT_RUN, EarlierRun(outcome))
         self.resumed_from = own_lineage

@@ -7,7 +7,7 @@ request is stored in the log first, so any replica can complete it after a crash
 - Planning, without I/O: `plan`, `plan_holds`. `plan_loader` does their reads and writes.
 - Undoing: `execution` has the entry points, `step_executor` undoes each call, and `reports` has the result types.
 - Reference counting for calls that are shared through a key: `holding`.
-- Calls that expire during a rollback: `retention`, `pointers`, `undo_markers`, `expiry_reports`.
-- `epochfence undo`: `operator_rollback`, `undo_forecast`, `undo_watcher`, `status_lines`.
-- `epochfence resolve --done` on a call with nested calls: `undone_by_hand`.
+- Calls that expire during a rollback: `retention`, `undo_targets`, `expiry_reports`.
+- `epochfence undo`: `operator_rollback`, `undo_forecast`.
+- `epochfence resolve --no-effect` on a call with nested calls: `undone_by_hand`.
 """

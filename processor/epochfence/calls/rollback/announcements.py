@@ -7,17 +7,17 @@ the log). The announcement comes before the undo, or a crash could leave an undo
 import asyncio
 from collections.abc import Mapping, Sequence
 
+from epochfence.calls import ledgers
 from epochfence.calls.call_log import CallLog
+from epochfence.calls.ledgers import CallRolledBack
+from epochfence.calls.ledgers.holds import HoldState
 from epochfence.calls.rollback.batches import run_in_batches
 from epochfence.calls.rollback.plan_types import (
     UndoStep,
     select_calls_to_undo,
 )
 from epochfence.clients.outcomes import Committed
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.holds import HoldState
-from epochfence.protocol.conventions.ledgers import CallRolledBack
-from epochfence.protocol.conventions.relations import CONVERSATION_LABEL
+from epochfence.conventions.relations import CONVERSATION_LABEL
 from epochfence.protocol.events import ToolCall
 
 _ANNOUNCEMENT_TTL_S = 10.0

@@ -20,6 +20,7 @@ from collections.abc import Iterator, Sequence
 from enum import Enum, auto
 from typing import NamedTuple
 
+from epochfence.calls.ledgers.holds import ORIGINAL_CALLER, Holder, is_conversation
 from epochfence.calls.rollback.plan_holds import find_hold_blocker, find_permanent_blocker, queue_release
 from epochfence.calls.rollback.plan_types import (
     UNORDERED,
@@ -34,8 +35,9 @@ from epochfence.calls.rollback.plan_types import (
     UndoStep,
 )
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason
-from epochfence.protocol.conventions.holds import ORIGINAL_CALLER, Holder
-from epochfence.protocol.conventions.relations import PARENT_LABEL
+from epochfence.clients.outcomes import Kept
+from epochfence.conventions.relations import PARENT_LABEL
+from epochfence.wire.call_names import TRANSACTION, get_group_kind
 
 
 def build_plan(scope: RollbackScope, inputs: PlanInputs) -> UndoPlan:
@@ -70,9 +72,12 @@ class _Node(NamedTuple):
 
 class _ReusedCall(NamedTuple):
     loaded: LoadedCall
-    parent_ledger_id: str | None  # of the parent that reused it; None if its hold is already released
+    parent_ledger_id: str | None  # of the parent that reused it; None if there is no such hold to release
+    conversation: Holder | None = None  # that reused it without a parent
 
     def is_reused_by(self, holder: Holder) -> bool:
+        if is_conversation(holder):
+            return holder == self.conversation
         return self.parent_ledger_id is not None and holder.nested_ledger_id == self.parent_ledger_id
 
 
@@ -85,6 +90,10 @@ def _to_nodes(
         at_ms = max(at_ms, candidate.at_ms or 0)
         position = _Position(at_ms, (*parent_position.numbers, candidate.entry_number))
         yield _Node(candidate, position, order_group, parent_ledger_id)
+
+
+def _is_kept_transaction(loaded: LoadedCall) -> bool:
+    return isinstance(loaded.state, Kept) and get_group_kind(loaded.call.call_id, loaded.call.tool) == TRANSACTION
 
 
 class _PlanBuilder:
@@ -121,7 +130,9 @@ class _PlanBuilder:
             return
         has_only_reused_result = not node.candidate.is_original_request(loaded.call)
         if has_only_reused_result:
-            return  # unlike a parent call, a conversation gets no hold by reusing a result, so it has none to release
+            if loaded.has_deduplication_key:
+                self._reused_calls.append(_ReusedCall(loaded, parent_ledger_id=None, conversation=self._scope.holder))
+            return
         # A part of the visa, such as its fee, is not undone alone while others can still reuse the whole.
         ancestor_check = check_shareable_ancestor(self._reader, self._scope, loaded)
         if ancestor_check is AncestorCheck.UNBLOCKED:
@@ -136,6 +147,8 @@ class _PlanBuilder:
             has_been_resumed = loaded.nested_ledger_id in self._inputs.resumed_by
             if not has_been_resumed:
                 self._plan_nested_calls(loaded.nested_ledger_id, node.position, is_ordered=node.is_ordered)
+        elif _is_kept_transaction(loaded):  # it has no effect of its own, so only its calls are reported
+            self._plan_nested_calls(loaded.nested_ledger_id, node.position, is_ordered=node.is_ordered)
         elif (blocker := find_permanent_blocker(loaded)) is not None:  # it has no undo, or an operator has kept it
             self._set_step(node, loaded, blocker)
         elif not loaded.has_deduplication_key:
@@ -147,7 +160,10 @@ class _PlanBuilder:
 
     def _release_original_hold(self, node: _Node, loaded: LoadedCall) -> None:
         """Undo the call if no hold remains or its undo has started anyway. Otherwise report who still holds it."""
-        holds = queue_release(self._reader, loaded, lambda holder: holder == ORIGINAL_CALLER)
+        # After an earlier rollback, the conversation may have repeated the key, and so hold the call anew.
+        conversation = self._scope.holder if loaded.call.call_id in self._selected else None
+        own_holders = (ORIGINAL_CALLER, conversation)
+        holds = queue_release(self._reader, loaded, self._scope.rollback_id, lambda holder: holder in own_holders)
         if holds is None:
             return
         if holds.was_shared:
@@ -182,14 +198,14 @@ class _PlanBuilder:
         call = loaded.call
         if call.call_id in self._ids_to_undo or loaded.is_suspended or find_permanent_blocker(loaded) is not None:
             return
-        holds = queue_release(self._reader, loaded, reused.is_reused_by)
+        holds = queue_release(self._reader, loaded, self._scope.rollback_id, reused.is_reused_by)
         if holds is None or holds.final_release is None:  # I/O is queued, a holder remains, or the undo was forced
             return
         release = holds.final_release
         is_released_by_this_rollback = release.rollback_id == self._scope.rollback_id
         # If the user rolls back B twice, the first rollback made the release, but the second must cover the visa too.
         was_last_holder = reused.is_reused_by(release.holder)
-        is_user_request = self._scope.kind is not ScopeKind.NESTED_CALLS
+        is_user_request = self._scope.kind is not ScopeKind.NESTED_CALLS or self._scope.is_for_report
         if is_released_by_this_rollback or (was_last_holder and is_user_request):
             candidate = RollbackCandidate(call.call_id, call.tool, call.occurred_at_ms)
             # Sort it by when it was made, not by when it was reused. Its original entry number is unknown.

@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import chain, takewhile
 
+from epochfence.calls.ledgers.holds import ORIGINAL_CALLER, Holder, HoldState, is_conversation
 from epochfence.calls.rollback.plan_types import (
     DeferredReader,
     LoadedCall,
@@ -22,12 +23,11 @@ from epochfence.calls.rollback.plan_types import (
 )
 from epochfence.calls.rollback.reports import Blocker, NotUndoneReason, UndoResult
 from epochfence.clients.outcomes import Committed, Kept
-from epochfence.protocol.conventions.failed_undos import has_no_undo
-from epochfence.protocol.conventions.holds import ORIGINAL_CALLER, Holder, HoldState
+from epochfence.conventions.endings import has_no_undo
 
 
 def queue_release(
-    reader: DeferredReader, loaded: LoadedCall, should_release: Callable[[Holder], bool]
+    reader: DeferredReader, loaded: LoadedCall, rollback_id: str, should_release: Callable[[Holder], bool]
 ) -> HoldState | None:
     """Queue the release of the holders that match. Return the holds, or None if they are unread or about to change.
 
@@ -39,7 +39,7 @@ def queue_release(
     if holds is None or holds.should_undo:  # no holder is left, or an undo by call_id has overridden them all
         return holds
     holders = sorted(holds.holders, key=str)
-    to_release = [holder for holder in holders if should_release(holder)]
+    to_release = [holder for holder in holders if should_release(holder) and holds.can_release(holder, rollback_id)]
     to_release = to_release or _find_stale_holders(reader, holders)
     if not to_release:
         return holds
@@ -63,6 +63,8 @@ def _is_stale(reader: DeferredReader, holder: Holder) -> bool:
     Any plan may release a stale hold. This cleans up holds that arrived after their holder's undo started, and
     holds that version 0.3.0 never released.
     """
+    if is_conversation(holder):  # only its own rollback releases it
+        return False
     loaded = reader.get_call(RollbackCandidate(holder.call_id))
     if loaded is SkipReason.NO_EFFECT:
         return True

@@ -16,18 +16,12 @@ from enum import Enum, auto
 from typing import NamedTuple
 
 from epochfence.calls.call_states import OpenedState, parse_call_kind, to_call_ref
+from epochfence.calls.ledgers.holds import Holder, HoldState
 from epochfence.calls.rollback.reports import Blocker
 from epochfence.clients.outcomes import Failed
-from epochfence.protocol.conventions.holds import Holder, HoldState
-from epochfence.protocol.conventions.ledgers import fit_into_label
-from epochfence.protocol.conventions.relations import (
-    KEY_LABEL,
-    LOCK_COUNT_LABEL,
-    RESUMED_FROM_LABEL,
-    TRANSACTION,
-    Order,
-)
+from epochfence.conventions.relations import KEY_LABEL, LOCK_COUNT_LABEL, RESUMED_FROM_LABEL, Order
 from epochfence.protocol.events import ToolCall
+from epochfence.wire.call_names import TRANSACTION, fit_into_label
 
 UNORDERED = ""
 """The `order_group` of a step whose undo may run out of order."""
@@ -120,6 +114,10 @@ class RollbackScope(NamedTuple):
     """The ids of the conversation's earlier rollbacks, which saved the log positions of calls that may have expired."""
     expired_with_reused_id: Sequence[RollbackCandidate] = ()
     """Selected calls that have expired, and whose ids now belong to newer calls. They can only be reported."""
+    holder: Holder | None = None
+    """Stands for the conversation in the holds of the selected calls whose keys it has repeated."""
+    is_for_report: bool = False
+    """Whether the plan only finds out what became of an undone parent's nested calls."""
 
 
 class UndoStep(NamedTuple):

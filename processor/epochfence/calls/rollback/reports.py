@@ -6,7 +6,7 @@ from datetime import datetime
 from enum import Enum
 from typing import NamedTuple
 
-from epochfence.stored.pickles import unpickle_with_defaults
+from epochfence.stored.classes import unpickle_with_defaults
 
 _SETTLING_SUFFIX = ", and will be undone once more in case its effect lands late"
 
@@ -28,6 +28,11 @@ class NotUndoneReason(Enum):
     HISTORY_GAP = "if it had calls before {}, the log has forgotten them"
     """The subject is a conversation. The detail is the time from which the report is complete."""
     UNDO_ID_IN_USE = "the log still has the undo of an expired call with the same id"
+    TURN_WITHOUT_REPLY = (
+        "its turn got no reply, and began before the turn that is kept. If that turn is removed too, undo the call"
+    )
+    STILL_FAILING = "its undo keeps failing. It is flagged for an operator, and is retried in the background"
+    QUEUED = "its undo waits for that of a later call, and will run in the background"
     REFUSED = "{}"
     """The undo ran and reported that it cannot succeed. The detail is its message."""
 
@@ -64,7 +69,7 @@ class NotUndone(NamedTuple):
 
 @unpickle_with_defaults()
 @dataclass
-class TakenBack:
+class RollbackReport:
     """The result of an undo or a rollback, newest call first. Calls that never had an effect are not listed."""
 
     undone: list[Undone] = field(default_factory=list)
@@ -93,10 +98,6 @@ class TakenBack:
         undone = (f"{one}{_SETTLING_SUFFIX if one in settling else ''}" for one in self.undone)
         lines = [*map(str, self.not_undone), *undone] or ["No call had an effect to undo."]
         return "\n".join(lines)
-
-
-RollbackReport = TakenBack
-"""The same class as `TakenBack`. Both names are public, and new code uses this one."""
 
 
 def _format_time(time: datetime) -> str:
@@ -134,3 +135,7 @@ def build_report(results: Iterable[UndoResult]) -> RollbackReport:
         if result.is_settling:
             report.settling.append(report.undone[-1])
     return report
+
+
+# Only for pickles: see stored/classes.py.
+TakenBack = RollbackReport

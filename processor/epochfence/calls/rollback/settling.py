@@ -11,19 +11,18 @@ from collections.abc import Coroutine, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, Final, Literal
 
+from epochfence.calls import ledgers
 from epochfence.calls.call_log import CallLog, parse_json_object
 from epochfence.calls.rollback.plan_types import LoadedCall
 from epochfence.calls.rollback.reports import Blocker
+from epochfence.clients.connections.interface import find_partition
 from epochfence.clients.ledgers import to_stored_name
 from epochfence.clients.outcomes import Committed
-from epochfence.clients.round_trip import cancel_and_wait
+from epochfence.conventions.relations import LOCK_COUNT_LABEL
 from epochfence.errors import ClusterError, LogError
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRef
-from epochfence.protocol.conventions.relations import LOCK_COUNT_LABEL
 from epochfence.protocol.ledgers import LEDGER_PREFIX, parse_ledger_response
-from epochfence.system.asyncio_compat import timeout
-from epochfence.wire.routing import partition_for_key
+from epochfence.system.tasks import cancel_and_wait, timeout
+from epochfence.wire.call_names import CallRef
 
 Settling = Literal["settling"]
 SETTLING: Final[Settling] = "settling"
@@ -32,7 +31,7 @@ _WORD = re.compile(r"[0-9A-Za-z]+|[^\W0-9A-Za-z_]+")  # some scripts put no spac
 
 async def fetch_result_ms(call_log: CallLog, success: Committed) -> int:
     """Return when the log accepted the result. If that is unknown, it may have been just now."""
-    partition = partition_for_key(success.call_id.encode(), call_log.connection.partition_count)
+    partition = find_partition(call_log.connection, success.call_id)
     with suppress(LogError):
         try:
             async with timeout(call_log.answer_timeout_ms / 1000):

@@ -13,7 +13,7 @@ is not undone is reported with the reason, its `Blocker`.
 
 import asyncio
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from functools import cached_property, partial
 from typing import NamedTuple
 
@@ -40,7 +40,6 @@ from epochfence.calls.rollback.settling import (
     find_dependent_ids,
     wait_for_first_undo,
 )
-from epochfence.calls.rollback.undo_markers import mark_undo_started
 from epochfence.calls.rollback.undo_requests import (
     PICKUP_TIMEOUT_S,
     ReusedIdError,
@@ -52,18 +51,21 @@ from epochfence.calls.rollback.undo_requests import (
     wait_for_pickup,
     wait_for_undo,
 )
-from epochfence.calls.rollback.undo_targets import SuccessfulCall, build_undo_call
+from epochfence.calls.rollback.undo_targets import SuccessfulCall, build_undo_call, mark_undo_started
 from epochfence.calls.rollback.wait_limits import RollbackParent
 from epochfence.clients.call_state import CallSubscription
-from epochfence.clients.cluster_retries import retry
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Escalated, Failed, Kept, Permit
-from epochfence.clients.round_trip import new_id
-from epochfence.protocol.conventions.failed_undos import has_no_undo
-from epochfence.protocol.conventions.relations import parse_undo_order, to_undo_id
+from epochfence.clients.round_trip import new_id, retry
+from epochfence.conventions.endings import has_no_undo
+from epochfence.conventions.relations import parse_undo_order
+from epochfence.wire.call_names import to_undo_id
 
 _ANNOUNCE_BATCH_SIZE = 32
 _OWN_GROUP_PREFIX = "~settling/"
 """Only its first undo holds up the earlier ones, so an audit must not compare its end with their starts."""
+
+StallObserver = Callable[[list[UndoResult] | None], None]
+"""Gets a plan's results so far when a failing undo is escalated, and None when the plan goes on."""
 
 
 class UndoContext(NamedTuple):
@@ -89,7 +91,11 @@ class StepExecutor:
         *,
         wait: bool = True,
         retry_escalated: bool = True,
+        on_stalled: StallObserver = lambda results: None,
     ) -> None:
+        self._on_stalled = on_stalled
+        self._results: list[tuple[UndoStep, UndoResult]] = []
+        self._step_index = 0
         self._context = context
         self._call_log = context.call_log
         self._loader = loader
@@ -108,17 +114,35 @@ class StepExecutor:
 
     async def execute_all(self, steps: Sequence[UndoStep]) -> list[tuple[UndoStep, UndoResult]]:
         self._steps = steps
-        step_results = []
+        step_results = self._results
         for index, step in enumerate(steps):
+            self._step_index = index
             if index % _ANNOUNCE_BATCH_SIZE == 0:
                 await retry(partial(self._announcer.announce_batch, steps[index : index + _ANNOUNCE_BATCH_SIZE]))
             result = await retry(partial(self.execute, step))
+            self._on_stalled(None)
             if result is None:
                 continue
             step_results.append((step, result))
             if result.is_failure:
                 self._parents_with_blocked_calls.add(step.parent_ledger_id)
         return step_results
+
+    def _report_stall(self) -> None:
+        """Report the finished steps, the current one, whose undo is escalated, and those that wait for it."""
+        results = [result for _, result in self._results]
+        for position, step in enumerate(self._steps[self._step_index :]):
+            if step.loaded is None or step.blocker is not None:
+                results.append(UndoResult(step.call_id, step.tool, step.blocker))
+            elif not step.loaded.is_suspended:
+                reason = NotUndoneReason.QUEUED if position else NotUndoneReason.STILL_FAILING
+                results.append(UndoResult(step.call_id, step.tool, Blocker(reason)))
+        self._on_stalled(results)
+
+    async def _wait_for_undo(
+        self, states: AsyncGenerator[CallState | None, None], loaded: LoadedCall
+    ) -> Blocker | None:
+        return await wait_for_undo(self._call_log, states, loaded.call, self._report_stall)
 
     async def execute(self, step: UndoStep) -> UndoResult | None:
         """Undo one call, and return its entry for the report, or None if it never had an effect.
@@ -209,12 +233,12 @@ class StepExecutor:
                 await escalate_undo(self._call_log, undo_state.call_id)
                 return Blocker(NotUndoneReason.NO_PROCESS_HAS_TOOL)
             if is_settling and isinstance(undo_state, Compensating) and await self._is_unordered(undo_state):
-                whole_undo = wait_for_undo(self._call_log, self._call_log.watch_changes(subscription), loaded.call)
+                whole_undo = self._wait_for_undo(self._call_log.watch_changes(subscription), loaded)
                 return await wait_for_first_undo(self._call_log, to_call_ref(undo_state), whole_undo)
             if isinstance(loaded.state, Committed) and isinstance(undo_state, Compensating):
                 # `subscription` already follows the undo call, which saves a query.
-                return await wait_for_undo(self._call_log, self._call_log.watch_changes(subscription), loaded.call)
-        return await wait_for_undo(self._call_log, self._call_log.watch_states(undo_state.call_id), loaded.call)
+                return await self._wait_for_undo(self._call_log.watch_changes(subscription), loaded)
+        return await self._wait_for_undo(self._call_log.watch_states(undo_state.call_id), loaded)
 
     async def _is_settling(self, loaded: LoadedCall) -> bool:
         tool = self._context.open_calls.tools.get(loaded.call.tool)

@@ -6,11 +6,11 @@ rollback opens a *dummy call* and aborts it at once.
 """
 
 import asyncio
-from collections.abc import AsyncGenerator
+from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, suppress
 from dataclasses import replace
 
-from epochfence.calls import undo_refusals
+from epochfence.calls import ledgers, undo_refusals
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import (
     CallState,
@@ -27,12 +27,11 @@ from epochfence.clients.operator import NothingToResolveError, Operator
 from epochfence.clients.outcomes import Cancelled, Compensating, Escalated, Kept, Permit
 from epochfence.clients.planner import Terms
 from epochfence.clients.round_trip import CallConflictError, new_id
+from epochfence.conventions.endings import has_no_undo
 from epochfence.errors import UsageError
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.failed_undos import has_no_undo
-from epochfence.protocol.conventions.relations import NO_RUNNER
 from epochfence.protocol.events import ToolCall
 from epochfence.protocol.vocabulary import Cause
+from epochfence.wire.call_names import NO_RUNNER
 
 PICKUP_TIMEOUT_S = 10.0
 """If no undo starts within this time, assume that no running process has the tool."""
@@ -83,11 +82,15 @@ async def escalate_undo(call_log: CallLog, call_id: str) -> None:
 
 
 async def wait_for_undo(
-    call_log: CallLog, states: AsyncGenerator[CallState | None, None], call: ToolCall
+    call_log: CallLog,
+    states: AsyncGenerator[CallState | None, None],
+    call: ToolCall,
+    on_failing: Callable[[], None] = lambda: None,
 ) -> Blocker | None:
     """Follow an undo's `states`. Return its blocker, or None once it succeeds or `states` times out.
 
     Escalation to an operator does not end the wait by itself, since an undo that merely fails may yet succeed.
+    `on_failing` is then called.
     """
     async with aclosing(states):
         async for state in states:
@@ -104,6 +107,8 @@ async def wait_for_undo(
                     return Blocker(NotUndoneReason.REFUSED, refusal)
                 if has_no_undo(call):
                     return Blocker(NotUndoneReason.NO_UNDO)
+                if isinstance(state, Escalated):
+                    on_failing()
     return None
 
 

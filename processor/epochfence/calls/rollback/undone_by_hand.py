@@ -1,8 +1,8 @@
 """Apply an operator's word that a call has no effect any more to its inner calls too.
 
 A transaction has wired money, which has no undo, and is escalated. An operator recalls the wire, and closes the
-transaction with `resolve --done`. If the log still had the wire as done, a retry would get its old result, and nothing
-would be paid. So each inner call that the log has as done, and whose undo has not begun, is dealt with first:
+transaction with `resolve --no-effect`. If the log still had the wire as done, a retry would get its old result, and
+nothing would be paid. So each inner call that the log has as done, and whose undo has not begun, is dealt with first:
 
     it has an undo    the outer call is not closed. A retry of its undo runs that one
     it has none       it is recorded as undone by hand, which frees its key
@@ -15,27 +15,27 @@ from contextlib import suppress
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import to_call_ref
+from epochfence.calls.ledgers.holds import ORIGINAL_CALLER
 from epochfence.calls.rollback.announcements import UndoAnnouncer
 from epochfence.calls.rollback.holding import HoldsLedger
 from epochfence.calls.rollback.plan_loader import PlanLoader
 from epochfence.calls.rollback.plan_types import LoadedCall, RollbackScope, ScopeKind
 from epochfence.calls.rollback.reports import NotUndoneReason
-from epochfence.calls.rollback.undo_markers import mark_undo_started
 from epochfence.calls.rollback.undo_requests import open_dummy_call
-from epochfence.calls.rollback.undo_targets import SuccessfulCall, build_undo_call, read_undo_target
+from epochfence.calls.rollback.undo_targets import SuccessfulCall, build_undo_call, mark_undo_started, read_undo_target
 from epochfence.clients.call_state import CallSubscription
 from epochfence.clients.operator import OperatorRequests
 from epochfence.clients.outcomes import Committed, Escalated, Kept, Permit
 from epochfence.clients.round_trip import new_id
+from epochfence.conventions.endings import is_from_agent_library
+from epochfence.conventions.relations import PARENT_LABEL, Order
 from epochfence.errors import EpochfenceError, LogError
-from epochfence.protocol.conventions.failed_undos import is_from_agent_library
-from epochfence.protocol.conventions.holds import ORIGINAL_CALLER
-from epochfence.protocol.conventions.reason_codes import ReasonCode
-from epochfence.protocol.conventions.relations import PARENT_LABEL, Order, is_undo
+from epochfence.wire.call_names import is_undo
+from epochfence.wire.event_ids import ReasonCode
 
 
 async def close_inner_calls(call_log: CallLog, call_id: str, note: str, reviewed_epoch: int | None = None) -> None:
-    """Call it before an escalated call is closed as done. Raises EpochfenceError if an inner call needs its undo."""
+    """Call it before a call is closed without an effect. Raises EpochfenceError if an inner call needs its undo."""
     state = await call_log.fetch_state(call_id)
     if not isinstance(state, Escalated) or isinstance(state, Kept) or reviewed_epoch not in (None, state.epoch):
         return
@@ -43,7 +43,7 @@ async def close_inner_calls(call_log: CallLog, call_id: str, note: str, reviewed
     if outer is None or not (is_from_agent_library(outer.call) or PARENT_LABEL in outer.call.labels):
         return
     for inner in await _list_calls_without_undo(call_log, outer):
-        await _record_undone(call_log, inner, note)
+        await record_undone(call_log, inner, note, call_log.source)
 
 
 async def _read_outer_call(call_log: CallLog, state: Escalated) -> LoadedCall | None:
@@ -69,7 +69,7 @@ async def _list_calls_without_undo(call_log: CallLog, outer: LoadedCall) -> list
         if step.blocker is None:
             raise EpochfenceError(
                 f"call {outer.call.call_id!r} is not closed, because the undo of its inner call {step.call_id!r} has "
-                "not run. Resolve it without --done, which runs that undo, or with --keep if the effects stay"
+                "not run. Resolve it without --no-effect, which runs that undo, or with --keep if the effects stay"
             )
         if step.blocker.reason is NotUndoneReason.NO_UNDO and not await _has_other_holder(call_log, inner):
             found += await _list_calls_without_undo(call_log, inner)
@@ -86,9 +86,9 @@ async def _has_other_holder(call_log: CallLog, inner: LoadedCall) -> bool:
     return False
 
 
-async def _record_undone(call_log: CallLog, success: SuccessfulCall, note: str) -> None:
+async def record_undone(call_log: CallLog, success: SuccessfulCall, note: str, name: str) -> None:
     """Open the success's undo call, and close it in an epoch whose dispatch no agent runs."""
-    requests = OperatorRequests(call_log.connection, call_log.source, call_log.answer_timeout_ms)
+    requests = OperatorRequests(call_log.connection, name, call_log.answer_timeout_ms)
     reason = requests.format_reason(ReasonCode.UNDONE_BY_HAND, note)
     undo_call = build_undo_call(success.call, success.state, Order(success.state.incarnation, entry=0, group=""))
     holds = await HoldsLedger(call_log, LoadedCall(success.state, success.call), is_preview=True).update()

@@ -26,10 +26,11 @@ from typing import NamedTuple
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import to_call_ref
+from epochfence.calls.ledgers import ClaimPosition
 from epochfence.calls.locks.resource_conflicts import fetch_claim_positions, fetch_own_and_ancestor_resources
 from epochfence.calls.rollback.plan_types import LoadedCall, UndoStep
-from epochfence.protocol.conventions.ledgers import CallRef, ClaimPosition
-from epochfence.protocol.conventions.relations import RESUMED_FROM_LABEL
+from epochfence.conventions.relations import RESUMED_FROM_LABEL
+from epochfence.wire.call_names import CallRef
 
 WAIT_FOR_OLDER_S = 5.0
 """Long enough for a healthy undo, so that undos normally stay in order even across different resources."""

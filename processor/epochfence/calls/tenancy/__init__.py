@@ -14,4 +14,5 @@ the ids of its former calls. Its locks always have its name, because other agent
 
 Start at `tenants.py`, which applies the rules to a request. `declaration.py` compares a fence's options with the log,
 `owners.py` finds a conversation's owner, and `former_keys.py` finds a key that was used before there were tenants.
+`lock_scopes.py` refuses another agent whose locks would miss the tenants'.
 """

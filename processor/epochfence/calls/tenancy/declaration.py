@@ -10,13 +10,13 @@ from typing import Any
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.labels import belongs_to_agent
-from epochfence.clients.connections.log_reader import as_log_reader
-from epochfence.clients.ledgers import to_stored_name
+from epochfence.calls.ledgers.tenants import Declaration, Tenancy, tenancy
+from epochfence.clients.connections.interface import as_log_reader, get_stored_log, require_keyring_if_encrypted
+from epochfence.clients.ledgers import LedgerHead, to_stored_name
 from epochfence.errors import LogError, UsageError
-from epochfence.protocol.conventions.tenants import Tenancy, tenancy
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.ledgers import LEDGER_PREFIX, MAX_KEEP_MS, LedgerVerdict, parse_ledger_response
-from epochfence.system.asyncio_compat import timeout
+from epochfence.system.tasks import timeout
 
 FormerTenant = str | Callable[[str | None], str | Awaitable[str | None] | None] | None
 """The owner of all former calls, or a function that gets a call's conversation, and returns its owner or None."""
@@ -48,8 +48,15 @@ def is_new_entry(decision: Decision) -> bool:
 
 
 async def require_no_tenants(call_log: CallLog, agent: str) -> None:
-    head = await call_log.ledger(tenancy(agent)).fetch_head()
-    if head.count:
+    """Raise UsageError if the log disagrees. A fence with a keyring also declares that."""
+    ledger = call_log.ledger(tenancy(agent))
+    head = await ledger.fetch_head()
+    if not head.count and call_log.keys is not None:
+        head = await ledger.append(Declaration(None, has_keyring=True), expect=0, keep_ms=MAX_KEEP_MS)
+    if not head.count:
+        return
+    declared = await _read_declaration(call_log, agent, head)
+    if declared is None or declared.tenancy is not None:
         raise UsageError(
             "this agent has tenants in the log, and a fence without them would repeat their calls and mix their "
             "conversations. Write Fence.open(…, tenant=FUNCTION), as its other processes do. Another program needs "
@@ -62,23 +69,35 @@ async def declare_tenants(call_log: CallLog, agent: str, former: FormerTenant) -
     ledger = call_log.ledger(tenancy(agent))
     head = await ledger.fetch_head(keep_ms=MAX_KEEP_MS)
     while True:
-        newest = await ledger.read_newest_record(head)
-        if newest is None:
+        declared = await _read_declaration(call_log, agent, head)
+        if declared is None or declared.tenancy is None:
             may_have_former_calls = await _may_have_calls(call_log, agent)
-            entry = update_tenancy(Tenancy(may_have_former_calls, keeps_names=isinstance(former, str)), former)
+            own = update_tenancy(Tenancy(may_have_former_calls, keeps_names=isinstance(former, str)), former)
         else:
-            entry = update_tenancy(newest.entry, former)
-            if entry == newest.entry:
-                return entry
+            own = update_tenancy(declared.tenancy, former)
+        entry = Declaration(own, has_keyring=call_log.keys is not None)
+        if entry == declared:
+            return own
         head = await ledger.append(entry, expect=head.count, keep_ms=MAX_KEEP_MS)
         if head.accepted:
-            return entry
+            return own
+
+
+async def require_same_keyring(call_log: CallLog, agent: str) -> None:
+    await _read_declaration(call_log, agent, await call_log.ledger(tenancy(agent)).fetch_head())
+
+
+async def _read_declaration(call_log: CallLog, agent: str, head: LedgerHead) -> Declaration | None:
+    """Raises UsageError if the agent has a keyring, and this process has none."""
+    newest = await call_log.ledger(tenancy(agent)).read_newest_record(head)
+    require_keyring_if_encrypted(call_log.connection, is_encrypted=newest is not None and newest.entry.has_keyring)
+    return None if newest is None else newest.entry
 
 
 async def _may_have_calls(call_log: CallLog, agent: str) -> bool:
     """False only if the whole log can be read quickly, and has no call of the agent."""
     last_seqs: dict[int, int] = {}
-    batches: Any = call_log.connection.read({})
+    batches: Any = get_stored_log(call_log.connection).read({})
     with suppress(LogError, TimeoutError):
         async with timeout(_SEARCH_TIMEOUT_S), aclosing(batches):
             if any((await as_log_reader(call_log.connection).archived_to()).values()):

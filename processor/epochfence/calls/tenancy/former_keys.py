@@ -59,7 +59,7 @@ async def _fetch_use(call_log: CallLog, first_id: str, tenant: str, find_owner: 
         may_have_effect = owner is None and await call_log.may_have_effect(call_id) is not False
     elif key_use is not None:  # the call has expired
         owner = key_use.tenant
-        may_have_effect = key_use.incarnation is not None or key_use.inherited_key is not None
+        may_have_effect = key_use.may_have_effect
     else:
         # The key is between two runs. Its owner keeps to the old id, or two replicas could choose different ones.
         previous = await call_log.fetch_state(build_run_id(first_id, number - 1)) if number else None

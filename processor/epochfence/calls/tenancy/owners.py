@@ -10,11 +10,11 @@ from contextlib import aclosing
 from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
+from epochfence.calls import ledgers
 from epochfence.calls.call_log import CallLog, LedgerRecord
+from epochfence.calls.ledgers.tenants import Owner, conversation_owners
 from epochfence.clients.ledgers import LedgerHead
 from epochfence.errors import OtherTenantError
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.tenants import Owner, conversation_owners
 from epochfence.system.bounded_dict import BoundedDict
 
 NAME_FORMER_TENANT = "add former_tenant= to Fence.open: a tenant, or a function that returns this conversation's"
@@ -45,6 +45,14 @@ class ConversationOwners:
             known = self._cache.get(conversation)
             if known is None or known.tenant != tenant or not self._is_trusted(known):
                 self._cache[conversation] = await self._claim_in_log(conversation, tenant)
+
+    async def find(self, conversation: str) -> str | None:
+        """Return the tenant that has claimed the conversation. It may be given by its label."""
+        if (known := self._cache.get(conversation)) is not None:
+            return known.tenant
+        head = await self._call_log.ledger(conversation_owners(conversation)).fetch_head()
+        owner = await read_owner(self._call_log, self._agent, conversation, head)
+        return None if owner is None else owner.entry.tenant
 
     def _is_trusted(self, known: _KnownOwner) -> bool:
         return self._call_log.now_ms() - known.written_ms < _TRUST_MS

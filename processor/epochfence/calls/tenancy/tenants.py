@@ -1,29 +1,34 @@
 """`Tenants` tells whose a call is, and admits a request only to what is its own tenant's."""
 
 import asyncio
+import math
+from collections.abc import Collection
 from contextlib import suppress
 
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState
 from epochfence.calls.keys.identity import Identity, Key
+from epochfence.calls.ledgers.tenants import LockScope, Tenancy, common_key
 from epochfence.calls.tenancy.declaration import (
     FormerTenant,
     declare_tenants,
     is_new_entry,
     require_no_tenants,
+    require_same_keyring,
     to_declaration_id,
 )
 from epochfence.calls.tenancy.former_keys import adopt_former_key
+from epochfence.calls.tenancy.lock_scopes import RENEWAL_MS, declare_lock_scope
 from epochfence.calls.tenancy.owners import ConversationOwners
+from epochfence.clients.connections.interface import require_keyring_if_encrypted
 from epochfence.clients.function_runner import call_function
 from epochfence.clients.outcomes import Cancelled
-from epochfence.errors import ClusterError, LogError, OtherTenantError, UsageError
-from epochfence.protocol.conventions.relations import get_conversation
-from epochfence.protocol.conventions.tenants import Tenancy, is_valid_tenant, parse_tenant
+from epochfence.conventions.arguments import is_valid_tenant, parse_tenant
+from epochfence.conventions.relations import get_conversation
+from epochfence.errors import ClusterError, LogError, MissingKeyError, OtherTenantError, UsageError
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import ToolCall
-from epochfence.system.asyncio_compat import timeout
-from epochfence.system.contexts import run_in_empty_context
+from epochfence.system.tasks import run_in_empty_context, timeout
 
 _OPEN_TIMEOUT_S = 3.0
 
@@ -40,7 +45,14 @@ class Tenants:
     declaration_id: str
     _owners: ConversationOwners
 
-    def __init__(self, *, are_declared: bool | None = None, former: FormerTenant = None) -> None:
+    def __init__(
+        self, *, are_declared: bool | None = None, former: FormerTenant = None, locks: Collection[bool] = ()
+    ) -> None:
+        """`locks` says for each tool with a resource whether it is `shared`."""
+        self._has_locks = bool(locks)
+        own_scope = LockScope.TENANT if are_declared else LockScope.LOG
+        self._lock_scope = None if all(locks) else own_scope
+        self._lock_scope_due_s = -math.inf
         self.are_declared = bool(are_declared)
         self._former = former
         self._tenancy = Tenancy(may_have_former_calls=False)
@@ -48,6 +60,7 @@ class Tenants:
         """Whether the log is known to agree. Then a request without a tenant needs no `admit`."""
         self._check_lock = asyncio.Lock()
         self._forbids_tenants = are_declared is False
+        self.has_keyring = False
         self._declarations_seen = 0
 
     async def open(self, call_log: CallLog, agent: str) -> None:
@@ -56,24 +69,59 @@ class Tenants:
         self._agent = agent
         self.declaration_id = to_declaration_id(agent)
         self._owners = ConversationOwners(call_log, agent, self._find_former_owner)
+        self.has_keyring = call_log.keys is not None
+        if self.are_declared and call_log.field_encryption is not None:
+            call_log.field_encryption.find_conversation_tenant = self._owners.find
+        await self._check_keyring()
         if self.are_declared:
+            await self.confirm_lock_scope()  # first, because tenants cannot be withdrawn
             self._tenancy = await declare_tenants(call_log, agent, self._former)
             self.is_checked = True
         elif not self.is_checked:
             with suppress(ClusterError, TimeoutError):
                 async with timeout(_OPEN_TIMEOUT_S):
                     await self._check_log()
+                    await self.confirm_lock_scope()
+
+    async def _check_keyring(self) -> None:
+        """Raise if the keyring is not the log's. An outage only postpones that check to the first call."""
+        call_log = self._call_log
+        require_keyring_if_encrypted(call_log.connection)
+        try:
+            async with timeout(_OPEN_TIMEOUT_S):
+                if call_log.keys is not None:
+                    await call_log.keys.load(tenant=None)
+                elif getattr(call_log.connection, "is_kafka", False):  # its connection sees only recent signs
+                    head = await call_log.ledger(common_key()).fetch_head()
+                    require_keyring_if_encrypted(call_log.connection, is_encrypted=head.count > 0)
+        except (ClusterError, TimeoutError) as error:
+            if isinstance(error, MissingKeyError):
+                raise
+
+    async def confirm_lock_scope(self) -> None:
+        """Raise UsageError if another agent's locks would not exclude this one's. This asks the log once a day."""
+        loop = asyncio.get_running_loop()
+        if not self._has_locks or loop.time() < self._lock_scope_due_s:
+            return
+        async with self._check_lock:  # parallel calls keep their order
+            if loop.time() >= self._lock_scope_due_s:
+                await declare_lock_scope(self._call_log, self._agent, self._lock_scope)
+                self._lock_scope_due_s = loop.time() + RENEWAL_MS / 1000
 
     async def _check_log(self) -> None:
         async with self._check_lock:  # parallel calls keep their order
             while not self.is_checked:
                 seen_before = self._declarations_seen
-                await require_no_tenants(self._call_log, self._agent)
+                if self.are_declared:
+                    await require_same_keyring(self._call_log, self._agent)
+                else:
+                    await require_no_tenants(self._call_log, self._agent)
                 self.is_checked = self._declarations_seen == seen_before  # a declaration can overtake the answer
 
     def apply_declaration(self, decision: Decision) -> None:
-        """Check the log again once another process declares tenants, or this one would pay their keys again."""
-        if self._forbids_tenants and is_new_entry(decision):
+        """Check the log again once another process declares tenants or a keyring, which this one may lack."""
+        may_disagree = self._forbids_tenants or (self.are_declared and not self.has_keyring)
+        if may_disagree and is_new_entry(decision):
             self._declarations_seen += 1
             self.is_checked = False
 
@@ -90,9 +138,14 @@ class Tenants:
     # ---- admission ---------------------------------------------------------------------------------------------------
 
     async def admit(self, tenant: str | None, conversation: str | None, identity: Identity | None = None) -> None:
-        """Raise UsageError if the conversation is not the tenant's, and KeyTakenError if the key may not be."""
+        """Raise UsageError if the conversation is not the tenant's, and KeyTakenError if the key may not be.
+
+        A new call has an `identity`, and gets TenantErasedError once an erasure has begun. The rest get it at its end.
+        """
         if not self.is_checked:
             await self._check_log()
+        if (keys := self._call_log.keys) is not None:
+            await (keys.require_not_erased if identity is None else keys.load_for_new_call)(tenant)
         if tenant is None:
             return
         if conversation is not None:
@@ -104,6 +157,8 @@ class Tenants:
         """Whether the call is another tenant's, or may be."""
         if tenant is None or state is None or isinstance(state, Cancelled):
             return False
+        if self._call_log.keys is not None:
+            await self._call_log.keys.require_not_erased(tenant)
         return await self._fetch_owner(state) != tenant
 
     async def require_own(self, state: CallState | None, tenant: str | None) -> None:

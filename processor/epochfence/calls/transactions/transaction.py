@@ -34,10 +34,10 @@ from epochfence.clients import call_ids
 from epochfence.clients.function_runner import AbortedError
 from epochfence.clients.outcomes import Committed, Compensated, Compensating, Escalated, Failed
 from epochfence.clients.tool_errors.messages import withhold_message
-from epochfence.protocol.conventions.relations import TRANSACTION
-from epochfence.protocol.conventions.tenants import add_tenant
+from epochfence.conventions.arguments import add_tenant
 from epochfence.protocol.events import MAX_CALL_ID_BYTES
-from epochfence.system.asyncio_compat import timeout
+from epochfence.system.tasks import timeout
+from epochfence.wire.call_names import TRANSACTION
 
 __all__ = ["NestedCall", "Transaction"]
 

@@ -12,16 +12,15 @@ from epochfence.calls.call_log import CallLog
 from epochfence.calls.recovery.open_calls import OpenCalls
 from epochfence.calls.recovery.unfinished_call import UnfinishedCall
 from epochfence.calls.run_state import ExecutionPhase, ToolExecution
-from epochfence.clients.cluster_retries import retry
-from epochfence.clients.round_trip import new_id
+from epochfence.clients.round_trip import new_id, retry
+from epochfence.conventions.endings import Closer, parse_resolution
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.logger import Logger
-from epochfence.protocol.conventions.relations import get_group_kind
-from epochfence.protocol.conventions.resolutions import Closer, parse_resolution
 from epochfence.protocol.decisions import Decision, Dispatch
 from epochfence.protocol.events import Result
 from epochfence.protocol.vocabulary import EventType, Outcome
 from epochfence.stories.progress import ends_call
+from epochfence.wire.call_names import get_group_kind
 
 log = Logger()
 

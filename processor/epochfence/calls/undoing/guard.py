@@ -20,11 +20,13 @@ from typing import NoReturn
 from epochfence.calls.recovery.policy import CallRecovery
 from epochfence.calls.recovery.unfinished_call import UnfinishedCall
 from epochfence.clients.compensator import CompensationRun, NoAnswer
-from epochfence.protocol.conventions.ledgers import CallRef
 from epochfence.protocol.vocabulary import Cause
-from epochfence.system.asyncio_compat import timeout
+from epochfence.system.tasks import timeout
+from epochfence.wire.call_names import CallRef
 
 _TIMER_SLACK_MS = 100
+_START_SLACK_MS = 10_000
+"""Covers a slow start of the tool, and the head start of its own process."""
 
 
 class UndoGuard:
@@ -111,5 +113,13 @@ class UndoGuard:
 
     async def sleep_until(self, until_ms: int) -> None:
         """Like `wait_for_change`, but do not return early."""
-        while self.call_log.now_ms() < until_ms:
-            await self.wait_for_change(until_ms)
+        while self.call_log.now_ms() < (corrected_ms := until_ms - self.compute_setback_ms(until_ms)):
+            await self.wait_for_change(corrected_ms)
+
+    def compute_setback_ms(self, until_ms: int) -> int:
+        """Return how much earlier to end the wait for a landing window or a lease, if the clock has been set back."""
+        call = self.open_calls.calls.get(self.dispatch.call_id)
+        if call is None:
+            return 0
+        window_ms = max(call.timeout_ms, call.tool.timeout_ms) + call.tool.settle_ms + call.tool.linger_ms
+        return call.compute_setback_ms(until_ms, self.call_log.now_ms(), window_ms + _START_SLACK_MS)

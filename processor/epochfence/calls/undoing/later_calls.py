@@ -10,13 +10,12 @@ replica skipped at startup or has forgotten, and in a list in the log where call
 from collections.abc import Awaitable, Callable
 
 from epochfence.calls.call_log import CallLog
-from epochfence.calls.recovery.open_calls import OpenCalls, Target, list_targets, was_closed_before_undo
+from epochfence.calls.recovery.open_calls import OpenCalls, Target, get_namespace, list_targets, was_closed_before_undo
 from epochfence.calls.recovery.skipped_calls import SkippedCalls
 from epochfence.calls.recovery.unfinished_call import UnfinishedCall
 from epochfence.calls.tools import PersonNeeded, Tool
 from epochfence.clients.compensator import Compensator
 from epochfence.logger import Logger
-from epochfence.protocol.conventions import ledgers
 
 log = Logger()
 
@@ -60,16 +59,16 @@ class LaterCallFinder:
         later_ids = []
         for target in targets:
             later_ids += await self._find_in_skipped_log_and_memory(call, target, since_ms)
-            later_ids += await self._find_registered(call, target, since_ms)
+            later_ids += await self._find_registered(call, target, since_ms, get_namespace(tool, arguments))
         get_call_or_raise_if_obsolete()
         for later_id in dict.fromkeys(later_ids):
             if await self._call_log.may_have_effect(later_id) is not False:  # None: the call has expired
                 log.warning("an undo has spared an equal call", call_id=call.call_id, equal_call_id=later_id)
                 raise PersonNeeded("an equal call was made since, and the undo could remove its effect")
 
-    async def _find_registered(self, call: UnfinishedCall, target: Target, since_ms: int) -> list[str]:
+    async def _find_registered(self, call: UnfinishedCall, target: Target, since_ms: int, namespace: str) -> list[str]:
         later_ids = []
-        registered = self._call_log.ledger(ledgers.equal_calls(*target))
+        registered = await self._call_log.open_equal_calls(*target, namespace)
         async for record in registered.iter_newest_first(await registered.fetch_head()):
             if record.at_ms < since_ms or record.entry.call_id == call.call_id:
                 break

@@ -15,8 +15,8 @@ from enum import Enum, IntEnum, auto
 from typing import NamedTuple
 
 from epochfence.calls import landing
-from epochfence.protocol.conventions.attempts import LEGACY_UNDO_BARRIER
-from epochfence.protocol.conventions.ledgers import UndoLeaseEntry
+from epochfence.calls.ledgers import UndoLeaseEntry
+from epochfence.calls.ledgers.attempts import LEGACY_UNDO_BARRIER
 from epochfence.stories.progress import CallProgress
 from epochfence.system.backoff import backoff_delay
 

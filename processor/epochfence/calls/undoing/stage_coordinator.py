@@ -17,15 +17,15 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 from functools import partial
 
+from epochfence.calls.ledgers import UndoLeaseEntry
 from epochfence.calls.recovery.unfinished_call import UnfinishedCall
 from epochfence.calls.tools import PersonNeeded, Tool, UndoFailedError
 from epochfence.calls.undoing.guard import UndoGuard
 from epochfence.calls.undoing.rules import LeaseState, UndoStage, evaluate_lease, is_failure_report_pending
 from epochfence.calls.undoing.undo_lease import LeaseUnconfirmedError, UndoLease
-from epochfence.clients.cluster_retries import retry_delays_s
 from epochfence.clients.compensator import NoAnswer
-from epochfence.protocol.conventions.ledgers import UndoLeaseEntry
-from epochfence.system.asyncio_compat import timeout
+from epochfence.clients.round_trip import retry_delays_s
+from epochfence.system.tasks import timeout
 
 AsyncCallback = Callable[[], Awaitable[None]]
 _StageFunction = Callable[[AsyncCallback], Awaitable[None]]
@@ -83,7 +83,8 @@ class StageCoordinator:
             self._failed_undo_in_flight_until_ms = lease_entry.doubt_until_ms
             undo_key = self._guard.dispatch.idempotency_key
             needed_stage = sufficient_stage or stage
-            state, base_entry = evaluate_lease(lease_entry, undo_key, needed_stage, self._call_log.now_ms())
+            now_ms = self._call_log.now_ms() + self._guard.compute_setback_ms(lease_entry.lease_until_ms)
+            state, base_entry = evaluate_lease(lease_entry, undo_key, needed_stage, now_ms)
             if state is LeaseState.DONE:
                 return
             # If another replica has just failed, wait for its report, which starts a backoff for all of them.

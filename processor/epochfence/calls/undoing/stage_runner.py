@@ -5,26 +5,27 @@ IMMEDIATE, INTERMEDIATE if the booking has probably arrived since, and FINAL onc
 decides what is due. Raising `PersonNeeded` escalates the call to an operator.
 """
 
+import asyncio
 import math
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from epochfence.calls import older_records
+from epochfence.calls import older_records, tracing
 from epochfence.calls.attempts.lookup import Absent, Found, LookupFailed, Refused, compute_backoff_ms, look_up
 from epochfence.calls.keys import used_keys
-from epochfence.calls.tools import CannotUndoNow, Effect, PersonNeeded, Tool
+from epochfence.calls.locks.state_history import LoggedStateHistory
+from epochfence.calls.tools import CannotUndoNow, Effect, NoUndoError, PersonNeeded, Tool
 from epochfence.calls.undoing import rules
 from epochfence.calls.undoing.guard import UndoGuard
 from epochfence.calls.undoing.rules import UndoAction, UndoStage
 from epochfence.calls.undoing.stage_coordinator import AsyncCallback, StageCoordinator
 from epochfence.calls.undoing.tool_progress import ToolProgress
 from epochfence.calls.undoing.undo_target import UndoTarget
-from epochfence.clients import tracing
-from epochfence.protocol.conventions.reason_codes import ReasonCode
-from epochfence.protocol.conventions.relations import KEY_LABEL
+from epochfence.conventions.relations import KEY_LABEL
 
 _CAN_UNDO_POLL_MS = 1_000
+_FIRST_LOOK_S = 2.0
 
 
 @dataclass(eq=False, repr=False)  # a repr would show the call's arguments
@@ -44,20 +45,23 @@ class StageRunner:
     async def run(self) -> None:
         completed_stage: UndoStage | None = None
         while True:
+            inputs = self.progress.build_undo_inputs()
+            setback_ms = self.guard.compute_setback_ms(rules.schedule_stages(inputs)[UndoStage.FINAL])
             inputs = replace(
-                self.progress.build_undo_inputs(),
+                inputs,
+                now_ms=inputs.now_ms + setback_ms,
                 completed_stage=completed_stage or 0,
                 is_effect_found=self._is_effect_found,
-                next_lookup_ms=self._next_poll_ms,
+                next_lookup_ms=self._next_poll_ms and self._next_poll_ms + setback_ms,
             )
             step = rules.next_step(inputs)
             if step.action is UndoAction.DONE:
                 return
             if step.action is UndoAction.ESCALATE:
-                raise PersonNeeded(ReasonCode.NO_UNDO.value)
+                raise NoUndoError(rules.schedule_stages(inputs)[UndoStage.FINAL])
             await self._escalate_if_later_call_at_risk()
             if step.action is UndoAction.WAIT:
-                await self.guard.wait_for_change(step.until_ms, earliest_finish_ms=step.final_stage_ms)
+                await self.guard.wait_for_change(step.until_ms - setback_ms, step.final_stage_ms - setback_ms)
             elif step.action is UndoAction.LOOKUP:
                 await self._poll_lookup()  # a find leads to INTERMEDIATE or ESCALATE on the next pass
             elif await self._try_stage(step.stage, inputs):  # UndoAction.RUN
@@ -123,6 +127,32 @@ class StageRunner:
         if await older_records.has_conflict(self.guard.call_log, self.target.ref):
             raise PersonNeeded(older_records.UNDO_REFUSAL_REASON)
 
+    def _mark_first_look(self, effect: Effect) -> Effect:
+        history = effect.state_history
+        if not isinstance(history, LoggedStateHistory):
+            return effect
+        return replace(
+            effect,
+            is_first_look=not self.guard.is_caused_by_late_result and self._take_first_look(),
+            is_outer_first_look=any(self._is_fresh(outer.call_id) for outer in history.outer_calls),
+        )
+
+    def _take_first_look(self) -> bool:
+        call_id = self.guard.dispatch.call_id
+        call = self.guard.open_calls.calls.get(call_id)
+        if call is None or call.is_first_look_taken:
+            return False
+        call.is_first_look_taken = True
+        return self._is_fresh(call_id)
+
+    def _is_fresh(self, call_id: str) -> bool:
+        """Whether this process runs the call's tool, and has given it up only just now or not at all."""
+        open_calls = self.guard.open_calls
+        call = open_calls.calls.get(call_id)
+        if call is None or call_id not in open_calls.executions:
+            return False
+        return call.abort_read_s is None or asyncio.get_running_loop().time() - call.abort_read_s < _FIRST_LOOK_S
+
     async def _run_undo(self, confirm_lease: AsyncCallback, *, is_final_stage: bool, is_settling: bool) -> None:
         tool = self.tool
         effect = replace(self.effect, is_last=is_final_stage)
@@ -141,9 +171,10 @@ class StageRunner:
             if tool.undo is None:
                 # The stage ran only for its lookup. If that found nothing, there is nothing to remove.
                 if effect.answer is not None:
-                    raise PersonNeeded(ReasonCode.NO_UNDO.value)
+                    raise NoUndoError
                 return
             await confirm_lease()  # the lookup may have outlasted the lease
+            effect = self._mark_first_look(effect)
             try:
                 # The undo may have to wait before it starts, so it confirms the lease again at the last moment.
                 await tool.undo(replace(effect, check_last=confirm_lease, report_doubt=self.coordinator.report_doubt))

@@ -14,6 +14,7 @@ timeout. An *attempt* here is one such start. Times use the log's clock.
 from dataclasses import replace
 
 from epochfence.calls.attempts.attempt_state import settled_at_ms
+from epochfence.calls.ledgers.attempts import AttemptOutcome, Attempts
 from epochfence.calls.recovery.unfinished_call import UnfinishedCall
 from epochfence.calls.run_state import ExecutionPhase
 from epochfence.calls.start_limit import MAX_START_DELAY_MS, max_lost_ms
@@ -22,7 +23,6 @@ from epochfence.calls.undoing.guard import UndoGuard
 from epochfence.calls.undoing.rules import UndoInputs
 from epochfence.calls.undoing.undo_target import UndoTarget
 from epochfence.clients.compensator import OWNER_HEAD_START_MS
-from epochfence.protocol.conventions.attempts import AttemptOutcome, Attempts
 
 _ALREADY_PASSED_MS = 0
 

@@ -18,11 +18,11 @@ from epochfence.calls.rollback.settling import fetch_result_ms
 from epochfence.calls.tools import Effect, PersonNeeded
 from epochfence.clients.compensator import CompensationRun
 from epochfence.clients.token import FenceToken
+from epochfence.conventions.endings import uses_forward_recovery
+from epochfence.conventions.relations import LOCK_COUNT_LABEL, RESUMED_FROM_LABEL
 from epochfence.errors import LogError
-from epochfence.protocol.conventions.finishing import uses_forward_recovery
-from epochfence.protocol.conventions.ledgers import CallRef
-from epochfence.protocol.conventions.relations import LOCK_COUNT_LABEL, RESUMED_FROM_LABEL
-from epochfence.protocol.conventions.start_election import MAX_START_WINDOW_MS
+from epochfence.wire.call_names import CallRef
+from epochfence.wire.event_ids import MAX_START_WINDOW_MS
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +95,7 @@ async def load_successful_target(services: Services, dispatch: CompensationRun) 
     dispatch_for_target = replace(dispatch, call_id=success.call_id, token=token, evidence=success.payload)
     return UndoTarget(
         ref=CallRef(success.call_id, success.incarnation),
-        effect=_build_undo_argument(dispatch_for_target, opening_event.labels),
+        effect=replace(_build_undo_argument(dispatch_for_target, opening_event.labels), is_rollback=True),
         labels=opening_event.labels,
         requested_at_ms=opening_event.occurred_at_ms,
         may_have_nested_calls=may_have_nested_calls,

@@ -10,6 +10,7 @@ from typing import Annotated
 import typer
 
 from epochfence.audit import search
+from epochfence.audit.aliases import expand_alias
 from epochfence.audit.archive import LogSource
 from epochfence.audit.missing_data import describe_missing_data
 from epochfence.audit.outcome_counts import OutcomeFilter
@@ -25,7 +26,7 @@ from epochfence.cli.audit_commands.rejected import warn_of_rejected_successes
 from epochfence.errors import EpochfenceError, UsageError, tag_not_found
 from epochfence.stories.sentences import format_state_counts
 from epochfence.stories.states import parse_state
-from epochfence.stories.story import CallSummary
+from epochfence.stories.story import Story
 
 _FIND_HINT = ". `epochfence audit find` takes any text, and prints the conversation of each call"
 AsJson = Annotated[bool, typer.Option("--json", help="Print each call as one line of JSON, with arguments and answer.")]
@@ -94,11 +95,15 @@ def find(
     if anywhere and text is None:
         notify("--anywhere has no effect without TEXT: give a text, or leave it out")
     log = _log_options.open_log(bootstrap_servers, prefix, from_dir)
-    result = search.find_calls(log, (text or "").strip(), call_filter, time_window, limit=limit, anywhere=anywhere)
+    result = search.find_calls(
+        log, expand_alias(log, (text or "").strip()), call_filter, time_window, limit=limit, anywhere=anywhere
+    )
     log_options = format_current_options(bootstrap_servers, prefix)
     print_summaries(result.summaries, log_options, as_json=as_json)
     if partial_count := result.partial_matches:
         notify(f"{partial_count:,} more with the text inside a longer word or number: --anywhere includes them")
+    if result.encrypted_calls:
+        notify(f"the values of {result.encrypted_calls:,} calls are encrypted, and were not searched: set `keyring`")
     if result.total > len(result.summaries):
         notify(f"these are the newest {len(result.summaries):,} of {result.total:,} calls: --limit prints more")
     warn_of_rejected_successes(log, log_options, {summary.call_id for summary in result.summaries})
@@ -133,9 +138,7 @@ def conversation(
     _report_totals(log, time_window, summaries, f"there is no call of the conversation {name!r:.300}", _FIND_HINT)
 
 
-def _report_totals(
-    log: LogSource, time_window: TimeRange, summaries: list[CallSummary], if_empty: str, hint: str
-) -> None:
+def _report_totals(log: LogSource, time_window: TimeRange, summaries: list[Story], if_empty: str, hint: str) -> None:
     if missing_data := describe_missing_data(log, log.partitions, time_window):
         notify(f"only a part of the log was searched: {'; '.join(missing_data)}")
     if not summaries:

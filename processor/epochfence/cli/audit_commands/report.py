@@ -11,6 +11,7 @@ from epochfence.audit.rejected_successes import Rejections, read_rejections
 from epochfence.audit.render.report import write_pages
 from epochfence.audit.report import Report
 from epochfence.audit.report_builder import add_earlier_escalations, make_report
+from epochfence.audit.restores import read_restores
 from epochfence.audit.time_ranges import TimeRange
 from epochfence.cli import _log_options
 from epochfence.cli._file_arguments import check_output_file
@@ -79,6 +80,7 @@ def report(
     printer = LinePrinter()
     live_options = format_current_options(bootstrap_servers, prefix)
     rejections = _read_sender_faults(log, incident, time_window)
+    incident.restores = read_restores(log)
     warnings = [warning for _, warning in rejections.format_warnings(live_options)]
     warnings += map(str, rejections.groups.values())
     if html_file is not None:

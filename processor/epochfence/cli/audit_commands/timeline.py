@@ -5,6 +5,7 @@ from typing import Annotated
 
 import typer
 
+from epochfence.audit.aliases import expand_alias
 from epochfence.audit.time_ranges import ALL_TIME, TimeRange
 from epochfence.audit.timeline import covers_full_history, read_timeline
 from epochfence.cli import _log_options
@@ -55,6 +56,7 @@ def timeline(
     check_output_file("--html", html_file)
     time_window = parse_time_range(since, until)
     log = _log_options.open_log(bootstrap_servers, prefix, from_dir)
+    call_id = expand_alias(log, call_id)
     history = read_timeline(log, call_id, time_window)
     if history is None:
         scope_text = "" if covers_full_history(log, call_id, time_window) else _describe_partial_search(time_window)

@@ -19,6 +19,8 @@ from rich.progress import BarColumn, Progress, TaskProgressColumn, TextColumn, T
 
 from epochfence.audit.archive import LogSource
 from epochfence.audit.backups.reading import BACK_UP_AGAIN, BackupSource, JoinedPoint
+from epochfence.audit.render.report_sections import describe_restore
+from epochfence.audit.restores import read_restores
 from epochfence.audit.verification.findings import CLAIMS, Finding, FindingKind, Proof
 from epochfence.audit.verification.verifier import prove, verify_in_parallel
 from epochfence.cli import _log_options
@@ -28,8 +30,7 @@ from epochfence.cli._options import BootstrapServers, PartitionOption, Prefix
 from epochfence.cli._streams import print_json
 from epochfence.cli.audit_commands.rejected import warn_of_rejected_successes, warn_of_stray_records
 from epochfence.errors import EpochfenceError, LogError, UsageError
-from epochfence.text.formatting import pluralize
-from epochfence.text.printable import printable
+from epochfence.text.formatting import pluralize, printable
 
 _MAX_SHOWN_FINDINGS = 20
 _NO_DECISIONS_MESSAGE = "there is no decision to verify"
@@ -74,6 +75,7 @@ def verify(
             proof = verify_in_parallel(workers, log, reopen_log, partitions, progress)
         else:
             proof = prove(log, partitions, at_rest=False, progress=progress)  # processors may be running
+    proof.restores = read_restores(log)
     if proof.contradiction is None:
         warn_of_stray_records(log)  # in partitions that were added to a topic later, and are never read
         warn_of_rejected_successes(log, _log_options.format_current_options(bootstrap_servers, prefix))
@@ -126,6 +128,8 @@ def format_proof(proof: Proof) -> Iterator[str]:
     # A delayed transaction commit or abort can leave void decisions behind. Their inputs were decided again.
     for void_decisions in proof.void[:_MAX_SHOWN_FINDINGS]:
         yield f"VOID {void_decisions}"
+    for restore in proof.restores:
+        yield f"RESTORED {describe_restore(restore)}"
     for reason in proof.unverified:
         yield f"NOT VERIFIED {reason}"
     for finding in proof.findings[:_MAX_SHOWN_FINDINGS]:

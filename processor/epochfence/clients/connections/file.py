@@ -19,13 +19,13 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 
-from epochfence.clients.cluster_retries import retry_delays_s
 from epochfence.clients.connections import file_reading
 from epochfence.clients.connections.file_reading import SentEvent
 from epochfence.clients.connections.file_searches import SearchQueue
-from epochfence.clients.connections.interface import Appended, ConnectionClosedError, LogConnection, OwnerLoop
-from epochfence.clients.connections.log_reader import Batch
-from epochfence.errors import ClusterError, EpochfenceError, LogError, UsageError
+from epochfence.clients.connections.interface import Appended, Batch, ConnectionClosedError, LogConnection, OwnerLoop
+from epochfence.clients.encryption.plain_writers import COMMON_KEY_LEDGER_ID, refuse_plain_values
+from epochfence.clients.round_trip import retry_delays_s
+from epochfence.errors import ClusterError, EpochfenceError, LogError, TooLargeError, UsageError
 from epochfence.log.committed_decision import CommittedDecision, decode_committed
 from epochfence.log.file import messages
 from epochfence.log.file.database import LogFile, translate_file_errors
@@ -34,13 +34,14 @@ from epochfence.log.file.messages import AppendAck, AppendNack, DecisionRecord, 
 from epochfence.log.file.options import ProcessorOptions
 from epochfence.log.file.packs import Row
 from epochfence.log.file.processor_launcher import connect_to_processor
-from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES, CommittedRecord, TooLargeError
+from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES, CommittedRecord
 from epochfence.log.recent_records import RecentRecords
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.events import Event, ToolCall
+from epochfence.protocol.ledgers import to_table_key
 from epochfence.protocol.records import CallRecord
 from epochfence.settings import Settings
-from epochfence.system.abandoned_tasks import raise_if_abandoned
+from epochfence.system.tasks import raise_if_abandoned
 from epochfence.system.threads import run_in_thread
 from epochfence.system.time_slices import map_items
 from epochfence.wire.codec import EventDecoder, OutputDecoder, encode_event
@@ -402,6 +403,8 @@ class FileConnection(LogConnection):
         """
         self._require_open()
         raise_if_abandoned()
+        if self.lacks_keyring:
+            refuse_plain_values(event)
         base_topic = TOPIC_BY_EVENT_CLASS[type(event)]
         topic = self.prefix + base_topic
         key, value = encode_record(event, self.prefix)
@@ -548,6 +551,13 @@ class FileConnection(LogConnection):
         read = partial(file_reading.read_records_near, anchor, lookback)
         records = await self._short_searches.submit((anchor.partition, "decisions", anchor.offset), read)
         return [self._decode(record) for record in records]
+
+    async def shows_encryption(self) -> bool:
+        """Whether the log has a record of a keyring."""
+        partition = partition_for_key(COMMON_KEY_LEDGER_ID.encode(), self.partition_count)
+        return await self._read_file(
+            lambda log: log.is_in_table(partition, to_table_key(COMMON_KEY_LEDGER_ID).encode())
+        )
 
     async def _fetch_checkpoint(self) -> Checkpoint | None:
         return await self._read_file(partial(file_reading.read_newest_checkpoint, self._decoder))

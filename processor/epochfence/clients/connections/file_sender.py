@@ -9,6 +9,7 @@ from pathlib import Path
 
 from epochfence.clients.connections.file import FileConnection, encode_record
 from epochfence.clients.connections.interface import Acknowledged, Appended
+from epochfence.clients.encryption.plain_writers import refuse_plain_values
 from epochfence.errors import ClusterError, EpochfenceError
 from epochfence.protocol.events import Event
 from epochfence.settings import Settings
@@ -38,10 +39,13 @@ class FileSender:
         self._thread = LoopThread("epochfence-sender")  # never closed: it ends with the program
         self._connection = FileConnection(settings, path)
         self._thread.run(self._connection.__aenter__())
+        self._lacks_keyring = settings.keyring is None and self._thread.run(self._connection.shows_encryption())
 
     def send(self, request_id: int, event: Event) -> None:
         """Send an event, blocking while 5,000 are in flight. `request_id` is passed back to the callback."""
         encode_record(event, self._connection.prefix)  # an invalid event raises here, before it counts as in flight
+        if self._lacks_keyring:
+            refuse_plain_values(event)
         while self.in_flight >= _MAX_IN_FLIGHT:
             self.poll(_POLL_TIMEOUT_S)
         self.in_flight += 1

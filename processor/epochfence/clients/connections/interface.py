@@ -10,22 +10,185 @@ add their own. The optional history queries are in `log_reader.py`.
 
 import asyncio
 import os
+import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from contextlib import AbstractContextManager
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
-from epochfence.clients.connections.log_reader import Batch, LogReader
-from epochfence.clients.connections.outage import OutageTracker
+from epochfence.clients.encryption.plain_writers import build_keyless_error
 from epochfence.clients.reading.call_watches import CallWatch, WatchRegistry
-from epochfence.errors import EpochfenceError, MisplacedError
+from epochfence.conventions.encrypted import ERASED, describe_unreadable
+from epochfence.errors import EpochfenceError, MisplacedError, MissingKeyError, TenantErasedError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import TopicLayout
 from epochfence.log.recent_records import RecentRecords, get_bodies
+from epochfence.logger import THROTTLE_INTERVAL_S, Logger
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.events import Event, ToolCall
+from epochfence.protocol.records import CallRecord
+from epochfence.protocol.vocabulary import RULES_VERSION
 from epochfence.system.clock import wall_clock_ms
-from epochfence.wire.routing import key_of
+from epochfence.wire.routing import key_of, partition_for_key
+
+log = Logger()
+
+
+class OutageTracker:
+    """Tracks a connection's failures. An outage lasts while any activity, such as "reading", is failing."""
+
+    def __init__(self) -> None:
+        self._reason_by_activity: dict[object, str] = {}
+        self._started_at_s = 0.0
+        self._reported_at_s = 0.0
+
+    @property
+    def reason(self) -> str | None:
+        """Why the log is unavailable, or None. Thread-safe."""
+        return next(iter(self._reason_by_activity.copy().values()), None)
+
+    def record_failure(self, activity: object, reason: str) -> None:
+        now_s = time.monotonic()
+        if not self._reason_by_activity:
+            self._started_at_s = self._reported_at_s = now_s
+            log.warning("the log is unavailable", why=reason)
+        elif now_s - self._reported_at_s >= THROTTLE_INTERVAL_S:
+            self._reported_at_s = now_s
+            log.error("the log is still unavailable", seconds=round(now_s - self._started_at_s), why=reason)
+        self._reason_by_activity[activity] = reason
+
+    def record_success(self, activity: object) -> None:
+        if self._reason_by_activity.pop(activity, None) is not None and not self._reason_by_activity:
+            log.warning("the log is available again", seconds=round(time.monotonic() - self._started_at_s))
+
+    def discard(self, activity: object) -> None:
+        """Stop tracking an activity that is no longer running, without logging a recovery."""
+        self._reason_by_activity.pop(activity, None)
+
+
+def get_outage_tracker(connection: object) -> OutageTracker:
+    outage = getattr(connection, "outage", None)  # a user-defined connection may have none
+    return outage if isinstance(outage, OutageTracker) else OutageTracker()
+
+
+_ASSUMED_MAX_BODY_BYTES = 200_000
+
+
+class Batch(NamedTuple):
+    """A batch of committed decisions, ordered by `seq` within each partition.
+
+    `next_offsets` has the offset at which to resume each partition in the batch. `caught_up` becomes True, and stays
+    so, once every decision committed before the read started has been returned.
+    """
+
+    decisions: list[CommittedDecision]
+    next_offsets: Mapping[int, int]
+    caught_up: bool
+
+    @property
+    def read_to(self) -> Mapping[int, int]:
+        """For each partition in the batch, the offset below which all valid decisions have been returned."""
+        return self.next_offsets
+
+
+class BatchWithVoidTail(Batch):
+    """A batch whose scan ended in *void* decisions, which got no checkpoint and are left out of `decisions`.
+
+    If offsets 10 and 11 are void, a resumed read must start at 10 (`next_offsets`), but `read_to` is 12.
+    """
+
+    scanned_to: Mapping[int, int]  # not a field of the tuple: assign it after construction
+
+    @property
+    def read_to(self) -> Mapping[int, int]:
+        return {**self.next_offsets, **self.scanned_to}
+
+
+class LogReader:
+    """Optional queries on a log's history, each with a default for logs that do not support it.
+
+    The built-in connections subclass this. A user-defined one need not: `as_log_reader` supplies the defaults.
+
+    Queries raise ClusterError if the cluster does not respond, and LogError if records are missing or unreadable.
+    """
+
+    async def decisions_before(
+        self, found: CommittedDecision, enough: Callable[[CommittedDecision], bool]
+    ) -> list[CommittedDecision]:
+        """Return the call's decisions before `found`, oldest first. Stop after the first that satisfies `enough`."""
+        return []
+
+    async def decisions_near(self, found: CommittedDecision, back: int) -> list[CommittedDecision]:
+        """Prefetch the call's decisions among roughly `back` records before `found`, oldest first. May omit any."""
+        return []
+
+    async def skip_finished(self, start: Mapping[int, int]) -> Batch:
+        """Fast-forward to near the end of the log. Continue with `read` from the batch's `next_offsets`.
+
+        The batch has only the decisions about calls that are open or need an operator. The default skips nothing.
+        """
+        return Batch([], {}, caught_up=False)
+
+    async def open_work(self, start: Mapping[int, int], tool_prefix: str) -> Batch:
+        """Like `skip_finished`, for a reader that needs only the tools whose names start with `tool_prefix`."""
+        return await self.skip_finished(start)
+
+    async def committed_ends(self) -> Mapping[int, int]:
+        """Fetch the offsets that a reader must reach to have seen every decision committed so far.
+
+        With the empty default, a reader waits only for its initial catch-up.
+        """
+        return {}
+
+    async def is_last_decision(self, call_id: str, partition: int, seq: int) -> bool:
+        """Whether no decision about the id has been committed after `seq`, or is awaited on this connection.
+
+        It writes nothing and searches nothing, so False may also mean "unknown".
+        """
+        return False
+
+    async def offsets_at(self, timestamp_ms: int) -> Mapping[int, int]:
+        """Fetch start offsets for `read` that cover all decisions since `timestamp_ms`. Defaults to the beginning."""
+        return {}
+
+    async def archived_to(self) -> Mapping[int, int]:
+        """Fetch the offsets below which decisions are archived, or an empty mapping if there is no archive.
+
+        Archived decisions have no pending tool run or undo.
+        """
+        return {}
+
+    async def calls(self, wanted: Callable[[CallRecord], bool]) -> list[CallRecord]:
+        """Fetch the latest state of the calls that match `wanted`. It may lag the decisions by a second."""
+        raise UsageError("this connection cannot list calls")
+
+    async def max_body_bytes(self) -> int:
+        """Fetch the processor's size limit for arguments and payloads."""
+        return _ASSUMED_MAX_BODY_BYTES
+
+    async def retention_ms(self) -> int | None:
+        """Fetch how long the processor retains closed calls, or None if that is not known yet."""
+        return None
+
+    async def rules_version(self) -> int:
+        """Fetch the version of the rules under which the log was last decided. The processor may be newer by now."""
+        return RULES_VERSION
+
+
+_QUERY_METHODS = [name for name in vars(LogReader) if not name.startswith("_")]
+
+
+def as_log_reader(connection: object) -> LogReader:
+    """Adapt a connection to `LogReader`, using the defaults for the methods that it does not implement."""
+    if isinstance(connection, LogReader):
+        return connection
+    reader = LogReader()
+    for name in _QUERY_METHODS:
+        if hasattr(connection, name):
+            setattr(reader, name, getattr(connection, name))
+    return reader
+
 
 if TYPE_CHECKING:
     from epochfence.log.topics import Role
@@ -63,6 +226,19 @@ class Watch(AbstractContextManager["Watch"], Protocol):
 
     async def next(self) -> CommittedDecision:
         """Wait for the next decision about the call. Raises ClusterError or LogError if no more can come."""
+
+
+class GroupReader(Protocol):
+    """Reads decisions from the partitions that a consumer group has assigned to this process."""
+
+    async def next(self) -> Batch:
+        """Poll for up to 100 ms. Raises ClusterError or LogError."""
+
+    async def seek_to_stored_offsets(self) -> None:
+        """Reload the stored offsets and resume from them."""
+
+    async def close(self) -> None:
+        """Leave the group."""
 
 
 class OwnerLoop:
@@ -167,6 +343,31 @@ class Connection(Protocol):
         """
 
 
+def find_partition(connection: Connection, call_id: str) -> int:
+    return partition_for_key(call_id.encode(), connection.partition_count)
+
+
+def get_stored_log(connection: Connection) -> Connection:
+    """Return the connection beneath any encryption."""
+    return getattr(connection, "stored_log", connection)
+
+
+def require_keyring_if_encrypted(connection: Connection, *, is_encrypted: bool = False) -> None:
+    """Raise UsageError if the connection has no keyring, and it or the caller has seen that the log needs one."""
+    if (is_encrypted or getattr(connection, "lacks_keyring", False)) and get_stored_log(connection) is connection:
+        raise build_keyless_error()
+
+
+def require_decrypted(connection: Connection, body: bytes | None) -> None:
+    """Raise TenantErasedError, MissingKeyError or UsageError, rather than give ciphertext to the application."""
+    unreadable = describe_unreadable(body)
+    if unreadable == ERASED:
+        raise TenantErasedError("the call's tenant is erased, and so are its values")
+    if unreadable is not None:
+        require_keyring_if_encrypted(connection, is_encrypted=True)
+        raise MissingKeyError("the keyring lacks this call's key. Check the setting `keyring`, or restore it")
+
+
 async def check_acls(connection: Connection, role: "Role") -> None:
     """Report missing ACLs at client startup, because some are not exercised until a call fails."""
     check = getattr(connection, "check_rights", None)  # avoids a 50 µs Protocol `isinstance`
@@ -196,8 +397,10 @@ class LogConnection(LogReader, ABC):
     log_options = ""
     """The CLI options that select this log, for commands suggested to the user."""
     is_kafka = False
-    is_default_log = False
-    """Whether this is the file in the user's data directory, chosen because nothing names a log."""
+    lacks_keyring = False
+    """Whether the log was seen to be encrypted, but the settings name no keyring. Plain values are then refused."""
+    default_log_path: Path | None = None
+    """The file in the user's data directory, if it was chosen because nothing names a log."""
     _topic_metadata: TopicLayout
     _recent: RecentRecords
     _max_body_bytes: int
@@ -312,6 +515,10 @@ class LogConnection(LogReader, ABC):
     async def _search_cache(self, partition: int, search: Callable[[], Value | None]) -> Value | None:
         """Run `search` against the cache. On a miss, a subclass may load more of `partition` and retry."""
         return search()
+
+    @abstractmethod
+    async def shows_encryption(self) -> bool:
+        """Whether the log has signs of a keyring. It writes nothing, so on Kafka it sees only recent ones."""
 
     @abstractmethod
     async def _cache_until_end(self, partition: int, start: int) -> bool:

@@ -1,12 +1,12 @@
 """The steps, in order, that turn a raw Kafka fetch into a batch of `KafkaConnection.read`."""
 
-from epochfence.clients.connections.log_reader import Batch, BatchWithVoidTail
+from epochfence.clients.connections.interface import Batch, BatchWithVoidTail
 from epochfence.log.committed_decision import CommittedDecision
 from epochfence.log.interface import CommittedRecord
 from epochfence.log.kafka.reader import FetchedBatch
 from epochfence.log.sealed_records import SealedBatch, SealFilter
 from epochfence.system.time_slices import map_chunks
-from epochfence.wire.codec import get_frame
+from epochfence.wire.codec import get_recent_decision_frames
 
 
 async def filter_in_chunks(seal_filter: SealFilter, fetched: FetchedBatch) -> SealedBatch:
@@ -24,20 +24,20 @@ async def filter_in_chunks(seal_filter: SealFilter, fetched: FetchedBatch) -> Se
 def filter_by_tool(records: list[CommittedRecord], tool_prefix: str) -> list[CommittedRecord]:
     """Drop records that cannot be about a tool with this prefix, except the last one of each partition.
 
-    A substring test avoids decoding. It is valid only for the current schema, in which every decision about a call
+    A substring test avoids decoding. It is valid only for the recent schemas, in which every decision about a call
     contains the tool name. The last record is needed for its checkpoint, which shows which events have been decided.
     """
     if not tool_prefix:
         return records
     encoded_prefix = tool_prefix.encode()
-    schema_header = get_frame("decision")
+    schema_headers = get_recent_decision_frames()
     last_by_partition = {record.partition: record for record in records}
     return [
         record
         for record in records
         if not record.value
         or encoded_prefix in record.value
-        or not record.value.startswith(schema_header)
+        or not record.value.startswith(schema_headers)
         or record is last_by_partition[record.partition]
     ]
 

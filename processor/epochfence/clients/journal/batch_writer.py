@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Generic, TypeVar
 
-from epochfence.clients.cluster_retries import retry_delays_s
+from epochfence.clients.round_trip import retry_delays_s
 from epochfence.errors import ClusterError
 from epochfence.logger import Logger
 from epochfence.system.threads import run_in_thread

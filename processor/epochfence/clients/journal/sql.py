@@ -6,15 +6,20 @@ failover, so each transaction of `SqlJournal.run`:
 2. Compares the server's system identifier and timeline, which every failover changes, with the last known ones.
    Without the system functions for that (`_probe_system_functions`), neither failovers nor standbys are detected.
 
-If the server changed and the old one had no synchronous standby, `losses` is incremented and `in_doubt_before_ms`
-records the time. `statements.py` uses both to recover. On a single machine, use `FileJournal`.
+If the server changed, `losses` is incremented and `in_doubt_before_ms` records the time. `statements.py` uses both to
+recover. That holds even with a synchronous standby: another one may have taken over, and a commit whose wait was
+cancelled succeeds without its copy. On a single machine, use `FileJournal`.
 """
 
+import threading
 from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import Future, wait
 from contextlib import contextmanager
+from contextvars import copy_context
 from functools import partial
 from typing import Any, Literal, NamedTuple
 
+from epochfence.clients import sql_transaction
 from epochfence.clients.journal.file import JournalError
 from epochfence.clients.journal.statements import (
     FORMAT_VERSION,
@@ -44,25 +49,25 @@ _ENABLE_SYNC_COMMIT = "SELECT set_config('synchronous_commit', 'on', true)"
 """Set per transaction, because the database may default to acknowledging commits before they are durable."""
 _SYNC_COMMIT_AND_IDENTIFY = f"""{_ENABLE_SYNC_COMMIT},
     (SELECT system_identifier FROM pg_control_system()),
-    CASE WHEN NOT pg_is_in_recovery() THEN ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint END,
-    (current_setting('synchronous_standby_names') <> '')::int"""
-_COUNT_ASYNC_STANDBYS = """SELECT count(*) FROM pg_stat_replication
-    WHERE current_setting('synchronous_standby_names') = ''
+    CASE WHEN NOT pg_is_in_recovery() THEN ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint END
+"""
+_COUNT_ASYNC_STANDBYS = r"""SELECT count(*) FROM pg_stat_replication
+    WHERE coalesce(sync_state = 'async', NOT ARRAY['*', lower(coalesce(nullif(application_name, ''), '*'))] &&
+        regexp_split_to_array(lower(current_setting('synchronous_standby_names')), '[\s,()"]+'))
     AND application_name NOT IN ('pg_basebackup', 'pg_receivewal') AND pid NOT IN
         (SELECT active_pid FROM pg_replication_slots WHERE slot_type = 'logical' AND active_pid IS NOT NULL)"""
-"""A backup and a logical subscriber also use replication connections, but cannot take over."""
+"""A backup and a logical subscriber also use replication connections, but cannot take over.
+
+Only a role with pg_read_all_stats sees `sync_state`. For any other, the standby's name must be in the setting.
+"""
+_COMMIT_MARGIN_S = 5.0
 
 
 class _DatabaseServer(NamedTuple):
-    """The identity and replication mode of a server, as integers so that an `OffsetStore` can hold them."""
+    """The identity of a server, as integers so that an `OffsetStore` can hold them."""
 
     system_id: int
     timeline: int
-    is_synchronous: int
-
-    def may_lose_writes_to(self, successor: "_DatabaseServer") -> bool:
-        is_same = (self.system_id, self.timeline) == (successor.system_id, successor.timeline)
-        return not is_same and not self.is_synchronous
 
 
 class _ServerChangedError(Exception):
@@ -75,11 +80,11 @@ class SqlJournal:
     """A journal of gateways and compensators in PostgreSQL. Threads may share it. It uses the engine's pool.
 
     The tables (`epochfence_journal_*`) are created if they are missing, in the first schema of the search path.
-    Raises UsageError for a database other than PostgreSQL, if all of the server's standbys are asynchronous, or if the
+    Raises UsageError for a database other than PostgreSQL, if one of the server's standbys is asynchronous, or if the
     role cannot call the system functions that reveal them. `asynchronous_standby="accept"` allows the last two.
 
-    If the database does not respond, every method waits up to 30 s and then raises JournalError. It also does so if the
-    database does not confirm a commit.
+    If the database does not respond, every method waits up to 35 s and then raises JournalError. It also does so if the
+    database does not confirm a commit, as while its synchronous standby is down.
 
     Example:
 
@@ -110,9 +115,9 @@ class SqlJournal:
         self._stored_server = OffsetStore("", "server")
         self.losses = self.in_doubt_before_ms = 0
         try:
-            probe_error = self._transactions.run(_probe_system_functions, retry_timeout_s=0)
+            probe_error = self._run_with_limit(_probe_system_functions, retry_timeout_s=0)
             self._can_identify_server = probe_error is None
-            version, async_standby_count = self._transactions.run(self._create_tables, retry_timeout_s=0)
+            version, async_standby_count = self._run_with_limit(self._create_tables, retry_timeout_s=0)
         except SQLAlchemyError as error:
             raise _to_journal_error(error) from None
         if version != FORMAT_VERSION:
@@ -129,7 +134,7 @@ class SqlJournal:
         if async_standby_count and asynchronous_standby == "refuse":
             raise UsageError(
                 "the journal's database has a standby and does not wait for it: after a failover a tool may run twice. "
-                "Set synchronous_standby_names, or pass asynchronous_standby='accept' if the standby never takes over"
+                "Add it to synchronous_standby_names, or pass asynchronous_standby='accept' if it never takes over"
             )
         self.run(lambda execute: None)  # stores this server in the journal
 
@@ -163,16 +168,40 @@ class SqlJournal:
         try:
             while True:
                 try:
-                    return self._transactions.run(partial(self._run_durably, work))
+                    return self._run_with_limit(partial(self._run_durably, work))
                 except _ServerChangedError as change:
-                    self.in_doubt_before_ms = self._transactions.run(partial(self._record_server, change.server))
-                    previous = self._server
-                    if previous is not None and previous.may_lose_writes_to(change.server):
+                    self.in_doubt_before_ms = self._run_with_limit(partial(self._record_server, change.server))
+                    if self._server not in (None, change.server):
                         self.losses += 1
                     # Assign this last: other threads proceed as soon as they see the new server.
                     self._server = change.server
         except SQLAlchemyError as error:
             raise _to_journal_error(error) from None
+
+    def _run_with_limit(self, work: Callable[[Connection], Value], retry_timeout_s: float | None = None) -> Value:
+        """PostgreSQL waits for a standby without a limit, and no driver can stop waiting for it. So leave it a thread.
+
+        If that commit succeeds later, the journal has a start whose tool never ran, which is safe.
+        """
+        outcome = Future[Value]()
+
+        def run() -> None:
+            try:
+                outcome.set_result(self._transactions.run(work, retry_timeout_s=retry_timeout_s))
+            except BaseException as error:  # noqa: BLE001 - the caller raises it
+                outcome.set_exception(error)
+
+        try:
+            threading.Thread(target=copy_context().run, args=(run,), name="epochfence journal", daemon=True).start()
+        except RuntimeError:  # the interpreter is shutting down
+            run()
+        limit_s = sql_transaction.RETRY_TIMEOUT_S + _COMMIT_MARGIN_S
+        if not wait([outcome], limit_s).done:
+            raise JournalError(
+                f"the journal's database has not confirmed a transaction in {limit_s:.0f} s: check the server, and "
+                "its synchronous standby"
+            )
+        return outcome.result()
 
     @contextmanager
     def transaction(self) -> Iterator[Execute]:
@@ -200,14 +229,14 @@ class SqlJournal:
         """Store the current server, and return the time before which recorded starts may have been lost."""
         execute = partial(_execute, connection)
         execute("SELECT pg_advisory_xact_lock(:lock)", {"lock": _SETUP_LOCK})
-        # Keys 0 to 2 hold the fields of `_DatabaseServer`, and key 3 holds `in_doubt_before_ms`.
+        # Keys 0 and 1 hold the fields of `_DatabaseServer`, and key 3 holds `in_doubt_before_ms`. Key 2 is unused.
         stored = self._stored_server.read(execute)
-        *last_fields, in_doubt_before_ms = (stored.get(index, 0) for index in range(4))
+        *last_fields, _, in_doubt_before_ms = (stored.get(index, 0) for index in range(4))
         last_server = _DatabaseServer(*last_fields)
-        if last_server.system_id and last_server.may_lose_writes_to(server):
+        if last_server.system_id and last_server != server:
             in_doubt_before_ms = wall_clock_ms()
             log.warning("another database server has taken over, and may lack the newest starts of the journal")
-        self._stored_server.write(execute, dict(enumerate((*server, in_doubt_before_ms))))
+        self._stored_server.write(execute, dict(enumerate((*server, 0, in_doubt_before_ms))))
         return in_doubt_before_ms
 
 

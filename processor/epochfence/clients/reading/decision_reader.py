@@ -5,14 +5,14 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Se
 from contextlib import asynccontextmanager
 from typing import TYPE_CHECKING, ParamSpec, Protocol, TypeVar, runtime_checkable
 
-from epochfence.clients.connections.interface import Connection
-from epochfence.clients.connections.log_reader import Batch
+from epochfence.clients.connections.interface import Batch, Connection, GroupReader, get_stored_log
+from epochfence.clients.encryption.detection import get_encryption
 from epochfence.clients.misuse import require_attribute
 from epochfence.clients.option_rules import check_options
 from epochfence.clients.reading.decision_filter import EVERY_DECISION, DecisionFilter
 from epochfence.errors import LogError, UsageError
 from epochfence.log.committed_decision import CommittedDecision
-from epochfence.system.lazy_types import lazy_type
+from epochfence.system.introspection import lazy_type
 from epochfence.system.threads import run_in_thread
 
 if TYPE_CHECKING:  # SQLAlchemy needs epochfence[sql]
@@ -27,19 +27,6 @@ Value = TypeVar("Value")
 Parameters = ParamSpec("Parameters")
 
 MAX_BATCH_SIZE = 500  # decisions per transaction
-
-
-class GroupReader(Protocol):
-    """Reads decisions from the partitions that a consumer group has assigned to this process."""
-
-    async def next(self) -> Batch:
-        """Poll for up to 100 ms. Raises ClusterError or LogError."""
-
-    async def seek_to_stored_offsets(self) -> None:
-        """Reload the stored offsets and resume from them."""
-
-    async def close(self) -> None:
-        """Leave the group."""
 
 
 @runtime_checkable
@@ -121,8 +108,9 @@ class Decisions:
         sql_view = SqlView(engine, view, topic, connection.decisions_topic_id, handler, self._filter)
         await _run_in_thread_shielded(sql_view.create_table)
         try:
-            if shared and isinstance(connection, SupportsGroupReading):
-                await self._apply_shared(sql_view, connection.share(view, sql_view.load_offsets))
+            if shared and isinstance(stored_log := get_stored_log(connection), SupportsGroupReading):
+                reader = (get_encryption(connection) or stored_log).share(view, sql_view.load_offsets)
+                await self._apply_shared(sql_view, reader)
             else:
                 await self._apply_all(sql_view, follow)
         except LogError as error:

@@ -12,7 +12,7 @@ from contextlib import suppress
 
 from confluent_kafka import OFFSET_BEGINNING, KafkaException, TopicPartition
 
-from epochfence.clients.connections.log_reader import Batch
+from epochfence.clients.connections.interface import Batch
 from epochfence.log.committed_decision import decode_committed
 from epochfence.log.interface import get_lookback_offset
 from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S

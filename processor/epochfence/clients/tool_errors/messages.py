@@ -14,8 +14,8 @@ from types import FrameType
 from epochfence.clients.tool_errors.classification import classify
 from epochfence.clients.tool_errors.user_code import find_user_frame
 from epochfence.errors import UsageError
-from epochfence.protocol.conventions.reason_codes import sanitize_detail
 from epochfence.text.secret_masking import mask_credentials
+from epochfence.wire.event_ids import sanitize_detail
 
 _WITHHELD_ATTR = "__withheld_from_the_log__"
 _UNLOGGED_VALUE_ATTR = "__raised_beside_an_unlogged_value__"

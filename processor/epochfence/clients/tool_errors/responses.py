@@ -5,20 +5,23 @@ own, because retries change what a status proves: a 404 on a resent DELETE may m
 """
 
 import re
-import traceback
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import Any
 
+from epochfence.clients.tool_errors import tracebacks
+from epochfence.clients.tool_errors.error_texts import reports_doubt
 from epochfence.clients.tool_errors.table import (
     BY_HTTP_STATUS,
     HTTP_STATUS_BY_GRPC_CODE,
+    MALFORMED_REQUEST_STATUSES,
+    REDIRECTS_WITHOUT_EFFECT,
     WEB_FRAMEWORK_ERRORS,
     WEB_FRAMEWORK_RESPONSES,
-    get_mro_names,
 )
+from epochfence.system.introspection import get_mro_names
 
 _STATUS_PATHS = "status_code status http_status resp.status response.status_code response.status response_code"
 _POSSIBLE_STATUS_PATHS = (
@@ -27,8 +30,6 @@ _POSSIBLE_STATUS_PATHS = (
 _HEADER_PATHS = "response.headers headers resp"
 _METHOD_PATHS = "response.request.method request.method request_info.method response.http_verb fp._method method"
 _BODY_PATHS = "response.text body content"
-
-_REDIRECTS_WITHOUT_EFFECT = (301, 307, 308)  # 302 and 303 may follow a successful POST
 
 
 @dataclass(frozen=True)
@@ -68,7 +69,7 @@ def extract_http_response(error: BaseException) -> HttpResponse | None:
             return replace(extractor(error), has_known_retries=True)
         response = _from_grpc(error) if "grpc.RpcError" in names else _from_any_sdk(error)
         if response.status >= 300:
-            return response
+            return replace(response, has_known_retries=tracebacks.shows_single_request(error))
     return None
 
 
@@ -115,7 +116,7 @@ def _from_any_sdk(error: BaseException) -> HttpResponse:
     return HttpResponse(
         status,
         headers=next((value for value in iter_attributes(error, _HEADER_PATHS) if hasattr(value, "items")), None),
-        method=find_text(error, _METHOD_PATHS).upper(),
+        method=find_text(error, _METHOD_PATHS).upper() or tracebacks.find_method(error),
         may_follow_write=_history_may_include_write(error),
         read_body=lambda: find_text(error, _BODY_PATHS),
     )
@@ -128,7 +129,7 @@ def _history_may_include_write(error: BaseException) -> bool:
     """
     histories = iter_attributes(error, "history response.history response.raw.retries.history")
     statuses = [find_status(earlier) for history in histories for earlier in history]
-    return any(status not in _REDIRECTS_WITHOUT_EFFECT and status not in BY_HTTP_STATUS for status in statuses)
+    return any(status not in REDIRECTS_WITHOUT_EFFECT and status not in BY_HTTP_STATUS for status in statuses)
 
 
 def _from_grpc(error: Any) -> HttpResponse:
@@ -146,7 +147,7 @@ def _from_aiohttp(error: Any) -> HttpResponse:
     response = _from_any_sdk(error)
     is_unparsed = error.__cause__ is not None and "aiohttp.HttpProcessingError" in get_mro_names(error.__cause__)
     may_be_resent = response.method in ("PUT", "DELETE")
-    may_be_caused_by_resend = may_be_resent and response.status in (404, 409, 410, 412)
+    may_be_caused_by_resend = may_be_resent and response.status not in MALFORMED_REQUEST_STATUSES
     may_follow_write = is_unparsed or may_be_caused_by_resend or response.may_follow_write
     return replace(response, may_follow_write=may_follow_write, hides_retries=may_be_resent)
 
@@ -156,22 +157,32 @@ def _from_urllib(error: Any) -> HttpResponse:
 
 
 def _from_botocore(error: Any) -> HttpResponse:
-    """botocore records only a retry count, so assume that any retried request may have been executed."""
+    """botocore records only a retry count, so assume that any retried request may have been executed.
+
+    Some AWS services also answer 400 when their own request has failed, and say so only in the message.
+    """
     metadata = error.response["ResponseMetadata"]
+    message = str(error.response.get("Error", {}).get("Message") or "")
+    has_failed_behind = reports_doubt(message) or "link failure" in message
     return HttpResponse(
         int(metadata["HTTPStatusCode"]),
         metadata.get("HTTPHeaders"),
         service_code=f"botocore.{error.response.get('Error', {}).get('Code')}",
-        may_follow_write=bool(metadata.get("RetryAttempts")),
+        may_follow_write=bool(metadata.get("RetryAttempts")) or has_failed_behind,
     )
 
 
 def _from_stripe(error: Any) -> HttpResponse:
-    """Stripe retries silently, and an IdempotencyError means that an earlier request used this key."""
+    """Stripe retries silently. A POST has an idempotency key, so its retry gets the first answer. A DELETE has none.
+
+    An IdempotencyError means that an earlier request used this key.
+    """
+    response = _from_any_sdk(error)
+    is_key_in_use = "stripe.IdempotencyError" in get_mro_names(error) or error.http_status == 409
     return replace(
-        _from_any_sdk(error),
+        response,
         service_code=f"stripe.{find_text(error, 'code error.code')}",
-        may_follow_write="stripe.IdempotencyError" in get_mro_names(error) or error.http_status == 409,
+        may_follow_write=is_key_in_use or response.method == "DELETE",
         hides_retries=True,
     )
 
@@ -193,27 +204,6 @@ _EXTRACTOR_BY_CLASS: dict[str, Callable[[Any], HttpResponse]] = {
     "openai.APIStatusError": _from_openai,
     "anthropic.APIStatusError": _from_openai,
 }
-
-
-def is_unreadable_response(error: BaseException) -> bool:
-    """Return whether `response.json()` raised this. Most clients propagate the parser's ValueError."""
-    if not isinstance(error, ValueError):
-        return False
-    frames = traceback.walk_tb(error.__traceback__)
-    return any(frame.f_code.co_qualname.endswith("Response.json") for frame, _ in frames)
-
-
-def may_follow_resend(error: BaseException) -> bool:
-    """Return whether a connect failure may have happened on a retry, after the request was already sent.
-
-    Only the traceback shows this. urllib3's connectionpool.py retries by recursion, and slack_sdk's base_client.py in a
-    loop.
-    """
-    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
-    if "urllib3.MaxRetryError" in get_mro_names(error):
-        return [frame.f_code.co_qualname for frame in frames].count("HTTPConnectionPool.urlopen") != 1
-    slack_frames = [frame for frame in frames if str(frame.f_globals.get("__name__")).startswith("slack_sdk.")]
-    return any(getattr(frame.f_locals.get("retry_state"), "current_attempt", 0) for frame in slack_frames)
 
 
 def extract_sqlstate(error: BaseException) -> str:

@@ -5,6 +5,7 @@ code takes precedence over a class, and a class over its bases. Each library's b
 subclass added in a later version is never mistaken for a definite failure. Comments cite the sources.
 """
 
+import re
 from enum import Enum
 
 
@@ -78,21 +79,40 @@ WRAPPER_CLASSES = frozenset(
 )
 """These are LOST, unless the error that they wrap is a failure to connect."""
 
+CONNECT_FUNCTIONS = frozenset(
+    (
+        *("pika.BlockingConnection._create_connection", "pika.Connection.__init__", "aiormq.Connection.connect"),
+        *("psycopg.Connection.connect", "psycopg.AsyncConnection.connect", "psycopg2.connect", "asyncpg.connect"),
+        *("pymysql.Connection.connect", "smtplib.SMTP.connect", "ftplib.FTP.connect", "paramiko.SSHClient.connect"),
+    )
+)
+"""These only open a connection, so any error from within them is TRANSIENT, whatever its class.
+
+A client that reconnects by itself in order to repeat a command, as redis-py does, must not be listed.
+"""
+
 BY_HTTP_STATUS = {
     # RFC 9110, section 15.5, and RFC 6585. Any other status is LOST: proxies also send 408 and 503 after forwarding.
     **dict.fromkeys((*range(400, 408), *range(409, 418), 422, 426, 428, 431, 451), REFUSED),
     **dict.fromkeys((421, 423, 425, 429), TRANSIENT),
 }
 
-INVALID_REQUEST_STATUSES = frozenset((400, 401, 405, 406, 407, 411, 413, 414, 415, 422, 426, 428, 431))
-"""Statuses that prove a refusal even after hidden retries, because the first attempt would have failed too.
+REDIRECTS_WITHOUT_EFFECT = (301, 307, 308)  # 302 and 303 may follow a successful POST
 
-The others could result from a successful first attempt that spent the funds (402) or the quota (403, 429), or changed
-the resource.
+MALFORMED_REQUEST_STATUSES = frozenset((406, 407, 411, 413, 414, 415, 426, 428, 431))
+"""Statuses that prove a refusal even after hidden retries. They judge only the request's form, so the first attempt
+would have failed too.
+
+Any other could result from a successful first attempt. It may have deleted the branch (GitHub answers 422), merged the
+pull request (405), revoked the token (401), or spent the funds (400, 402) or the quota (403, 429).
 """
 
+INVALID_REQUEST_STATUSES = frozenset((400, 401, 405, 422))
+"""These are refusals too if no hidden retry can have written, unless their reason has one of the next words."""
 CONFLICT_KEYWORDS = ("already", "duplicate")
-"""Some APIs reject duplicates with 400 or 422. GitHub does, and PyGithub retries a POST after a 5xx."""
+
+MALFORMED_REQUEST_GRPC_CODE = "INVALID_ARGUMENT"
+"""gRPC reserves it for arguments that are wrong in every state of the system (doc/statuscodes.md)."""
 
 HTTP_STATUS_BY_GRPC_CODE = {
     # Each code maps to a status with the same implications for side effects. Any other code counts as 500.
@@ -136,15 +156,27 @@ BY_SERVICE_CODE = {
         ProvisionedThroughputExceededException RequestLimitExceeded BandwidthLimitExceeded RequestThrottled SlowDown
         EC2ThrottledException""",
     ),
-    **_entries(LOST, "botocore", "RequestTimeout RequestTimeoutException"),
+    # The RDS Data API has run the statement, and cannot send its result.
+    **_entries(LOST, "botocore", "UnsupportedResultException"),
     # An earlier request with this key is still being carried out.
-    **_entries(LOST, "botocore", "TransactionInProgressException PriorRequestNotComplete"),
+    **_entries(LOST, "botocore", "PriorRequestNotComplete"),
     **_entries(LOST, "stripe", "idempotency_key_in_use"),
     # The client also raises this code for an oversized response, after the server has done its work.
     **_entries(LOST, "grpc", "RESOURCE_EXHAUSTED"),
     # stripe/_api_requestor.py: a rate limit may have status 400.
     **_entries(TRANSIENT, "stripe", "rate_limit"),
 }
+
+UNFINISHED_WORK_CODE = re.compile(
+    r"timed?_?out|in_?progress|internal|partial|idempoten|communication|failed_?dependency|dependency(exception|$)"
+    r"|(service|dependency|network|handler|operation|connector|delivery)_?fail",
+    re.IGNORECASE,
+)
+"""An API's own error code that tells of work which it has begun. It is LOST, whatever its status.
+
+botocore's service models give many of these the status 400, such as StatementTimeoutException, after which the
+statement may go on running.
+"""
 
 BY_SQLSTATE = {
     # PostgreSQL's manual, "PostgreSQL Error Codes". A full code takes precedence over its two-character class.
@@ -158,12 +190,3 @@ BY_SMTP_DIGIT = {4: TRANSIENT, 5: REFUSED}  # the first digit of the reply: RFC 
 
 KNOWN_LIBRARIES = frozenset(name.partition(".")[0] for name in BY_CLASS)
 """Packages that count as library code wherever they are installed."""
-
-
-def get_top_package(error_class: type) -> str:
-    return str(error_class.__module__).partition(".")[0]
-
-
-def get_mro_names(error: object) -> list[str]:
-    """Return the table keys for the error's class and its bases, most specific first."""
-    return [f"{get_top_package(base)}.{base.__name__}" for base in type(error).__mro__]

@@ -12,7 +12,8 @@ from opcode import opmap
 from pathlib import Path
 from types import FrameType
 
-from epochfence.clients.tool_errors.table import KNOWN_LIBRARIES, get_top_package
+from epochfence.clients.tool_errors.table import KNOWN_LIBRARIES
+from epochfence.system.introspection import get_top_package
 
 _RAISE_OPCODE = bytes([opmap["RAISE_VARARGS"]])
 

@@ -16,6 +16,7 @@ from confluent_kafka import Consumer, KafkaError, Message, TopicPartition
 from epochfence.engine.kafka import read_probe
 from epochfence.engine.kafka.consumer_errors import PartitionFaultError, classify_fetch_error, is_end_of_partition
 from epochfence.engine.kafka.end_tracker import EndTracker, InputKey, Tasks
+from epochfence.engine.merge import Merge
 from epochfence.engine.task import PartitionTask
 from epochfence.errors import ClusterError, LogError
 from epochfence.log.kafka.large_batches import LargeBatchReader
@@ -33,6 +34,15 @@ _SLICE_SIZE: Final = 250
 _BUFFERED_MAX_RECORDS: Final = 400_000
 _BUFFERED_MAX_BYTES: Final = 256 << 20
 """Both limits are for all merges of the process together."""
+
+# Compiled code would look these methods up again for each message.
+_get_error: Final[Any] = Message.error
+_get_topic: Final[Any] = Message.topic
+_get_partition: Final[Any] = Message.partition
+_get_offset: Final[Any] = Message.offset
+_get_timestamp: Final[Any] = Message.timestamp
+_get_key: Final[Any] = Message.key
+_get_value: Final[Any] = Message.value
 
 
 class Fetcher:
@@ -107,28 +117,34 @@ class Fetcher:
         }
         reason = self._stall_detector.detect_stall(self._consumer, positions, self._reader_config)
         if reason is not None:
-            raise ClusterError(f"the consumer has lost the cluster: {reason}. Restart the processor to reconnect")
+            raise ClusterError(f"the consumer has lost the cluster: {reason}. The worker restarts to reconnect")
 
     def _route_messages(self, tasks: Tasks, messages: list[Message]) -> None:
         rewound: set[InputKey] = set()
         """Inputs rewound after an error. Their later records and EOFs in this batch follow a gap and are dropped."""
-        for message in messages:
-            partition = message.partition() or 0
-            task = tasks.get(partition)
-            if message.error() is not None:
-                if not is_end_of_partition(message):
-                    rewound |= self._handle_error(task, message, rewound)
-                elif task is not None:
-                    input_index = self._index_by_topic[message.topic() or ""]
-                    if (input_index, partition) not in rewound:
-                        self.ends.on_eof(task, input_index, message.offset() or 0)
-            elif task is not None:
-                input_index = self._index_by_topic[message.topic() or ""]
-                if not rewound or (input_index, partition) not in rewound:
-                    key, value = message.key(), message.value()
-                    if is_too_large_to_keep(key, value):
-                        key, value = None, STAND_IN_VALUE
-                    task.merge.offer(input_index, message.timestamp()[1], message.offset() or 0, key, value)
+        start = 0
+        while start < len(messages):
+            message = messages[start]
+            if _get_error(message) is not None:
+                rewound |= self._handle_event(tasks, message, rewound)
+                start += 1
+                continue
+            end = _find_run_end(messages, start)
+            input_index, partition = self._index_by_topic[_get_topic(message)], _get_partition(message)
+            if partition in tasks and (input_index, partition) not in rewound:
+                _offer_records(tasks[partition].merge, input_index, messages[start:end])
+            start = end
+
+    def _handle_event(self, tasks: Tasks, message: Message, rewound: set[InputKey]) -> set[InputKey]:
+        """Handle an EOF or an error. Return the rewound input, if any."""
+        task = tasks.get(message.partition() or 0)
+        if not is_end_of_partition(message):
+            return self._handle_error(task, message, rewound)
+        if task is not None:
+            input_index = self._index_by_topic[message.topic() or ""]
+            if (input_index, task.partition_id) not in rewound:
+                self.ends.on_eof(task, input_index, message.offset() or 0)
+        return set()
 
     def _offer_large_batch(self, task: PartitionTask, input_index: int, batch_offset: int) -> None:
         topic, partition = self._topics[input_index], task.partition_id
@@ -230,3 +246,28 @@ class Fetcher:
 
     def _to_topic_partition(self, input_key: InputKey) -> TopicPartition:
         return TopicPartition(self._topics[input_key[0]], input_key[1])
+
+
+def _find_run_end(messages: list[Message], start: int) -> int:
+    """Return where the records end that are of the same input as the one at `start`."""
+    topic: str = _get_topic(messages[start])
+    partition: int = _get_partition(messages[start])
+    for index in range(start + 1, len(messages)):
+        message = messages[index]
+        if _get_error(message) is not None:
+            return index
+        next_topic: str = _get_topic(message)
+        next_partition: int = _get_partition(message)
+        if next_partition != partition or next_topic != topic:
+            return index
+    return len(messages)
+
+
+def _offer_records(merge: Merge, input_index: int, messages: list[Message]) -> None:
+    for message in messages:
+        key: bytes | None = _get_key(message)
+        value: bytes | None = _get_value(message)
+        if is_too_large_to_keep(key, value):
+            key, value = None, STAND_IN_VALUE
+        timestamp: tuple[int, int] = _get_timestamp(message)
+        merge.offer(input_index, timestamp[1], _get_offset(message), key, value)

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from epochfence.errors import ClusterError, EpochfenceError
-from epochfence.text.printable import printable
+from epochfence.text.formatting import printable
 
 _CHECK_INTERVAL_S = 1.0
 
@@ -63,7 +63,7 @@ class HangGuard:
             problem = self._check_deadline() or self._check_liveness()
             # Require two consecutive failures, so that a process resuming from suspension has time to finish the call.
             if problem is not None and problem == previous_problem:
-                advice = "Restart the processor: no event is lost or decided twice"
+                advice = "The worker restarts: no event is lost or decided twice"
                 _exit_with_error(self.failure or ClusterError(f"{problem}. {advice}"))
             previous_problem = problem
 

@@ -112,7 +112,7 @@ class Membership:
         # Tolerate one miss, as the consumer may be about to join.
         if self._times_unlisted > 1:
             raise ClusterError(
-                f"the group {self._group} no longer has this slot as a member. Restart the processor to rejoin"
+                f"the group {self._group} no longer has this slot as a member. The worker restarts to rejoin"
             )
 
     def is_replaced(self, *, is_fenced: bool = False) -> bool:

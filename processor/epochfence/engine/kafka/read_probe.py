@@ -69,7 +69,7 @@ def raise_if_stuck(
     if stable_offset <= offset:
         return  # the records are behind an open transaction
     if not is_unreadable(probe_config, TopicPartition(topic, partition, offset)):
-        raise ClusterError(f"{topic}[{partition}] is not fetched any more. Restart the processor")
+        raise ClusterError(f"{topic}[{partition}] is not fetched any more. The worker restarts")
     raise PartitionFaultError(
         partition,
         f"{topic}[{partition}]: there are records up to offset {stable_offset}, but none from offset {offset} "

@@ -66,7 +66,8 @@ class CallCounts:
                 _set_membership(self._needing_operator, call_id, self._needs_operator(record))
                 if len(self._seen_tools) < MAX_TOOL_LABELS:
                     self._seen_tools.add(record.tool)
-            elif self._tool_by_unwanted_call and self._tool_by_unwanted_call.pop(call_id, None) is not None:
+            elif call_id in self._tool_by_unwanted_call:
+                del self._tool_by_unwanted_call[call_id]
                 self._needing_operator.discard(call_id)
 
             # Then the open, unsettled and escalated calls.
@@ -107,7 +108,8 @@ class CallCounts:
     def _remove_closed(self, call_id: str) -> None:
         if call_id in self._open:
             del self._open[call_id]
-            self._reopened_at_ms.pop(call_id, None)
+            if self._reopened_at_ms:
+                self._reopened_at_ms.pop(call_id, None)
         _set_membership(self._unsettled, call_id, is_member=False)
         _set_membership(self._escalated, call_id, is_member=False)
 

@@ -24,7 +24,7 @@ from epochfence.log.doubt_resolutions import DoubtResolution
 from epochfence.log.rejections import SENDER_FAULTS
 from epochfence.protocol.vocabulary import RULES_VERSION, Reason, Verdict
 from epochfence.system.clock import wall_clock_ms
-from epochfence.text.printable import printable
+from epochfence.text.formatting import printable
 
 SAMPLE_INTERVAL_S = 0.5
 _SAMPLE_COST_FACTOR = 100

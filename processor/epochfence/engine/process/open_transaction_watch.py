@@ -13,7 +13,7 @@ from epochfence.errors import EpochfenceError
 from epochfence.log.kafka.open_transactions import CannotAskError, TransactionInspector
 from epochfence.logger import Logger
 from epochfence.settings import Settings
-from epochfence.text.printable import printable
+from epochfence.text.formatting import printable
 
 log = Logger()
 

@@ -1,7 +1,7 @@
 """A processor's retention replaces the log's, and expires older calls for good. So a default must not shorten it."""
 
 from epochfence.errors import UsageError
-from epochfence.protocol.admission import RETAIN_UNTIL_ARCHIVED_MS
+from epochfence.protocol.vocabulary import RETAIN_UNTIL_ARCHIVED_MS
 from epochfence.settings import Settings
 
 

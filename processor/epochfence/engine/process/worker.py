@@ -232,7 +232,7 @@ class Worker:
             if self._should_stop():
                 raise ClusterError("fenced, and stopped during the check. Another process may have this slot") from None
             raise ClusterError(
-                "fenced, and no running process with this slot was found. Restart the processor to continue from the "
+                "fenced, and no running process with this slot was found. The worker restarts to continue from the "
                 "last commit"
             ) from None
 
@@ -265,7 +265,7 @@ class Worker:
             return FencedError(f"{message}: another process has this slot. Give each processor its own --slot")
         return ClusterError(
             f"{message}, and no other process with this slot was found. The usual cause is a pause longer than "
-            "transaction_timeout_ms. Restart the processor to continue from the last commit"
+            "transaction_timeout_ms. The worker restarts to continue from the last commit"
         )
 
     def _run_loop(self) -> None:
@@ -477,7 +477,7 @@ class Worker:
         if failed := self._partitions.failed_rewinds:
             # The partition was not lost after all, but it could not be rewound, so it must not be decided further.
             raise ClusterError(
-                f"partition {min(failed)} could not be read again from its last commit. Restart the processor"
+                f"partition {min(failed)} could not be read again from its last commit. The worker restarts"
             )
         if not self._just_assigned:
             return False

@@ -10,8 +10,7 @@ other processes read concurrently.
 - Older records of the other topics are compressed in batches, called *packs*.
 - Archiving advances a partition's start offset, but *retains* earlier records that `epoch-table` still needs.
 
-Format 1 (release 0.2.0) has no packs or back-references. The processor upgrades it unless it is configured to stay
-compatible with that release.
+Format 1 (release 0.2.0) has no packs or back-references. The processor upgrades it when it starts.
 """
 
 import base64
@@ -358,6 +357,18 @@ class LogFile:
     def pack(self, partition: int, parse_input_offsets: InputOffsetsParser) -> bool:
         """Compress one batch of the oldest unpacked records. Return False if there are too few."""
         return self._records.pack(partition, parse_input_offsets)
+
+    def copy_partition(self, other: Path, partition: int) -> None:
+        """Fill an empty partition with that of a closed log of the same format. Must run outside a transaction."""
+        tables = [f'"{topic}-{partition}"' for topic in (*PACKED_TOPICS, "epoch-table")]
+        tables += [f'"{topic}-{partition}-packs"' for topic in PACKED_TOPICS]
+        with sqlite_fork_guard, translate_file_errors(other):
+            self._db.execute("ATTACH ? AS other", (str(other),))
+        with self.transaction():
+            for table in tables:
+                self._db.execute(f"INSERT INTO main.{table} SELECT * FROM other.{table}")
+        with sqlite_fork_guard, translate_file_errors(other):
+            self._db.execute("DETACH other")
 
     def vacuum(self) -> bool:
         """Rebuild the file without free pages, and return the result of `truncate_wal`.

@@ -3,7 +3,8 @@
 import json
 from typing import TYPE_CHECKING, NamedTuple
 
-from epochfence.protocol.admission import RETAIN_UNTIL_ARCHIVED_MS, Parameters
+from epochfence.protocol.admission import Parameters
+from epochfence.protocol.vocabulary import RETAIN_UNTIL_ARCHIVED_MS
 
 # Importing Settings would take a quarter of the processor's startup time.
 if TYPE_CHECKING:

@@ -101,11 +101,11 @@ def _iter_log_topic_acls(roles: Set[str], prefix: str) -> Iterator[Acl]:
 
 def _iter_other_acls(roles: Set[str], prefix: str) -> Iterator[Acl]:
     if "publisher" in roles:
-        for name in (OUTCOMES, PUBLISHED_DECISIONS):
+        for name in PUBLISHED_TOPICS:
             for operation in ("READ", "WRITE", "CREATE", "DESCRIBE_CONFIGS"):
                 yield Acl(TOPIC, topic_name(prefix, name), operation)
         yield Acl(GROUP, publisher_id(prefix, ""), "READ", prefixed=True)
-        yield Acl(TRANSACTIONAL_ID, publisher_id(prefix, OUTCOMES), "WRITE")
+        yield Acl(TRANSACTIONAL_ID, publisher_id(prefix, OUTCOMES), "WRITE", prefixed=True)
     yield from _iter_optional_acls(roles, prefix)
     if "reader" in roles:  # views that share their partitions: Decisions(shared=True)
         yield Acl(GROUP, f"{prefix}view.", "READ", prefixed=True)
@@ -119,12 +119,14 @@ def _iter_other_acls(roles: Set[str], prefix: str) -> Iterator[Acl]:
 
 
 def _iter_optional_acls(roles: Set[str], prefix: str) -> Iterator[Acl]:
-    """Without these, `doctor` and `topics check` leave out the published topics, and say so."""
+    """Without these, `doctor` and `topics check` leave out the published topics and the shards, and say so."""
     operations = ["DESCRIBE", "DESCRIBE_CONFIGS"] if roles & {"admin", "operator", "repair"} else []
     if "admin" in roles:
         operations += ["ALTER_CONFIGS"]
     for name in PUBLISHED_TOPICS:
         yield from (Acl(TOPIC, topic_name(prefix, name), operation) for operation in operations)
+    if "operator" in roles:
+        yield Acl(GROUP, publisher_id(prefix, OUTCOMES), "DESCRIBE", prefixed=True)
 
 
 def is_authorized(admin: AdminClient, operation: str, topic: str) -> bool:

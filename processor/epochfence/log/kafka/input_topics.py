@@ -12,8 +12,8 @@ from typing import NamedTuple
 from confluent_kafka import KafkaError
 from confluent_kafka.admin import AdminClient
 
-from epochfence.errors import EpochfenceError, UsageError
-from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES, TooLargeError
+from epochfence.errors import EpochfenceError, TooLargeError, UsageError
+from epochfence.log.interface import INPUT_MESSAGE_MAX_BYTES
 from epochfence.log.kafka.acls_by_role import is_authorized
 from epochfence.log.kafka.admin_requests import (
     format_describe_acl,

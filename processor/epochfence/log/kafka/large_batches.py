@@ -75,7 +75,7 @@ class LargeBatchReader:
         import zstandard
         from kafka.record.default_records import DefaultRecordBatch
 
-        response = _fetch(self._config, topic, partition, start)
+        response = fetch_raw(self._config, topic, partition, start)
         data = bytes(response.records or b"")
         if not data or int.from_bytes(data[:8]) != batch_offset:
             return _OpenBatch(iter(()), start)  # an error that was reported twice, or a leader that is not ready
@@ -94,8 +94,8 @@ class LargeBatchReader:
         return _OpenBatch(_unpack(stream, header, start), header.next_offset)
 
 
-def _fetch(config: Mapping[str, Any], topic: str, partition: int, offset: int) -> Any:
-    """Return the partition's part of a fetch response, which has one whole batch. Raises CannotAskError."""
+def fetch_raw(config: Mapping[str, Any], topic: str, partition: int, offset: int, max_bytes: int = 1) -> Any:
+    """Return the partition's part of a fetch response, which has at least one batch. Raises CannotAskError."""
     # This import takes a tenth of a second, so only programs that need it pay for it.
     from kafka.admin import KafkaAdminClient
     from kafka.errors import KafkaError, for_code
@@ -103,11 +103,13 @@ def _fetch(config: Mapping[str, Any], topic: str, partition: int, offset: int) -
 
     logging.getLogger("kafka").addHandler(logging.NullHandler())
     logging.getLogger("kafka").propagate = False
-    wanted = FetchRequest.FetchTopic.FetchPartition(partition=partition, fetch_offset=offset, partition_max_bytes=1)
+    wanted = FetchRequest.FetchTopic.FetchPartition(
+        partition=partition, fetch_offset=offset, partition_max_bytes=max_bytes
+    )
     request = FetchRequest(
         max_wait_ms=0,
         min_bytes=1,
-        max_bytes=1,  # a broker always sends the first batch
+        max_bytes=max_bytes,  # a broker always sends the first batch
         isolation_level=_READ_COMMITTED,
         topics=[FetchRequest.FetchTopic(topic=topic, partitions=[wanted])],
         min_version=10,  # the first with zstd

@@ -174,8 +174,9 @@ def processor_producer_config(
     tuned = {
         # A failed record also fails the commit, so no report for each record is needed.
         "delivery.report.only.error": True,
-        # A commit flushes at once, so lingering does not delay it. 5 ms fill the batches while a transaction grows.
-        "linger.ms": 5,
+        # A commit flushes at once, so lingering does not delay it. With 5 ms, the many small requests of a long
+        # transaction took a tenth of the worker's CPU time.
+        "linger.ms": 50,
         # A topic's limit is for a whole batch, and librdkafka does not split one that the broker refuses.
         "batch.size": min(1_000_000, (topic_limit_bytes or required_message_bytes(settings.max_body_bytes)) * 7 // 8),
         "compression.type": "lz4",

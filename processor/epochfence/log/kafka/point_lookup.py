@@ -35,7 +35,7 @@ from epochfence.log.kafka.reader import CommittedReader, KafkaHistory, Stopped, 
 from epochfence.log.kafka.seq_search import SeqAnchor, SeqSearch, add_anchor
 from epochfence.log.sealed_range import filter_sealed
 from epochfence.log.snapshots import LocatedSnapshot, OpenWork, fetch_snapshot_work, find_newest_snapshot
-from epochfence.protocol.decisions import Checkpoint
+from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.events import ToolCall
 from epochfence.settings import Settings
 from epochfence.system.bounded_dict import BoundedDict
@@ -47,6 +47,7 @@ _POLL_S = 0.1
 _SCAN_TIMEOUT_S = 5.0
 _SNAPSHOT_TIMEOUT_S = 20.0
 _TAIL_OFFSETS = 4_000
+_LAST_OFFSETS = 200
 _NEARBY_RECORDS = 1_000
 """A distance that counts as short, in two independent searches:
 
@@ -262,14 +263,18 @@ class PointLookup:
                 matches = collect_newest_by_key(takewhile(lambda record: record.offset < later.offset, records), key)
         return [self._decode(record) for record in matches]
 
-    def fetch_tail(self, partition: int, offset: int) -> list[CommittedRecord]:
+    def fetch_last(self, partition: int, offset: int) -> list[Decision]:
+        """Return the last few dozen decisions before `offset`."""
+        return [self._decode(record).decision for record in self.fetch_tail(partition, offset, _LAST_OFFSETS)]
+
+    def fetch_tail(self, partition: int, offset: int, distance: int = _TAIL_OFFSETS) -> list[CommittedRecord]:
         """Return the last few thousand decisions before `offset`, or an empty list on timeout."""
         deadline_s = time.monotonic() + _SCAN_TIMEOUT_S
         newest: deque[CommittedRecord] = deque()
         size = 0
         with self._lock:
             earliest = self._fetch_bounds(partition).earliest
-            with closing(self._read_sealed(partition, max(earliest, offset - _TAIL_OFFSETS))) as records:
+            with closing(self._read_sealed(partition, max(earliest, offset - distance))) as records:
                 for record in takewhile(lambda record: record.offset < offset, records):
                     if time.monotonic() > deadline_s:
                         return []

@@ -141,7 +141,7 @@ def require_topic_id(topic: TopicDescription) -> None:
     if str(topic.topic_id) == NO_TOPIC_ID:
         raise UsageError(
             f"the cluster gives {topic.name} no topic id, so a topic that was recreated or copied would go unnoticed: "
-            "use a cluster with topic ids (KIP-516), such as Kafka 2.8 or newer"
+            "use a cluster with topic ids (KIP-516), such as Kafka 2.8, Redpanda 25.3 or newer"
         )
 
 

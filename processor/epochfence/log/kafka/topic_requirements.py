@@ -13,6 +13,9 @@ from epochfence.log.topics import TopicSpec, load_topic_specs, required_message_
 from epochfence.settings import Settings
 
 MESSAGE_LIMIT = "max.message.bytes"
+UNPACKED_LIMIT = "max.decompressed.message.bytes"
+MAX_UNPACKED_RECORD_BYTES = 8 << 20
+"""librdkafka unpacks gzip and lz4 without a limit, so new topics of events get this one, from Kafka 4.4 on."""
 TUNING_SETTINGS = frozenset({"min.cleanable.dirty.ratio", "segment.bytes", "segment.ms"})
 """These affect only the processor's startup time."""
 
@@ -47,6 +50,8 @@ class TopicRequirements:
         """Return the definition of a topic of the log, or of a published topic."""
         if name == topics.PUBLISHED_DECISIONS:
             return topics.load_published_decisions_spec()
+        if name == topics.FORWARDED_UNDOS:
+            return topics.load_forwarded_undos_spec()
         if name != topics.OUTCOMES:
             return load_topic_specs()[name]
         spec = topics.load_outcomes_spec()
@@ -85,7 +90,7 @@ class TopicRequirements:
             return set(value.lower().replace(" ", "").split(",")) == set(expected.lower().split(","))
         if setting == MESSAGE_LIMIT:
             return number >= required_message_bytes(self.max_body_bytes, spec.name)
-        if setting in _UNLIMITED_RETENTION and spec.name == topics.PUBLISHED_DECISIONS:
+        if setting in _UNLIMITED_RETENTION and spec.name in (topics.PUBLISHED_DECISIONS, topics.FORWARDED_UNDOS):
             return True  # its owner's choice
         if setting == "retention.ms" and spec.name == topics.OUTCOMES:
             return number == float(expected)

@@ -1,4 +1,4 @@
 """Tools for writing and validating an MCP proxy config.
 
-`mcp check` compares a config with the tools that its server lists. `mcp probe` tests an undo on the real server.
+`mcp check` compares a config with the tools that its server lists. `mcp probe` is in `testing/probing/mcp/`.
 """

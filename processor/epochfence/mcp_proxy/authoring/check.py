@@ -25,9 +25,9 @@ from epochfence.mcp_proxy.transport.messages import UpstreamServer
 from epochfence.mcp_proxy.transport.servers import Handshake, attach_signed_in_user, create_server
 from epochfence.mcp_proxy.transport.session import PassThrough, ServerGoneError, Session, SessionFence
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
-from epochfence.system.asyncio_compat import timeout
 from epochfence.system.files import replace_file
-from epochfence.system.usage_hints import suggest_name
+from epochfence.system.tasks import timeout
+from epochfence.text.names import suggest_name
 
 _STARTUP_TIMEOUT_S = 60.0
 """`npx` may have to install the server first."""

@@ -12,7 +12,7 @@ from epochfence.mcp_proxy.json_paths import is_optional, iter_paths, parse_path,
 from epochfence.mcp_proxy.mistyped_paths import PATH_EXAMPLES
 from epochfence.mcp_proxy.patterns import is_slow
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
-from epochfence.system.usage_hints import suggest_name
+from epochfence.text.names import suggest_name
 
 _NON_OBJECT_TYPES = ("array", "string", "integer", "number", "boolean")
 _PATTERN_KEYS = (

@@ -13,14 +13,14 @@ from enum import Enum, auto
 from functools import partial
 from typing import Any, NamedTuple
 
+from epochfence.calls import ledgers
 from epochfence.calls.call_log import CallLog, LedgerRecord
-from epochfence.clients.cluster_retries import retry
+from epochfence.calls.ledgers import CallRequested, ConversationEntry, InterimReported, OutcomeReported
 from epochfence.clients.ledgers import LedgerHead
+from epochfence.clients.round_trip import retry
 from epochfence.errors import LogError
 from epochfence.mcp_proxy.deliveries.tracked_outcome import DELIVERY_RETENTION_S, TrackedOutcome
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import CallRequested, ConversationEntry, InterimReported, OutcomeReported
-from epochfence.protocol.conventions.proxy_entries import DeliveryView, build_delivery_metadata, build_received_metadata
+from epochfence.mcp_proxy.ledger_entries import DeliveryView, build_delivery_metadata, build_received_metadata
 from epochfence.system.tasks import RunningTasks
 
 _FLUSH_TIMEOUT_S = 10.0

@@ -14,8 +14,8 @@ from epochfence.calls.attempts.attempt_state import LEASE_MARGIN_MS, has_ended_w
 from epochfence.calls.call_log import CallLog
 from epochfence.calls.call_states import CallState, OpenedState, has_no_effect, is_settled, to_call_ref
 from epochfence.calls.finishing.duplicate_rules import EffectStatus
-from epochfence.clients.cluster_retries import retry
 from epochfence.clients.outcomes import Cancelled, Committed, Compensating, Failed, Permit
+from epochfence.clients.round_trip import retry
 from epochfence.mcp_proxy.deliveries.tracked_outcome import DELIVERY_RETENTION_S, TrackedOutcome
 
 

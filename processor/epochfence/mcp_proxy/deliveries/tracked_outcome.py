@@ -38,6 +38,8 @@ class TrackedOutcome:
     has_write_after: bool = False  # the account has made a different call since
     rejected_accounts: list[str] = field(default_factory=list)
     """Account digests. A repeat that may or may not be a retry is rejected once per account, and runs the next time."""
+    is_error_sent: bool = False
+    """The client has got a plain error. It is tracked only so that its first equal call is rejected."""
 
     # What the log says. Only `mark_logged` and `set_outcome` write these.
     is_loaded: bool = False
@@ -49,6 +51,7 @@ class TrackedOutcome:
 
     # The delivery, as this replica sees it.
     client: Callable[[], _RemoteClient | None] = lambda: None  # a weak reference
+    plain_error: str | None = None  # its text, if this replica has run the call
     was_reported_here: bool = False
     """This replica reported the call to a client, so it must also deliver any correction."""
     entry_number: int = 0

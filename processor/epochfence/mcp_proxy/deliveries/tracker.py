@@ -21,11 +21,11 @@ from contextlib import asynccontextmanager
 from epochfence.calls.call_log import CallLog, TypedLedger
 from epochfence.calls.finishing.duplicate_rules import EffectStatus
 from epochfence.clients.ledgers import LedgerHead
-from epochfence.clients.round_trip import cancel_and_wait
 from epochfence.mcp_proxy.deliveries.ledger import DeliveryEvent, DeliveryLedger, PeerEntry
 from epochfence.mcp_proxy.deliveries.outcome_watcher import OutcomeWatcher
 from epochfence.mcp_proxy.deliveries.tracked_outcome import DELIVERY_RETENTION_S, TrackedOutcome
-from epochfence.protocol.conventions.proxy_entries import DeliveryView, ForgottenEntry, forgotten_ledger
+from epochfence.mcp_proxy.ledger_entries import DeliveryView, ForgottenEntry, forgotten_ledger
+from epochfence.system.tasks import cancel_and_wait
 
 _READ_WINDOW = 1_000
 """Replicas read only this many recent entries."""
@@ -43,6 +43,7 @@ def _parse_call(call_id: str, tool: str, requested_at_s: float, stored: Delivery
         timeout_ms=stored.timeout_ms,
         has_write_after=stored.has_write_after,
         rejected_accounts=stored.rejected_accounts,
+        is_error_sent=stored.is_error_sent,
     )
 
 
@@ -157,7 +158,8 @@ class DeliveryTracker:
         return True
 
     def _get_forgotten_ledger(self, call: TrackedOutcome) -> TypedLedger[ForgottenEntry]:
-        return self._call_log.ledger(forgotten_ledger(call.tool, call.identity_digest or "", call.digest))
+        digest = self._call_log.hide_common_name(call.digest)
+        return self._call_log.ledger(forgotten_ledger(call.tool, call.identity_digest or "", digest))
 
     def _apply_peer_entry(self, entry: PeerEntry) -> None:
         """Apply another replica's entry, unless the call's client is connected to this replica."""
@@ -177,6 +179,7 @@ class DeliveryTracker:
             # once as a possible duplicate. Both can change after the request.
             call.has_write_after = stored.has_write_after
             call.rejected_accounts = stored.rejected_accounts
+            call.is_error_sent = stored.is_error_sent
             self.undelivered[entry.call_id] = call
         else:
             self._add_peer_call(entry.call_id, call)

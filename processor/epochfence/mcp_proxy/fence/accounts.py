@@ -17,10 +17,10 @@ import re
 from functools import lru_cache
 
 from epochfence.mcp_proxy.config import ServerConfig
+from epochfence.mcp_proxy.stored_state import is_legacy_digest_ambiguous
 from epochfence.mcp_proxy.transport.account import Account
 from epochfence.mcp_proxy.transport.servers import Handshake, resolve_environment, resolve_headers
 from epochfence.mcp_proxy.transport.token_owners import derive_user_name, parse_jwt_claims, short_digest, strip_digest
-from epochfence.stored.proxy_state import is_legacy_digest_ambiguous
 
 _IRRELEVANT_VARIABLE = re.compile(
     r"_|PATH|MANPATH|INFOPATH|OLDPWD|SHLVL|SHELL|LANG|LANGUAGE|LC_(ALL|CTYPE)|COLUMNS|LINES|WINDOWID|EDITOR|VISUAL"

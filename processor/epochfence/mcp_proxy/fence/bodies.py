@@ -2,7 +2,7 @@
 
 For a spilled body, the log stores a *stub*: the body's small values and its digest. The directory holds:
 
-- `DIGEST`: the complete body.
+- `DIGEST`: the complete body. With a keyring it is encrypted, and its digest is keyed.
 - `DIGEST.HASH`: one *reference* file for each call that uses the body, containing `[log_id, call_id]`.
 
 A body file is deleted once all calls that reference it have expired from the log.
@@ -15,10 +15,14 @@ import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
+from epochfence.conventions.encrypted import is_encrypted, parse_header
 from epochfence.system.threads import run_in_thread
-from epochfence.wire.jsonl import canonical_json, ordered_json
+from epochfence.text.formatting import canonical_json, ordered_json
+
+if TYPE_CHECKING:
+    from epochfence.clients.encryption.data_key import DataKey
 
 UNREFERENCED_RETENTION_S = 40 * 24 * 3600
 """Longer than a compensator retains its idempotency keys."""
@@ -34,7 +38,8 @@ class _BodyReference(NamedTuple):
 
 
 class BodyStore:
-    def __init__(self, directory: Path, max_bytes: int, log_id: str = "") -> None:
+    def __init__(self, directory: Path, max_bytes: int, log_id: str = "", key: "DataKey | None" = None) -> None:
+        self._key = key
         directory.mkdir(exist_ok=True, mode=0o700)
         self._directory = directory
         self._max_bytes = max_bytes
@@ -106,6 +111,9 @@ class BodyStore:
     def _store_in_file(self, body: dict[str, Any]) -> bytes:
         encoded = json.dumps(body).encode()
         digest = hashlib.sha256(encoded).hexdigest()
+        if self._key is not None:
+            digest = hashlib.sha256(self._key.hide_name(digest).encode()).hexdigest()
+            encoded = self._key.encrypt(encoded, digest)
         body_file = self._directory / digest
         with self._lock:
             if body_file.exists() and body_file.stat().st_size == len(encoded):
@@ -119,11 +127,14 @@ class BodyStore:
         return canonical_json({**stub, _DIGEST_KEY: digest}).encode()
 
     def decode(self, encoded: bytes | None) -> dict[str, Any]:
-        """Decode a body, loading its file if it was spilled. If the file is missing, return the stub's values."""
+        """Decode a body, loading its file if it was spilled. Without a readable file, return the stub's values."""
         body = json.loads(encoded or b"{}")
         digest = body.pop(_DIGEST_KEY, None)
         if _is_digest(digest) and (self._directory / digest).exists():
-            body = json.loads((self._directory / digest).read_bytes())
+            whole: bytes | None = (self._directory / digest).read_bytes()
+            if whole and self._key is not None and (header := parse_header(whole)) is not None:
+                whole = self._key.decrypt(whole, header, digest)
+            body = body if whole is None or is_encrypted(whole) else json.loads(whole)
         return body if isinstance(body, dict) else {}
 
 

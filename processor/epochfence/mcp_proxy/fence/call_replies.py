@@ -10,10 +10,11 @@ from dataclasses import replace
 from epochfence.calls.advice.rules import AdviceInputs
 from epochfence.calls.request import CallResult
 from epochfence.clients import Cancelled, Committed, Failed
-from epochfence.mcp_proxy.fence import model_messages, server_errors
+from epochfence.mcp_proxy.fence import model_messages, result_notices, server_errors
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall, ReadBody
-from epochfence.protocol.conventions.reason_codes import sanitize_detail
+from epochfence.mcp_proxy.transport.messages import get_object
 from epochfence.text.secret_masking import mask_credentials
+from epochfence.wire.event_ids import sanitize_detail
 
 
 def build_reply(call: ProxiedCall, call_result: CallResult, read_body: ReadBody) -> bytes | str:
@@ -21,16 +22,31 @@ def build_reply(call: ProxiedCall, call_result: CallResult, read_body: ReadBody)
     if isinstance(outcome, Committed):  # the log accepted a success
         if call.has_succeeded:
             return call.encode_server_response()
-        # The result came from a lookup, or from an earlier call with the same key.
-        return call.encode_response({"result": read_body(outcome.payload)})
+        response = {"result": read_body(outcome.payload)}  # from a lookup, or from an earlier call with the same key
+        if not call.is_sent and result_notices.can_append_notices(response):
+            response = result_notices.append_notices(response, [model_messages.format_repeat_notice(call.name)])
+        return call.encode_response(response)
     if call.had_no_effect:
         return call.encode_server_response()
+    if call.plain_error is not None:
+        return encode_plain_error(call)
     is_duplicate = call_result.run is None  # the outcome is that of an earlier call with the same key
     may_have_run = call.is_sent or is_duplicate
     if isinstance(outcome, Failed | Cancelled) or not may_have_run:
         return model_messages.format_not_started(call.name, "it was given up before it began")
     message = model_messages.format_aborted(call.name, outcome, _build_retry_advice(call), _describe_abort_cause(call))
     return " ".join([message, *list_missing_declarations(call)])
+
+
+def encode_plain_error(call: ProxiedCall) -> bytes:
+    """Pass the server's error on, with one more sentence. A request for input is passed on unchanged."""
+    assert call.response is not None
+    message, notice = call.response.message, model_messages.PLAIN_ERROR_NOTICE
+    if error := get_object(message, "error"):
+        return call.encode_response({"error": error | {"message": f"{error.get('message')}\n{notice}"}})
+    if call.response.result and result_notices.can_append_notices(message):
+        return call.encode_response(result_notices.append_notices(message, [notice]))
+    return call.encode_server_response()
 
 
 def list_missing_declarations(call: ProxiedCall) -> list[str]:

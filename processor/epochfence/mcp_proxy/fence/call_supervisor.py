@@ -25,7 +25,7 @@ from epochfence.logger import Logger
 from epochfence.mcp_proxy.deliveries.tracked_outcome import TrackedOutcome
 from epochfence.mcp_proxy.deliveries.tracker import DeliveryTracker
 from epochfence.mcp_proxy.fence import model_messages, result_notices
-from epochfence.mcp_proxy.fence.call_replies import build_reply, list_missing_declarations
+from epochfence.mcp_proxy.fence.call_replies import build_reply, encode_plain_error, list_missing_declarations
 from epochfence.mcp_proxy.fence.client_retries import DuplicateHandler
 from epochfence.mcp_proxy.fence.fenced_call import DECISION_TIMEOUT_S, ReadBody
 from epochfence.mcp_proxy.fence.finishing_call import RunToCompletionCall
@@ -67,7 +67,7 @@ class CallSupervisor:
                 # For example, its deduplication key already has a result. After a reply in step 1, this sends nothing.
                 call.send_reply(build_reply(call, runtime_task.result(), self._read_body))
                 return
-            await wait_for_first(call.server_wait_ended, timeout_s=call.tool_config.max_timeout_s)
+            await _wait_for_server(call)
             if not call.server_wait_ended.done():
                 self._reply_still_running(call)
                 await wait_for_first(call.server_wait_ended)
@@ -121,6 +121,7 @@ class CallSupervisor:
         elif isinstance(decision, UnderWay):
             self._reply_still_running(call)
         else:
+            outcome.plain_error = call.plain_error
             outcome.set_outcome(EffectStatus.UNKNOWN)
         return reply
 
@@ -137,7 +138,10 @@ class CallSupervisor:
 
     def _send_final_reply(self, call: RunToCompletionCall, reply: bytes | str) -> None:
         outcome = call.outcome
-        if outcome.status is EffectStatus.UNKNOWN and _has_ambiguous_error(call):
+        if call.plain_error is not None:
+            self._reply_tracker.record_plain_error(outcome, call)
+            call.send_reply(encode_plain_error(call))
+        elif outcome.status is EffectStatus.UNKNOWN and _has_ambiguous_error(call):
             self._deliveries.mark_undelivered(outcome)
             call.send_reply(_encode_ambiguous_error(call))
         elif outcome.status is EffectStatus.UNKNOWN and call.response is None and not call.can_be_undone:
@@ -158,6 +162,14 @@ class CallSupervisor:
             self._deliveries.mark_delivered(outcome)  # nothing is sent, but nothing is owed any longer
         elif outcome.status is not EffectStatus.UNKNOWN and outcome.call_id not in self._deliveries.undelivered:
             self.record_abandoned(call)  # an UNKNOWN outcome is left to the watcher, which may yet resolve it
+
+
+async def _wait_for_server(call: RunToCompletionCall) -> None:
+    """Wait until the tool has finished, or until one round has taken `max_timeout_s`."""
+    request = None
+    while not call.server_wait_ended.done() and (call.request is not request or call.paused_at is not None):
+        request = call.request
+        await wait_for_first(call.server_wait_ended, timeout_s=call.tool_config.max_timeout_s)
 
 
 async def _wait_for_decision(call: RunToCompletionCall, runtime_task: asyncio.Future[CallResult]) -> CallResult | None:

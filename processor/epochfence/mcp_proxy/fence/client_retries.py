@@ -233,6 +233,10 @@ class DuplicateHandler:
             original_call.was_reported_running = True
 
     def _reject_retry_in_doubt(self, retry: RunToCompletionCall, original: TrackedOutcome) -> None:
+        if original.plain_error is not None or original.is_error_sent:  # the tool has ended, so nothing lands late
+            message = model_messages.format_retry_after_error(retry.name, original.plain_error)
+            self._reply_with_outcome(retry, original, message)
+            return
         has_key = retry.tool_config.key is not None
         ended_at_s = original.outcome_ready.result() if original.outcome_ready.done() else retry.received_at_s
         elapsed_s = max(retry.received_at_s - ended_at_s, 0)

@@ -99,16 +99,19 @@ class RunToCompletionCall(ProxiedCall):
         self.runtime_call.detach_forward_recovery()
         self.outcome.mark_logged(execution.call_id, self.logged_arguments)
         self.sending_started.set_result(None)
+        response = await self._send_rounds(execution)
+        return await self._follow_task(response) if is_task_handle(response) else response
+
+    async def _send_round(self, execution: ToolExecution) -> ServerResponse:
         progress_token = self.meta.get("progressToken")
         if is_valid_id(progress_token):
             self.session.on_progress[progress_token] = self._forward_progress_to_duplicates
         try:
-            response = await self.session.request(self.request, self.raw_request)
+            return await self.session.request(self.request, self.raw_request)
         finally:
             listener = self.session.on_progress.get(progress_token) if is_valid_id(progress_token) else None
             if listener == self._forward_progress_to_duplicates:  # unless a later call has reused the token
                 del self.session.on_progress[progress_token]
-        return await self._follow_task(response) if is_task_handle(response) else response
 
     def _forward_progress_to_duplicates(self, notification: RpcMessage) -> None:
         """Many clients reset their timeout on each progress notification."""

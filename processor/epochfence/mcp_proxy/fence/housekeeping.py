@@ -10,15 +10,15 @@ from contextlib import suppress
 from pathlib import Path
 
 from epochfence.calls.recovery.unfinished_call import UnfinishedCall
-from epochfence.calls.runtime import CallRuntime
+from epochfence.calls.runtime import Calls
 from epochfence.errors import EpochfenceError
 from epochfence.logger import Logger
 from epochfence.mcp_proxy.fence.bodies import BodyStore
 from epochfence.mcp_proxy.fence.outstanding_calls import OutstandingCall
 from epochfence.mcp_proxy.fence.undo_tool_calls import WaitingUndo
-from epochfence.protocol.conventions.relations import to_undo_id
 from epochfence.system.files import replace_file
 from epochfence.system.tasks import wait_for_event
+from epochfence.wire.call_names import to_undo_id
 
 log = Logger()
 
@@ -29,7 +29,7 @@ _STATUS_INTERVAL_S = 0.5
 
 
 class Housekeeper:
-    def __init__(self, runtime: CallRuntime, waiting_undos: dict[str, WaitingUndo]) -> None:
+    def __init__(self, runtime: Calls, waiting_undos: dict[str, WaitingUndo]) -> None:
         self._runtime = runtime
         self._waiting_undos = waiting_undos
 

@@ -20,7 +20,7 @@ from epochfence.calls.call_log import parse_json_object
 from epochfence.calls.call_states import CallState
 from epochfence.calls.keys.key_conflicts import KeyConflictError
 from epochfence.calls.request import CallResult
-from epochfence.calls.runtime import CallRuntime
+from epochfence.calls.runtime import Calls
 from epochfence.clients import Committed
 from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.fence.account_keys import AccountKey, PerhapsRepeatedError, fetch_body
@@ -33,7 +33,7 @@ from epochfence.mcp_proxy.json_paths import MISSING, fill_template
 from epochfence.mcp_proxy.transport.session import ServerGoneError, Session, SignInNeededError
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
 from epochfence.system.bounded_dict import BoundedDict
-from epochfence.wire.jsonl import canonical_json
+from epochfence.text.formatting import canonical_json
 
 _MAX_REJECTIONS = 10_000
 
@@ -54,7 +54,7 @@ def extract_key(call: ProxiedCall) -> object:
 
 
 class KeyedCalls:
-    def __init__(self, runtime: CallRuntime, body_store: BodyStore) -> None:
+    def __init__(self, runtime: Calls, body_store: BodyStore) -> None:
         self._runtime = runtime
         self._body_store = body_store
         self._last_session_by_credentials: WeakValueDictionary[str, Session] = WeakValueDictionary()
@@ -76,7 +76,7 @@ class KeyedCalls:
         scoped_key = AccountKey(
             server=server,
             tool=tool_name,
-            key=canonical_json(key),
+            key=self._runtime.log.hide_common_name(canonical_json(key)),
             session=call.session,
             arguments=call.masker.masked_arguments,
             find_differing_secrets=request.find_differing_secrets,

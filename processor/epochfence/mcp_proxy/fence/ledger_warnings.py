@@ -2,8 +2,8 @@
 
 from dataclasses import replace
 
-from epochfence.protocol.conventions.json_mapping import Fields
-from epochfence.protocol.conventions.ledgers import EntryType, Ledger
+from epochfence.calls.ledgers import EntryType, Ledger
+from epochfence.calls.ledgers.json_mapping import Fields
 
 
 def warn_on_malformed_entries(ledger: Ledger[EntryType]) -> Ledger[EntryType]:

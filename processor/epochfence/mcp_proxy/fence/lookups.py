@@ -10,7 +10,13 @@ from enum import Enum, auto
 from typing import Any, NamedTuple
 
 from epochfence.clients.tool_errors.error_texts import begins_like_failure, reports_gateway_error
-from epochfence.mcp_proxy.fence.server_errors import find_undeclared_error, get_answer_text, get_error_text, never_ran
+from epochfence.mcp_proxy.fence.server_errors import (
+    find_undeclared_error,
+    get_answer_text,
+    get_error_text,
+    is_protocol_error,
+    is_round,
+)
 from epochfence.mcp_proxy.json_paths import parse_result_json
 from epochfence.mcp_proxy.patterns import matches
 from epochfence.mcp_proxy.transport.messages import ServerResponse
@@ -54,7 +60,7 @@ class LookupExchange(NamedTuple):
 
 def classify_lookup(absent_pattern: str, lookup: LookupExchange) -> Evidence:
     response = lookup.response
-    if never_ran(response) or response.is_lost or response.result.get("resultType") == "input_required":
+    if is_protocol_error(response) or response.is_lost or is_round(response):
         return Evidence.UNKNOWN
     if lookup.is_unavailable:
         return Evidence.UNKNOWN

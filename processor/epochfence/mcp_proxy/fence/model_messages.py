@@ -10,7 +10,7 @@ from typing import Any
 
 from epochfence.calls.advice.rules import AbortedState, Advice, AdviceInputs
 from epochfence.calls.advice.texts import ADVICE, NO_FOLLOW_UP, describe_advice, describe_failure
-from epochfence.clients.tool_errors.error_results import is_error_result
+from epochfence.clients.tool_errors.returned_errors import is_error_result
 from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.fence.server_errors import MAX_EXCERPT_CHARS, advise_failed
 from epochfence.mcp_proxy.fence.undo_plan import AFTER_KEY
@@ -23,6 +23,7 @@ _REPEAT_UNCHANGED = ADVICE[Advice.REPEAT_UNCHANGED]
 _CHECK_EFFECT_BEFORE_REPEATING = f"{ADVICE[Advice.CHECK_FIRST]} after the request has ended."
 _NEXT_CALL_RUNS = "Another equal call will run, and could duplicate it. Make one only if you want a second run."
 RUNNING_OUTCOME = "has not answered yet."
+PLAIN_ERROR_NOTICE = "[epochfence] Despite this error, the call may have had an effect."
 
 _MAX_ARGUMENT_CHARS = 300
 
@@ -92,6 +93,23 @@ def format_replay_notice(tool: str, *, is_same_client: bool) -> str:
         f"[epochfence] This is the answer of an equal, earlier call of {tool}, whose answer seemed lost. The tool has "
         f"run once{caveat}. Call it again only if you want it to run a second time."
     )
+
+
+def format_repeat_notice(tool: str) -> str:
+    return (
+        f"[epochfence] {tool} did not run again, so nothing new was done. This is the answer of an earlier call with "
+        "the same key. Do not report it as a second one."
+    )
+
+
+def format_retry_after_error(tool: str, error: str | None) -> str:
+    """Reject the first equal call after a plain error."""
+    return f"{tool} was not run again: an equal, earlier call {format_plain_error_outcome(error)}\n{_NEXT_CALL_RUNS}"
+
+
+def format_plain_error_outcome(error: str | None) -> str:
+    detail = f" The error was: {error}" if error else ""
+    return f"has ended with an error, and may still have had an effect. Check for that effect first.{detail}"
 
 
 def format_ambiguous_duplicate(tool: str, age_s: float, outcome: str | None, *, has_write_between: bool = False) -> str:

@@ -5,7 +5,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from epochfence.mcp_proxy.state_directory import DaemonFiles
-from epochfence.stored.proxy_state import LegacyCallJournal
+from epochfence.mcp_proxy.stored_state import LegacyCallJournal
 
 
 class OutstandingCall(NamedTuple):

@@ -8,6 +8,9 @@ the reply to such a retry, or as a *notice*: text appended to another tool's res
     undelivered --(sent as a notice)--> unconfirmed --(idle TURN_WINDOW_S)---> received
     unconfirmed or received --(client drops that response within 5 s)--------> undelivered
 
+A *plain error* (see `server_errors.py`) stays undelivered even after its reply, so that an equal call is rejected once.
+It needs no notice then.
+
 An unconfirmed notice leaves the outcome undelivered: a model sees no results until all calls in its message finish,
 and one of those may still be the retry.
 
@@ -24,7 +27,7 @@ from epochfence.calls.finishing.duplicate_rules import EffectStatus
 from epochfence.mcp_proxy.config import Config, ToolConfig
 from epochfence.mcp_proxy.deliveries.tracked_outcome import DELIVERY_RETENTION_S, TrackedOutcome
 from epochfence.mcp_proxy.deliveries.tracker import DeliveryTracker
-from epochfence.mcp_proxy.fence import model_messages, result_notices
+from epochfence.mcp_proxy.fence import model_messages, result_notices, server_errors
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall, ReadBody
 from epochfence.mcp_proxy.fence.runtime_mapping import strip_server_name
 from epochfence.mcp_proxy.transport.client_presence import TURN_WINDOW_S
@@ -77,6 +80,8 @@ def describe_outcome(outcome: TrackedOutcome, session: Session, read_body: ReadB
         return model_messages.format_failure_outcome(outcome.payload)
     if outcome.status is EffectStatus.RUNNING:
         return model_messages.RUNNING_OUTCOME
+    if outcome.plain_error is not None or outcome.is_error_sent:
+        return model_messages.format_plain_error_outcome(outcome.plain_error)
     listed_tool = session.tools.get(strip_server_name(outcome.tool))
     is_idempotent = listed_tool is not None and listed_tool.is_idempotent
     return model_messages.format_in_doubt_outcome(config, is_idempotent=is_idempotent)
@@ -122,7 +127,7 @@ class ReplyTracker:
 
     def _needs_notice(self, session: Session, outcome: TrackedOutcome) -> bool:
         notice = self._unconfirmed_notices.get(outcome)
-        is_status_sent = notice is not None and notice.status is outcome.status
+        is_status_sent = outcome.is_error_sent or (notice is not None and notice.status is outcome.status)
         return outcome.status is not EffectStatus.RUNNING and not is_status_sent and _is_recipient(session, outcome)
 
     def record_sent(
@@ -144,6 +149,19 @@ class ReplyTracker:
             sent = self._recently_sent[key] = []
             asyncio.get_running_loop().call_later(_CANCEL_RACE_WINDOW_S, self._expire_response, key, sent)
         self._recently_sent[key].append(outcome)
+
+    def record_plain_error(self, outcome: TrackedOutcome, call: ProxiedCall) -> None:
+        """Record that the call's reply carries a plain error. After a round, an equal call is just what must follow."""
+        assert call.execution is not None
+        assert call.response is not None
+        outcome.mark_logged(call.execution.call_id, call.logged_arguments)
+        outcome.plain_error = call.plain_error
+        outcome.set_outcome(EffectStatus.UNKNOWN)
+        if server_errors.is_round(call.response) or call.is_idempotent:
+            self._deliveries.mark_delivered(outcome)
+        else:
+            outcome.is_error_sent = call.session.presence.is_response_stream_open(call.request["id"])
+            self._deliveries.mark_undelivered(outcome)
 
     def _expire_response(self, key: tuple[Session, str], sent: list[TrackedOutcome]) -> None:
         if self._recently_sent.get(key) is sent:  # a later response may have reused the id

@@ -5,10 +5,10 @@ from collections.abc import Sequence
 from functools import cached_property
 
 from epochfence.calls.keys.equality import DigestKey, DigestKeyMissingError, Equality, RequestHasher, RequestPart
+from epochfence.conventions.arguments import NO_SCHEME, REQUEST_KEY, needs_key, parse_request
 from epochfence.mcp_proxy.fence.accounts import scrypt_digest
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall
 from epochfence.mcp_proxy.fence.runtime_mapping import hash_call
-from epochfence.protocol.conventions.requests import NO_SCHEME, REQUEST_KEY, needs_key, parse_request
 from epochfence.protocol.events import ToolCall
 
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 from weakref import ref
 
 from epochfence.calls.call_states import has_no_effect
-from epochfence.calls.runtime import CallRuntime
+from epochfence.calls.runtime import Calls
 from epochfence.calls.tools import Tool
 from epochfence.clients.outcomes import Committed, Kept
 from epochfence.mcp_proxy.fence import model_messages
@@ -31,7 +31,7 @@ class _Offer(NamedTuple):
 
 
 class Resends:
-    def __init__(self, runtime: CallRuntime) -> None:
+    def __init__(self, runtime: Calls) -> None:
         self._runtime = runtime
         self._offers: BoundedDict[tuple[str, str], _Offer] = BoundedDict(_MAX_OFFERS)  # by account and call id
 

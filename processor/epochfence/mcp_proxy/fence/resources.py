@@ -7,14 +7,14 @@ runtime serializes calls that share one.
 from collections.abc import Iterable
 from typing import Any
 
+from epochfence.calls import ledgers
 from epochfence.calls.call_states import is_settled
-from epochfence.calls.runtime import CallRuntime
+from epochfence.calls.runtime import Calls
 from epochfence.clients import Escalated
 from epochfence.clients.outcomes import Permit
 from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.fence.runtime_mapping import hash_normalized
 from epochfence.mcp_proxy.json_paths import fill_template
-from epochfence.protocol.conventions import ledgers
 from epochfence.stories.commands import format_command
 
 BLOCKED_MESSAGE = "an earlier call on the same object is not over yet"
@@ -42,7 +42,7 @@ def _expand_templates(templates: list[str], request: dict[str, Any]) -> list[Any
     return values
 
 
-async def fetch_last_lock_holders(runtime: CallRuntime, resources: Iterable[str]) -> list[str]:
+async def fetch_last_lock_holders(runtime: Calls, resources: Iterable[str]) -> list[str]:
     """Return the id of the last call to claim each resource. Raises ClusterError."""
     call_ids = []
     for name in resources:
@@ -52,7 +52,7 @@ async def fetch_last_lock_holders(runtime: CallRuntime, resources: Iterable[str]
     return call_ids
 
 
-async def explain_blocker(runtime: CallRuntime, candidate_ids: Iterable[str]) -> str:
+async def explain_blocker(runtime: Calls, candidate_ids: Iterable[str]) -> str:
     """Query the log, and describe the first candidate that is still unfinished. Raises ClusterError."""
     for call_id in candidate_ids:
         state = await runtime.log.fetch_state(call_id)
@@ -61,7 +61,9 @@ async def explain_blocker(runtime: CallRuntime, candidate_ids: Iterable[str]) ->
                 continue
             status = "hangs, and blocks the object until its server answers or ends"
         elif isinstance(state, Escalated):
-            resolve_hint = f"`{format_command('resolve', call_id, '--keep')}` (`--done` if the call's effect is gone)"
+            resolve_hint = (
+                f"`{format_command('resolve', call_id, '--keep')}` (`--no-effect` if the call's effect is gone)"
+            )
             status = f"is flagged for an operator, who can free the object with {resolve_hint}"
         else:
             status = "is running" if isinstance(state, Permit) else "is being undone or checked"

@@ -1,11 +1,16 @@
 """Classifies an MCP server's errors: did the call certainly do nothing, or is its effect in doubt?
 
 "Unknown tool" proves that nothing ran. After "Request timed out" the tool may still take effect, so the call must be
-undone or checked.
+undone or checked. These are all the proofs:
 
-What any other error means, only the config's author knows. So for a tool whose key, undo or lookup depends on it, an
-error had no effect only if `harmless` says so, and is escalated otherwise. For all other tools, that would page an
-operator for each typo, so the proxy takes the server's word unless the error names a fault.
+    no effect   the proxy never sent the request, or the HTTP server refused it      `ServerResponse.never_ran`
+                the server's SDK rejected it before it started this tool             `was_rejected_before_start`
+                the config's author says so, with `refused` or `harmless`            `had_no_effect`
+    done        the server's final answer is a result that is not marked as an error `get_error_text`
+
+Every other answer leaves the call in doubt. If the tool's key, undo or lookup depends on it, the call is escalated. For
+all other tools, that would page an operator for each typo. So their errors are *plain* unless they name a fault such as
+a timeout: the call is closed with an unknown effect. Words thus decide who is paged, and prove nothing.
 
 An error is *flagged* if it is a JSON-RPC error or has `isError`. Some servers return errors as *ordinary* answers
 instead. `apply_failed` marks those that the config declares, and must see a response before the other functions do.
@@ -14,8 +19,8 @@ instead. `apply_failed` marks those that the config declares, and must see a res
 import json
 import re
 
-from epochfence.clients.tool_errors.error_results import ErrorResult, read_error_result
 from epochfence.clients.tool_errors.error_texts import reports_doubt, reports_not_found
+from epochfence.clients.tool_errors.returned_errors import ErrorResult, read_error_result
 from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.json_paths import get_result_text
 from epochfence.mcp_proxy.patterns import matches
@@ -25,13 +30,17 @@ MAX_EXCERPT_CHARS = 1_000
 _SDK_REJECTION = re.compile(
     # The MCP SDKs' messages for invalid arguments and unknown tools. The error code alone proves nothing, because
     # servers also use it when a tool ran and returned an invalid result. Each group captures a tool name.
-    r"(?:MCP error -\d+: )?(?:Input validation error: |Invalid arguments for tool ([^\s:]+)|Unknown tool: '?([^\s']+)"
+    r"(?:MCP error -\d+: )?(?:(?:Input validation error: )?Invalid arguments for tool ([^\s:]+)"
+    r"|Input validation error: |Unknown tool: '?([^\s']+)"
     r"|Error executing tool (\S+): \d+ validation errors? for \w*Arguments\b)"
     r"|MCP error -32602: Tool (.+) (?:not found|disabled)$"
-    r"|MCP error -320(?:2[012]|42): "
 )
-_PROTOCOL_REJECTION_CODES = (-32700, -32600, -32020, -32021, -32022, -32042)
-"""Parse error, invalid request, wrong header, missing capability, unsupported version, and sign-in required."""
+_TRANSPORT_REJECTION_CODES = (-32020, -32022)
+"""Wrong header and unsupported version. A server checks both before it looks for the tool."""
+_PROTOCOL_ERROR = re.compile(r"MCP error -(32700|32600|3202[012]|32042): ")
+"""Also parse error, invalid request, missing capability and sign-in required. The SDKs raise those in running tools."""
+INPUT_REQUIRED = "input_required"
+"""The `resultType` of a round (see `rounds.py`), and its text when it is matched like an error."""
 _UPSTREAM_TRANSPORT_ERROR = re.compile(
     # A server may itself proxy another MCP server, and pass on these errors from its SDK client.
     r"(MCP error -\d+: )?(Connection closed|Request timed out|Maximum total timeout exceeded|Timed out while waiting"
@@ -95,6 +104,10 @@ def _get_full_error_text(response: ServerResponse) -> str | None:
     error = response.message.get("error")
     if error is not None:
         return str(error.get("message") if isinstance(error, dict) else error)
+    if not isinstance(response.message.get("result"), dict):
+        return "the server's answer has no result"
+    if (result_type := response.result.get("resultType") or "complete") != "complete":
+        return str(result_type)
     is_error = response.result.get("isError") or response.is_declared_error or response.is_suspected_error
     return get_answer_text(response) if is_error else None
 
@@ -113,12 +126,13 @@ def may_still_take_effect(failure: ServerResponse, tool: ToolConfig, arguments: 
     return matches(tool.doubtful, get_error_text(failure) or text, if_slow=True) or reports_doubt(text, arguments)
 
 
-def had_no_effect(
-    response: ServerResponse, tool: ToolConfig, tool_name: str | None = None, arguments: object = None
-) -> bool:
-    """Whether the response shows that the call did nothing."""
-    if response.result.get("resultType") == "input_required":  # the tool acts only when called again with the input
-        return True
+def is_round(response: ServerResponse) -> bool:
+    """Whether the server has interrupted the call, and expects the client to send it again."""
+    return response.result.get("resultType") == INPUT_REQUIRED
+
+
+def had_no_effect(response: ServerResponse, tool: ToolConfig, tool_name: str | None = None) -> bool:
+    """Whether the response proves that the call did nothing."""
     error = get_error_text(response)
     if error is None:
         return matches(tool.refused, get_result_text(response.result))
@@ -126,29 +140,47 @@ def had_no_effect(
         return matches(tool.refused, get_answer_text(response))
     if response.is_declared_error and matches(tool.refused, get_answer_text(response)):
         return True
-    if never_ran(response, tool_name):
+    if response.never_ran or was_rejected_before_start(response, tool_name):
         return True
     if response.is_lost or matches(tool.doubtful, error, if_slow=True):  # a regex that times out counts as a match
         return False
-    if tool.harmless is None and not tool.acts_on_errors:
-        return not (response.is_declared_error or is_transport_error(response) or is_backend_fault(response, arguments))
     return matches(tool.harmless, error)
 
 
-def never_ran(response: ServerResponse, tool_name: str | None = None) -> bool:
-    """Whether the transport, the protocol or the server's SDK rejected the request before the tool started.
+def is_plain_error(response: ServerResponse, tool: ToolConfig, arguments: object = None) -> bool:
+    """Whether an error that proves nothing is still no reason to page an operator."""
+    error = get_error_text(response)
+    if error is None or tool.acts_on_errors:
+        return False
+    if is_round(response):
+        return True
+    if tool.harmless is not None or response.is_declared_error or matches(tool.doubtful, error, if_slow=True):
+        return False
+    return not (is_transport_error(response) or is_unanswered(response) or is_backend_fault(response, arguments))
+
+
+def was_rejected_before_start(response: ServerResponse, tool_name: str | None = None) -> bool:
+    """Whether the server's SDK rejected the request before the tool started.
 
     If `tool_name` is given, SDK errors about other tools are ignored: this tool may have run and passed one on.
     """
-    text = get_error_text(response) or ""
-    error = response.message.get("error")
-    if isinstance(error, dict):
-        if response.never_ran or error.get("code") in _PROTOCOL_REJECTION_CODES:
-            return True
-        if not text.startswith("MCP error "):  # some SDKs put the code into the text too
-            text = f"MCP error {error.get('code')}: {text}"
-    rejection = _SDK_REJECTION.match(text)
+    if get_object(response.message, "error").get("code") in _TRANSPORT_REJECTION_CODES:
+        return True
+    rejection = _SDK_REJECTION.match(_get_error_with_code(response))
     return rejection is not None and (tool_name is None or set(rejection.groups()) <= {None, tool_name})
+
+
+def is_protocol_error(response: ServerResponse) -> bool:
+    """Whether the error is about the request, so that a "not found" in it says nothing of the backend's objects."""
+    has_protocol_code = _PROTOCOL_ERROR.match(_get_error_with_code(response)) is not None
+    return response.never_ran or has_protocol_code or was_rejected_before_start(response)
+
+
+def _get_error_with_code(response: ServerResponse) -> str:
+    """Some SDKs put the code into the text, as in "MCP error -32602: …". Do that for the others too."""
+    text = get_error_text(response) or ""
+    error = get_object(response.message, "error")
+    return f"MCP error {error.get('code')}: {text}" if error and not text.startswith("MCP error ") else text
 
 
 def is_transport_error(response: ServerResponse) -> bool:

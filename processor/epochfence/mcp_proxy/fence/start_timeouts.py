@@ -10,15 +10,14 @@ from dataclasses import dataclass
 
 from epochfence.calls.advice.texts import RETRY_WHEN_FREE
 from epochfence.calls.recovery.open_calls import hash_target
-from epochfence.calls.runtime import CallRuntime
+from epochfence.calls.runtime import Calls
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.fence import resources
 from epochfence.mcp_proxy.fence.call_replies import describe_not_started
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall
 from epochfence.mcp_proxy.fence.finishing_call import RunToCompletionCall
 from epochfence.mcp_proxy.fence.tool_registry import ToolRegistry
-from epochfence.system.asyncio_compat import timeout
-from epochfence.system.tasks import RunningTasks
+from epochfence.system.tasks import RunningTasks, timeout
 
 _BLOCKER_QUERY_TIMEOUT_S = 2.0
 
@@ -28,7 +27,7 @@ class StartTimeouts:
     tools: ToolRegistry
     tasks: RunningTasks
     in_flight: Collection[ProxiedCall]
-    get_runtime: Callable[[], CallRuntime]
+    get_runtime: Callable[[], Calls]
     get_server_name: Callable[[], str]
     get_not_ready_reason: Callable[[], str | None]  # returns None while the log is available
 

@@ -4,19 +4,17 @@ import asyncio
 import json
 
 from epochfence.calls.finishing.duplicate_rules import EffectStatus
-from epochfence.calls.runtime import CallRuntime
+from epochfence.calls.runtime import Calls
 from epochfence.clients.outcomes import Permit
 from epochfence.mcp_proxy.deliveries.tracked_outcome import TrackedOutcome
 from epochfence.mcp_proxy.deliveries.tracker import DeliveryTracker
 from epochfence.mcp_proxy.fence.fenced_call import ReadBody
 from epochfence.mcp_proxy.fence.runtime_mapping import hash_call
 from epochfence.mcp_proxy.state_directory import DaemonFiles
-from epochfence.stored.proxy_state import UndeliveredCall, read_undelivered_calls
+from epochfence.mcp_proxy.stored_state import UndeliveredCall, read_undelivered_calls
 
 
-async def import_open_call(
-    runtime: CallRuntime, deliveries: DeliveryTracker, call: Permit, read_body: ReadBody
-) -> None:
+async def import_open_call(runtime: Calls, deliveries: DeliveryTracker, call: Permit, read_body: ReadBody) -> None:
     """Mark a call that was running when its daemon died as undelivered."""
     event = await runtime.log.fetch_tool_call(call.call_id, call.incarnation)
     undelivered = UndeliveredCall.from_open_call(event, read_body(event.arguments), runtime.log.now_ms())
@@ -24,7 +22,7 @@ async def import_open_call(
 
 
 async def import_undelivered_calls(
-    runtime: CallRuntime, deliveries: DeliveryTracker, files: DaemonFiles, server: str
+    runtime: Calls, deliveries: DeliveryTracker, files: DaemonFiles, server: str
 ) -> None:
     """Move 0.4.0's outcome files into the log, leaving those that belong to a different log."""
     for file, undelivered in read_undelivered_calls(files.shared_directory):

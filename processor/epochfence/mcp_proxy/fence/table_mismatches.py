@@ -12,7 +12,7 @@ from epochfence.mcp_proxy.fence.undo_plan import CallValues
 from epochfence.mcp_proxy.json_paths import fill_template, is_optional, parse_path
 from epochfence.mcp_proxy.mistyped_paths import iter_literal_texts
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
-from epochfence.system.usage_hints import suggest_name
+from epochfence.text.names import suggest_name
 
 _PLACEHOLDER = re.compile(r"\{\{ *\.?(\w+) *\}\}|\$\{(\w+)\}|^(?:[${<]|%\()(\w+)(?:[}>]|\)s)?$")
 """Captures the name in another template syntax, such as `notes/{{key}}`, `$key` or `<key>`."""

@@ -3,17 +3,17 @@
 from functools import partial
 
 from epochfence.calls.finishing.remote_attempt import release_dead_attempt
-from epochfence.calls.runtime import CallRuntime
-from epochfence.clients.cluster_retries import retry
+from epochfence.calls.runtime import Calls
 from epochfence.clients.outcomes import Permit
+from epochfence.clients.round_trip import retry
 from epochfence.mcp_proxy.deliveries.tracker import DeliveryTracker
 from epochfence.mcp_proxy.fence.fenced_call import ReadBody
 from epochfence.mcp_proxy.fence.stored_outcomes import import_open_call
-from epochfence.stored.proxy_state import LegacyCallJournal
+from epochfence.mcp_proxy.stored_state import LegacyCallJournal
 
 
 async def abort_lost_calls(
-    runtime: CallRuntime, deliveries: DeliveryTracker, legacy_journal: LegacyCallJournal, read_body: ReadBody
+    runtime: Calls, deliveries: DeliveryTracker, legacy_journal: LegacyCallJournal, read_body: ReadBody
 ) -> None:
     """Abort calls whose responses were lost with the previous daemon.
 

@@ -7,7 +7,7 @@ restarted daemon knows the tool before any client calls it again.
 from collections.abc import Callable
 
 from epochfence.calls import Effect
-from epochfence.calls.runtime import CallRuntime
+from epochfence.calls.runtime import Calls
 from epochfence.mcp_proxy.config import Config, ToolConfig
 from epochfence.mcp_proxy.fence import runtime_mapping, unconfigured_tools
 from epochfence.mcp_proxy.fence.fenced_call import ProxiedCall, ReadBody
@@ -22,7 +22,7 @@ class ToolRegistry:
     def __init__(
         self,
         files: DaemonFiles,
-        get_runtime: Callable[[], CallRuntime],
+        get_runtime: Callable[[], Calls],
         get_undoer: Callable[[], McpUndoer | None],
         read_body: ReadBody,
     ) -> None:

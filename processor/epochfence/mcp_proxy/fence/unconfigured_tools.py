@@ -14,8 +14,8 @@ from epochfence.logger import Logger
 from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.transport.session import ServerGoneError, Session
 from epochfence.mcp_proxy.transport.tool_hints import ListedTool
-from epochfence.system.asyncio_compat import timeout
 from epochfence.system.files import replace_file
+from epochfence.system.tasks import timeout
 
 log = Logger()
 

@@ -23,7 +23,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple
 
 from epochfence.clients.tool_errors import error_texts
-from epochfence.clients.tool_errors.error_results import is_transient_error_result
+from epochfence.clients.tool_errors.returned_errors import is_transient_error_result
 from epochfence.mcp_proxy.config import ToolConfig
 from epochfence.mcp_proxy.fence.not_found_patterns import MAX_STATUS_MESSAGE_CHARS, looks_like_not_found
 from epochfence.mcp_proxy.fence.server_errors import (
@@ -31,9 +31,10 @@ from epochfence.mcp_proxy.fence.server_errors import (
     apply_failed,
     get_answer_text,
     get_error_text,
+    is_protocol_error,
+    is_round,
     is_transport_error,
     is_unanswered,
-    never_ran,
 )
 from epochfence.mcp_proxy.json_paths import (
     MISSING,
@@ -96,7 +97,7 @@ async def fetch_pre_call_values(session: Session, tool: ToolConfig, arguments: d
 
 def parse_before_response(tool: ToolConfig, response: ServerResponse) -> CallValues:
     error = get_error_text(response)
-    if never_ran(response) or response.is_lost or response.result.get("resultType") == "input_required":
+    if is_protocol_error(response) or response.is_lost or is_round(response):
         return {}
     checked = apply_failed(response, tool, tool.before)
     if error_texts.reports_gateway_error(get_error_text(checked) or ""):
@@ -206,9 +207,9 @@ def get_undo_error(tool: ToolConfig, request: ToolRequest, response: ServerRespo
     """Return the undo's error message, or None if the effect was removed or was already absent."""
     error = get_error_text(apply_failed(response, tool, request.tool))
     # "404 Not Found" and "Tool x not found" must not be mistaken for the tool's own "not found".
-    if never_ran(response) or response.is_lost:
+    if is_protocol_error(response) or response.is_lost:
         return error
-    if response.result.get("resultType") == "input_required":
+    if is_round(response):
         return "it asks for input, and no client is there to give it"
     if error is None and _reports_failed_undo(tool, request, response):
         error = get_answer_text(response)[:MAX_EXCERPT_CHARS]

@@ -21,9 +21,8 @@ from epochfence.mcp_proxy.config import ServerConfig
 from epochfence.mcp_proxy.transport.initialization import initialize_session
 from epochfence.mcp_proxy.transport.servers import Handshake, create_server
 from epochfence.mcp_proxy.transport.session import PassThrough, Session
-from epochfence.system.asyncio_compat import timeout
 from epochfence.system.bounded_dict import BoundedDict
-from epochfence.system.tasks import RunningTasks
+from epochfence.system.tasks import RunningTasks, timeout
 
 _HANDSHAKE_TIMEOUT_S = 60.0
 """`npx` may have to install the server first."""

@@ -23,7 +23,7 @@ from collections.abc import Callable
 from functools import partial
 
 from epochfence.calls.run_state import ToolExecution
-from epochfence.calls.runtime import CallRuntime
+from epochfence.calls.runtime import Calls
 from epochfence.mcp_proxy.config import ServerConfig, ToolConfig
 from epochfence.mcp_proxy.fence import model_messages
 from epochfence.mcp_proxy.fence.fenced_call import DECISION_TIMEOUT_S, ProxiedCall
@@ -45,12 +45,13 @@ class UndoableCall(ProxiedCall):
         raw_request: bytes,
         tool: ToolConfig,
         server: ServerConfig,
-        get_runtime: Callable[[], CallRuntime],
+        get_runtime: Callable[[], Calls],
     ) -> None:
         super().__init__(session, request, raw_request, tool, server)
         self._get_runtime = get_runtime
         self._server_task: ServerTask | None = None  # set once the client has the handle of an MCP task to poll
         self._is_outcome_reported = False  # unlike `reply.done()`, not set by a task handle or a cancellation
+        self._progress_token: object = None
         self._input_timer: asyncio.TimerHandle | None = None
         self._decision_timer: asyncio.TimerHandle | None = None
 
@@ -59,14 +60,18 @@ class UndoableCall(ProxiedCall):
         execution.deadline.restart(max_timeout_s=self.tool_config.max_timeout_s or self.tool_config.timeout_s)
         self._extend_deadline_for_input(execution, asyncio.get_running_loop().time(), USER_INPUT_TIMEOUT_S)
         self._enforce_decision_timeout(execution)
-        progress_token = self._listen_for_progress(execution)
         try:
-            response = await self.session.request(self.request, self.raw_request)
+            response = await self._send_rounds(execution)
             return await self._follow_task(response, execution) if is_task_handle(response) else response
         finally:
             if self._input_timer is not None:
                 self._input_timer.cancel()
-            self.session.on_progress.pop(progress_token, None)
+            self.session.on_progress.pop(self._progress_token, None)
+
+    async def _send_round(self, execution: ToolExecution) -> ServerResponse:
+        self.session.on_progress.pop(self._progress_token, None)
+        self._progress_token = self._listen_for_progress(execution)
+        return await self.session.request(self.request, self.raw_request)
 
     def _extend_deadline_for_input(self, execution: ToolExecution, last_poll_s: float, budget_s: float) -> None:
         """Periodically extend the deadline by the time that the server spent waiting for client or user input."""
@@ -74,7 +79,7 @@ class UndoableCall(ProxiedCall):
             return
         loop = asyncio.get_running_loop()
         task_needs_input = self._server_task is not None and self._server_task.is_waiting_for_input
-        if self.session.is_waiting_for_client or task_needs_input:
+        if self.session.is_waiting_for_client or task_needs_input or self.paused_at is not None:
             paused_s = min(loop.time() - last_poll_s, budget_s)
             execution.deadline.extend(paused_s)
             budget_s -= paused_s

@@ -5,7 +5,7 @@ from contextlib import suppress
 from epochfence.errors import EpochfenceError
 from epochfence.mcp_proxy.transport import messages as rpc
 from epochfence.mcp_proxy.transport.session import ServerGoneError, Session
-from epochfence.system.asyncio_compat import timeout
+from epochfence.system.tasks import timeout
 
 _DISCOVER_TIMEOUT_S = 15.0
 

@@ -8,10 +8,14 @@ client's requests about the task:
 2. The final state comes from the fence. If the call timed out, the client sees an error even if the task succeeds
    later.
 3. `tasks/cancel` aborts the fenced call. It is not forwarded, because the undo needs the task's result.
+
+In MCP 2025-11-25, the client asks for a task, the handle is in the field `task`, and the result must be fetched with
+`tasks/result`. Only calls that are finished can run that way, and their clients poll the server directly.
 """
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from epochfence.mcp_proxy.transport import messages as rpc
@@ -33,7 +37,7 @@ _OUTCOME_FIELDS = ("result", "error", "inputRequests", "statusMessage", "_meta")
 
 
 def is_task_handle(response: ServerResponse) -> bool:
-    return response.result.get("resultType") == "task"
+    return response.result.get("resultType") == "task" or "taskId" in get_object(response.result, "task")
 
 
 async def call_tool_and_wait(session: Session, name: str, arguments: dict[str, Any]) -> ServerResponse:
@@ -46,8 +50,10 @@ class ServerTask:
     def __init__(self, session: Session, handle: ServerResponse, abort: Callable[[], None] = lambda: None) -> None:
         self.session = session
         self.abort = abort
-        self.task_id = str(handle.result.get("taskId"))
-        self.state = handle.result  # the latest that the server reported
+        self._has_separate_result = handle.result.get("resultType") != "task"  # MCP 2025-11-25
+        self.state = get_object(handle.result, "task") if self._has_separate_result else handle.result
+        """The latest that the server reported."""
+        self.task_id = str(self.state.get("taskId"))
         self.finished = asyncio.Event()  # set when polling stops
         self._final_state: RpcMessage | None = None
         self._withheld_notification: RpcMessage | None = None
@@ -70,6 +76,8 @@ class ServerTask:
                 if any(self.state.get(name) != previous_state.get(name) for name in ("status", "statusMessage")):
                     on_progress()
                 await self._wait_for_next_poll()
+            if self._has_separate_result and self.state.get("status") in ("completed", "failed"):
+                await self._fetch_result()
         finally:
             self.finished.set()
         return self._to_response()
@@ -84,8 +92,19 @@ class ServerTask:
             return None
         return response.result or {**self.state, "status": "unknown"}
 
+    async def _fetch_result(self) -> None:
+        """Add the outcome to the state. An error about a completed task is that of this request, and not the tool's."""
+        with suppress(SignInNeededError):
+            response = await self.session.send_proxy_request("tasks/result", {"taskId": self.task_id})
+            if rpc.get_transport_fault(response.message) is not None:
+                return
+            if self.state["status"] == "failed" and not response.result.get("isError"):
+                self.state = self.state | {"error": get_object(response.message, "error")}
+            elif "result" in response.message:  # a tool's error is a result too
+                self.state = self.state | {"status": "completed", "result": response.result}
+
     async def _wait_for_next_poll(self) -> None:
-        interval_ms = self.state.get("pollIntervalMs")
+        interval_ms = self.state.get("pollIntervalMs", self.state.get("pollInterval"))
         interval_s = interval_ms / 1000 if isinstance(interval_ms, int | float) else _DEFAULT_POLL_S
         await wait_for_event(self._poll_requested, min(max(interval_s, _MIN_POLL_S), _MAX_POLL_S))
         self._poll_requested.clear()

@@ -26,7 +26,7 @@ from epochfence.mcp_proxy.transport.messages import RpcMessage, TransportFault, 
 from epochfence.mcp_proxy.transport.oauth_refresh import create_user_auth
 from epochfence.mcp_proxy.transport.open_requests import OpenRequests
 from epochfence.mcp_proxy.transport.token_owners import TOKEN_UPDATE_METHOD, ForwardedToken, get_stored_login
-from epochfence.mcp_proxy.transport.tool_hints import MAX_TOOL_PAGES
+from epochfence.mcp_proxy.transport.tool_hints import MAX_TOOL_PAGES, find_next_cursor
 from epochfence.mcp_proxy.transport.url_exchange import (
     CURRENT_EXCHANGE,
     LEGACY_TRANSPORT_MESSAGE,
@@ -347,11 +347,12 @@ class UrlServer:
         result = response.result if isinstance(response, JSONRPCResponse) else {}
         self._record_header_inputs(result)
         self._tool_page_count += 1
-        if result.get("nextCursor") and self._tool_page_count < MAX_TOOL_PAGES:
-            params = {**(request.params or {}), "cursor": result["nextCursor"]}
+        cursor = find_next_cursor(result)
+        if cursor is not None and self._tool_page_count < MAX_TOOL_PAGES:
+            params = {**(request.params or {}), "cursor": cursor}
             await self._send(request.model_copy(update={"params": params}))
             return
-        if result.get("nextCursor"):
+        if cursor is not None:
             log.warning("the list of tools is too long: calls of later tools lack their headers", pages=MAX_TOOL_PAGES)
         queued, self._calls_awaiting_schemas = self._calls_awaiting_schemas, []
         for call in queued:

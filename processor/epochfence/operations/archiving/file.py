@@ -44,7 +44,8 @@ from epochfence.operations.archiving.segments import (
     read_checkpoints,
     validate_age,
 )
-from epochfence.protocol.admission import RETAIN_UNTIL_ARCHIVED_MS, Parameters
+from epochfence.protocol.admission import Parameters
+from epochfence.protocol.vocabulary import RETAIN_UNTIL_ARCHIVED_MS
 from epochfence.settings import Settings
 from epochfence.system.locks import try_lock
 from epochfence.wire.codec import CHECKPOINT_KEY, OutputDecoder

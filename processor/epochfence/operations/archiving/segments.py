@@ -31,8 +31,8 @@ from epochfence.audit.verification.verifier import prove
 from epochfence.errors import LogError, UsageError
 from epochfence.log.interface import Bounds, LogRecord, PartitionHistory
 from epochfence.operations.archiving.continuity import TEMP_NAME, RecordedArchive, read_end_offsets, require_continuity
-from epochfence.protocol.admission import MIN_ARCHIVE_AGE_MS
 from epochfence.protocol.decisions import Checkpoint
+from epochfence.protocol.vocabulary import MIN_ARCHIVE_AGE_MS
 from epochfence.system.files import sync_to_disk
 from epochfence.system.locks import try_lock
 from epochfence.wire.codec import OutputDecoder

@@ -2,5 +2,6 @@
 
     epochfence backup s3://backups/payments --every 1m
 
-`audit/backups` explains *location*, *point* and *base*, and reads them. Start at `run.py`.
+`audit/backups` explains *location*, *point* and *base*, and reads them. Start at `run.py`. `pruning.py` deletes
+the objects that no point needs.
 """

@@ -13,6 +13,7 @@ from confluent_kafka.admin import MemberDescription
 
 from epochfence.engine.process.supervisor import parse_worker_count
 from epochfence.log.kafka.open_transactions import CannotAskError, TransactionInspector
+from epochfence.log.topics import publisher_id
 from epochfence.operations.diagnostics.findings import Diagnosis, DiagnosisKind, Severity
 from epochfence.settings import Settings
 
@@ -34,6 +35,7 @@ def fetch_recent_slots(settings: Settings, bootstrap: str) -> set[str]:
             names = inspector.list_transactional_ids()
     except CannotAskError:
         return set()
+    names = [name for name in names if not name.startswith(publisher_id(settings.topic_prefix, ""))]
     matches = (re.fullmatch(rf"{re.escape(settings.topic_prefix)}(.+-\d+)", name) for name in names)
     return {match[1] for match in matches if match}
 

@@ -45,6 +45,8 @@ from epochfence.operations.consumer_group_lag import (
 from epochfence.operations.diagnostics import absent_workers, cluster_health, open_transactions
 from epochfence.operations.diagnostics.cluster_requirements import check_requirements
 from epochfence.operations.diagnostics.findings import Diagnosis, DiagnosisKind, DoctorReport, Severity
+from epochfence.operations.diagnostics.keyring import check_keyring
+from epochfence.operations.diagnostics.publisher_shards import check_shards
 from epochfence.operations.diagnostics.rejected_inputs import check_rejected_inputs
 from epochfence.operations.diagnostics.waiting_calls import check_waiting_calls
 from epochfence.settings import Settings
@@ -69,6 +71,7 @@ def run_checks(settings: Settings, bootstrap: str, *, whole_file: bool = False) 
         with LogFile(path, prefix=settings.topic_prefix) as log:
             try:
                 _check_file(settings, log, report, whole_file)
+                report.add(check_keyring(settings, bootstrap, whole_log=whole_file))
             except DamagedFileError as error:
                 report.add([Diagnosis(Severity.CRITICAL, DiagnosisKind.FILE, str(path), str(error))])
         return report
@@ -96,6 +99,8 @@ def run_checks(settings: Settings, bootstrap: str, *, whole_file: bool = False) 
         return report
     report.details["partition_count"] = topic_metadata.partition_count
     _check_processing(admin, settings, bootstrap, topic_metadata, report, whole_table=whole_file)
+    report.add(check_keyring(settings, bootstrap, whole_log=whole_file))
+    report.add(check_shards(admin, settings, bootstrap, topic_metadata.partition_count))
     return report
 
 
@@ -217,7 +222,8 @@ def _check_readiness(settings: Settings, slots: set[str]) -> Iterator[Diagnosis]
 def _fetch_readiness(url: str) -> tuple[str | None, list[str]]:
     """Return (why the worker is not ready or None, its Kafka clients that are throttled by a quota)."""
     try:
-        with urllib.request.urlopen(url, timeout=_HTTP_TIMEOUT_S) as response:
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))  # the worker is on this machine
+        with opener.open(url, timeout=_HTTP_TIMEOUT_S) as response:
             return None, _parse_list_field(response.read(_MAX_RESPONSE_BYTES), "throttled")
     except urllib.error.HTTPError as error:
         try:

@@ -31,7 +31,7 @@ from epochfence.protocol.overdue import pending_of_record
 from epochfence.protocol.records import CallRecord
 from epochfence.settings import Settings
 from epochfence.stories.dispatches import waits_for_compensator
-from epochfence.text.printable import printable
+from epochfence.text.formatting import printable
 from epochfence.wire.codec import OutputDecoder
 
 _SCAN_TIMEOUT_S = 10.0  # for each scan of the table or the decisions

@@ -18,8 +18,8 @@ from typing import NamedTuple
 
 from epochfence.audit.archive import LogSource
 from epochfence.audit.backups.downloads import RECORD_SCHEMA
-from epochfence.audit.export_datums import RecordDecoder, encode_raw_record
-from epochfence.audit.export_files import ContainerReader, ContainerWriter
+from epochfence.audit.export_datums import encode_raw_record
+from epochfence.audit.export_files import ContainerWriter
 from epochfence.audit.verification.on_disk import ReplayedTable
 from epochfence.engine.closed_calls_in_memory import MemoryCallStore
 from epochfence.engine.startup_recovery import Recovery
@@ -30,6 +30,7 @@ from epochfence.log.archive_marks import TIMEOUTS_INDEX
 from epochfence.log.interface import LogRecord
 from epochfence.log.topics import INPUT_TOPICS
 from epochfence.operations.importing.open_calls import OpenCallTracker
+from epochfence.operations.importing.partition_records import PartitionRecords, read_scratch_file
 from epochfence.protocol.admission import Parameters
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.protocol.records import CallRecord
@@ -44,10 +45,27 @@ class EscalatedCall(NamedTuple):
     tool: str
 
 
-class PreparedPartition:
-    """Holds its table in memory only during `prepare`, in which it is also the `Sink` of its own decisions."""
+def save_replayed_table(directory: Path, table: ReplayedTable) -> None:
+    """Raises OSError."""
+    checkpoint = table.checkpoint
+    with _create_file(_get_replayed_table_path(directory, table.partition)) as file:
+        for key, value in chain(table.rows, [(CHECKPOINT_KEY, encode_checkpoint(checkpoint))]):
+            file.append(encode_raw_record(LogRecord(0, checkpoint.stream_time_ms, key, value)))
 
-    def __init__(self, log: LogSource, number: int, directory: Path, calls: OpenCallTracker) -> None:
+
+def _get_replayed_table_path(directory: Path, number: int) -> Path:
+    return directory / f"replayed-table-{number}.avro"
+
+
+class PreparedPartition:
+    """Holds its table in memory only during `prepare`, in which it is also the `Sink` of its own decisions.
+
+    With `replayed_to`, the table from `save_replayed_table` takes the place of the export's.
+    """
+
+    def __init__(
+        self, log: LogSource, number: int, directory: Path, calls: OpenCallTracker, replayed_to: Checkpoint | None
+    ) -> None:
         self._log = log
         self._number = number
         self._history = log.partition(number)
@@ -55,8 +73,8 @@ class PreparedPartition:
         self._decoder = OutputDecoder(log.lookup)
         self._decisions_path = directory / f"added-decisions-{number}.avro"
         self._table_path = directory / f"added-rows-{number}.avro"
-        self._replayed_table_path = directory / f"replayed-table-{number}.avro"
-        self._replayed_to: Checkpoint | None = None
+        self._replayed_table_path = _get_replayed_table_path(directory, number)
+        self._replayed_to = replayed_to
         self._is_table_rewritten = False
         self._now_ms = 0  # the newest timestamp among the inputs that were read
         self._decision_ms = 0
@@ -64,13 +82,6 @@ class PreparedPartition:
         self.opened_count = 0
         self.timeouts: list[LogRecord] = []
         self.escalated: list[EscalatedCall] = []
-
-    def save_replayed_table(self, table: ReplayedTable) -> None:
-        """Use this table in place of the export's. Raises OSError."""
-        checkpoint = self._replayed_to = table.checkpoint
-        with _create_file(self._replayed_table_path) as file:
-            for key, value in chain(table.rows, [(CHECKPOINT_KEY, encode_checkpoint(checkpoint))]):
-                file.append(encode_raw_record(LogRecord(0, checkpoint.stream_time_ms, key, value)))
 
     def prepare(self, parameters: Parameters, last_decision_ms: int, progress: Callable[[str], None]) -> None:
         """`parameters` apply if there is no checkpoint yet. Raises LogError if the replay differs, and OSError."""
@@ -102,13 +113,13 @@ class PreparedPartition:
         if self._replayed_to is None:
             return None
         loader = TableLoader(self._decoder, MemoryCallStore(), {})
-        for record in _read_file(self._replayed_table_path):
+        for record in read_scratch_file(self._replayed_table_path):
             loader.apply([(record.key or b"", record.value)])
         return replace(loader.build_table(self._replayed_to), written_checksum=loader.checksum)
 
     def _read_initial_table(self) -> Iterator[LogRecord]:
         if self._replayed_to is not None:
-            return _read_file(self._replayed_table_path)
+            return read_scratch_file(self._replayed_table_path)
         topic = self._log.facts.table_topic
         return self._history.read(topic, *self._history.bounds(topic))
 
@@ -172,12 +183,18 @@ class PreparedPartition:
     def write_table_row(self, partition: int, key: bytes, value: bytes | None) -> None:
         self._table.append(encode_raw_record(LogRecord(0, self._now_ms, key, value)))
 
-    def read_decisions(self) -> Iterator[LogRecord]:
-        return _read_file(self._decisions_path)
-
-    def read_table(self) -> Iterator[LogRecord]:
-        initial = () if self._is_table_rewritten else self._read_initial_table()
-        return chain(initial, _read_file(self._table_path))
+    def get_records(self) -> PartitionRecords:
+        """Call it after `prepare`."""
+        is_replayed = self._replayed_to is not None
+        replayed_files = [self._replayed_table_path] if is_replayed and not self._is_table_rewritten else []
+        return PartitionRecords(
+            self._log,
+            self._number,
+            added_timeouts=self.timeouts,
+            added_decisions=self._decisions_path,
+            keeps_exported_table=not (is_replayed or self._is_table_rewritten),
+            table_files=[*replayed_files, self._table_path],
+        )
 
 
 @contextmanager
@@ -186,8 +203,3 @@ def _create_file(path: Path) -> Iterator[ContainerWriter]:
         container = ContainerWriter(file, RECORD_SCHEMA)
         yield container
         container.finish()
-
-
-def _read_file(path: Path) -> Iterator[LogRecord]:
-    container, decoder = ContainerReader(path), RecordDecoder(RECORD_SCHEMA)
-    return chain.from_iterable(map(decoder.decode_block, container.read_blocks(container.first_block_position)))

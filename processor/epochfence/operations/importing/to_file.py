@@ -1,13 +1,14 @@
 """`epochfence import` for SQLite. The log is built under a temporary name and renamed, so the import is atomic."""
 
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
 from pathlib import Path
 from typing import cast
 
+from epochfence.audit.backups.scratch import ScratchDirectory, translate_scratch_errors
 from epochfence.engine.file.table import parse_input_ends, parse_table_row
 from epochfence.errors import LogError, UsageError
 from epochfence.log.file.database import SCHEMAS, TOPICS, LogFile, translate_file_errors
@@ -16,13 +17,16 @@ from epochfence.log.file.history import REGISTRY_KEY_PREFIX
 from epochfence.log.file.packs import Row
 from epochfence.log.file.paths import to_import_path
 from epochfence.log.file.records import MAX_OFFSET
-from epochfence.log.interface import LogRecord
+from epochfence.log.interface import LogRecord, TopicLayout
 from epochfence.log.topics import DECISIONS, EPOCH_TABLE, INPUT_TOPICS
 from epochfence.operations.compaction import exclusive_access
+from epochfence.operations.importing.partition_records import PartitionRecords
 from epochfence.operations.importing.source import ImportSource
+from epochfence.operations.importing.workers import ProgressCallback
 from epochfence.protocol.decisions import Checkpoint
 from epochfence.system.clock import wall_clock_ms
 from epochfence.system.files import create_private, sync_to_disk
+from epochfence.wire.codec import OutputDecoder
 
 _BATCH_RECORDS = 5_000
 _BATCH_BYTES = 8 << 20
@@ -78,8 +82,7 @@ def import_to_file(source: ImportSource, path: Path) -> None:
         partition_count = source.topic_metadata.partition_count
         with LogFile(temp_path, writable=True, prefix=source.manifest.prefix, partitions=partition_count) as log:
             _write_schemas(source, log)
-            for partition in range(partition_count):
-                _write_partition(source, log, partition)
+            _write_partitions(source, log)
             log.vacuum()
         _require_no_wal(temp_path)
         _require_no_wal(path)
@@ -98,7 +101,8 @@ def _require_no_wal(path: Path) -> None:
 
 def _write_schemas(source: ImportSource, log: LogFile) -> None:
     existing = {key for _, _, key, _ in log.read_rows(SCHEMAS, partition=0, start=0, end=MAX_OFFSET)}
-    missing = [(key, schema) for key, schema in source.read_schemas().items() if key not in existing]
+    schemas = source.read_schemas(log.topic_metadata)
+    missing = [(key, schema) for key, schema in schemas.items() if key not in existing]
     for name, text in source.manifest.registry_schemas.items():
         missing.append((REGISTRY_KEY_PREFIX + name.encode(), text.encode()))
     with log.transaction():
@@ -106,35 +110,52 @@ def _write_schemas(source: ImportSource, log: LogFile) -> None:
         log.append(SCHEMAS, 0, rows)
 
 
-def _write_partition(source: ImportSource, log: LogFile, partition: int) -> None:
+def _write_partitions(source: ImportSource, log: LogFile) -> None:
+    """A file has one writer. So each worker writes and compresses its partition in a file of its own."""
+    if source.workers.count == 1:
+        for records in source.partitions:
+            _write_partition(log, log.topic_metadata, records, source.report_progress)
+        return
+    with translate_scratch_errors():
+        scratch = ScratchDirectory()
+    with closing(scratch):
+        paths = source.workers.map(partial(_write_own_file, scratch.path, log.topic_metadata), source.partitions)
+        for partition, path in enumerate(paths):
+            source.report_progress(f"partition {partition}: copying")
+            log.copy_partition(path, partition)
+            path.unlink()
+
+
+def _write_own_file(folder: Path, target: TopicLayout, records: PartitionRecords, progress: ProgressCallback) -> Path:
+    path = folder / f"partition-{records.number}"
+    with LogFile(path, writable=True, prefix=records.export.prefix, partitions=target.partition_count) as log:
+        _write_partition(log, target, records, progress)
+    return path
+
+
+def _write_partition(log: LogFile, target: TopicLayout, records: PartitionRecords, progress: ProgressCallback) -> None:
     """Decisions come last, because they are packed (compressed) with their events, which the table's rows look up."""
-    for topic in INPUT_TOPICS:
-        _write_records(source, log, topic, partition)
-    _write_table(source, log, partition)
-    _write_records(source, log, DECISIONS, partition)
+    partition, decoder = records.number, OutputDecoder(records.export.lookup)
+    for topic in (*INPUT_TOPICS, EPOCH_TABLE, DECISIONS):
+        for batch in _iter_batches(records.read(topic, target, progress)):
+            with log.transaction():
+                if topic == EPOCH_TABLE:
+                    _write_table_rows(log, partition, batch, decoder)
+                else:
+                    log.append(topic, partition, cast(list[Row], batch))
+                while topic == DECISIONS and log.pack(partition, partial(parse_input_ends, decoder)):
+                    pass
 
 
-def _write_records(source: ImportSource, log: LogFile, topic: str, partition: int) -> None:
-    for batch in _iter_batches(source.read_records(topic, partition, log.topic_metadata)):
-        with log.transaction():
-            log.append(topic, partition, cast(list[Row], batch))
-            while topic == DECISIONS and log.pack(partition, partial(parse_input_ends, source.decoder)):
-                pass
-
-
-def _write_table(source: ImportSource, log: LogFile, partition: int) -> None:
-    for batch in _iter_batches(source.read_records(EPOCH_TABLE, partition, log.topic_metadata)):
-        with log.transaction():
-            for timestamp_ms, records in groupby(batch, attrgetter("timestamp_ms")):
-                latest: dict[bytes, bytes | None] = {}
-                for _, _, key, value in records:
-                    latest.pop(key or b"", None)  # so that the rows are ordered by their last write
-                    latest[key or b""] = value
-                rows = [
-                    parse_table_row(key, value, source.decoder) for key, value in latest.items() if value is not None
-                ]
-                deleted_keys = [key for key, value in latest.items() if value is None]
-                log.write_table(partition, timestamp_ms, rows, deleted_keys)
+def _write_table_rows(log: LogFile, partition: int, batch: list[LogRecord], decoder: OutputDecoder) -> None:
+    for timestamp_ms, records in groupby(batch, attrgetter("timestamp_ms")):
+        latest: dict[bytes, bytes | None] = {}
+        for _, _, key, value in records:
+            latest.pop(key or b"", None)  # so that the rows are ordered by their last write
+            latest[key or b""] = value
+        rows = [parse_table_row(key, value, decoder) for key, value in latest.items() if value is not None]
+        deleted_keys = [key for key, value in latest.items() if value is None]
+        log.write_table(partition, timestamp_ms, rows, deleted_keys)
 
 
 def _iter_batches(records: Iterable[LogRecord]) -> Iterator[list[LogRecord]]:

@@ -38,11 +38,12 @@ from epochfence.log.kafka.admin_requests import (
 from epochfence.log.kafka.options import MEBIBYTE, import_config, import_gap_config, open_client
 from epochfence.log.kafka.propagation import set_topic_config
 from epochfence.log.kafka.topic_metadata import fetch_message_limits
-from epochfence.log.kafka.topic_requirements import MESSAGE_LIMIT
+from epochfence.log.kafka.topic_requirements import MAX_UNPACKED_RECORD_BYTES, MESSAGE_LIMIT, UNPACKED_LIMIT
 from epochfence.settings import Settings
 from epochfence.text.formatting import pluralize
 
 _TIMEOUT_S = 120.0
+_MAX_BROKER_LIMIT_BYTES = 2_147_483_639
 _MARKER_POLL_S = 0.002
 _FILLER_TIMESTAMP_MS = 1
 """So old that the first real record starts a new segment, and the broker can free the filler's. 0 would mean now."""
@@ -66,6 +67,15 @@ class WriteStep(NamedTuple):
 
 def build_filler(offset: int) -> LogRecord:
     return LogRecord(offset, _FILLER_TIMESTAMP_MS, None, None)
+
+
+def require_exact_transactions(cluster_id: str) -> None:
+    """Redpanda also gives an offset to the start of a transaction, so it cannot leave a gap of one offset."""
+    if cluster_id.startswith("redpanda."):
+        raise UsageError(
+            "this log has events that were sent in transactions, and Redpanda cannot restore their offsets, which are "
+            "fence tokens: import it into Apache Kafka, or into a file. Nothing was written"
+        )
 
 
 def plan_write_steps(records: Iterable[LogRecord], end_offset: int) -> Iterator[WriteStep]:
@@ -119,6 +129,23 @@ class ImportWriter:
         self._flush(self._producer, topic)
         self._restore_limit(topic)
 
+    def write_plain(self, topic: str, partition: int, steps: Iterable[WriteStep], *, has_offsets: bool) -> int | None:
+        """Write up to the first step that needs a transaction or a higher limit, which only one process may arrange.
+
+        Return how many steps came before that one, or None if all are written.
+        """
+        max_bytes = min(self._fetch_limit(topic), MAX_UNPACKED_RECORD_BYTES) - RECORD_OVERHEAD_BYTES
+        for count, (mode, record, _) in enumerate(steps):
+            if mode is not WriteMode.NON_TRANSACTIONAL or len(record.key or b"") + len(record.value or b"") > max_bytes:
+                self._flush(self._producer, topic)
+                return count
+            if has_offsets:
+                self._send(self._producer, topic, partition, record, record.offset)
+            else:
+                self._send(self._producer, topic, partition, record._replace(timestamp_ms=0), offset=None)
+        self._flush(self._producer, topic)
+        return None
+
     def fill(self, topic: str, partition: int, offsets: range, progress: Callable[[str], None]) -> None:
         """Write filler at `offsets`. A callback for each record would halve the speed, so a batch's last has one."""
         produce = partial(self._producer.produce, topic, None, None, partition, timestamp=_FILLER_TIMESTAMP_MS)
@@ -158,6 +185,10 @@ class ImportWriter:
         if topic not in self._limits:
             self._limits[topic] = self._fetch_limit(topic)
         needed = size_bytes + RECORD_OVERHEAD_BYTES
+        if needed > MAX_UNPACKED_RECORD_BYTES:
+            # For good, because the broker also applies it when it searches by time. Older brokers have no such limit.
+            with suppress(ClusterError, UsageError):
+                set_topic_config(self._admin, [topic], UNPACKED_LIMIT, str(_MAX_BROKER_LIMIT_BYTES))
         if needed > self._limits[topic]:
             original, self._limits[topic] = self._limits[topic], -(-needed // MEBIBYTE) * MEBIBYTE
             with suppress(ClusterError, UsageError):  # a hosted service has a maximum, and the record may fit anyway

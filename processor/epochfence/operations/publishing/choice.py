@@ -13,11 +13,11 @@ from collections.abc import Collection, Sequence
 from enum import Enum, auto
 
 from epochfence.audit.summaries import merge_undos
+from epochfence.conventions.relations import parse_undo_order
 from epochfence.operations.publishing.missing_history import MissingHistory
-from epochfence.protocol.conventions.relations import parse_undo_order
 from epochfence.protocol.vocabulary import Outcome
 from epochfence.stories import State
-from epochfence.stories.story import CallSummary
+from epochfence.stories.story import Story
 
 
 class NoRecord(Enum):
@@ -27,13 +27,13 @@ class NoRecord(Enum):
 
 def choose_summary(
     call_id: str,
-    calls: Sequence[CallSummary],
-    undos: Sequence[CallSummary],
+    calls: Sequence[Story],
+    undos: Sequence[Story],
     missing: MissingHistory,
     *,
     has_forgotten_calls: bool,
     standing: Collection[int | None] = (),
-) -> CallSummary | NoRecord:
+) -> Story | NoRecord:
     """`calls` and `undos` are oldest first. `has_forgotten_calls` says that a retention may have removed some.
 
     `standing` has the incarnations whose effect the topic has shown (standing_records.py).
@@ -53,18 +53,18 @@ def choose_summary(
     return NoRecord.UNKNOWN if may_be_undone or would_hide_effect or _is_old_fragment(chosen, missing) else chosen
 
 
-def is_publishable(summary: CallSummary) -> bool:
+def is_publishable(summary: Story) -> bool:
     return summary.state is not State.RUNNING  # a call that is being retried or looked up is still RUNNING
 
 
 def _apply_undos(
     call_id: str,
-    calls: Sequence[CallSummary],
-    undos: Sequence[CallSummary],
+    calls: Sequence[Story],
+    undos: Sequence[Story],
     missing: MissingHistory,
     *,
     may_lack_calls: bool,
-) -> list[CallSummary]:
+) -> list[Story]:
     # A fragment lacks the label that says which use of the id it rolls back.
     whole_undos = [undo for undo in undos if not _is_old_fragment(undo, missing)]
     merged = merge_undos([*calls, *whole_undos])
@@ -72,7 +72,7 @@ def _apply_undos(
     if not may_lack_calls:
         return own
     known = {call.incarnation for call in calls} | ({None} if calls else set())
-    implied: dict[int | None, CallSummary] = {}  # the newest undo of each call counts
+    implied: dict[int | None, Story] = {}  # the newest undo of each call counts
     for undo in merged:
         if undo.call_id != call_id and (undo.state is not State.FAILED or _has_begun_and_failed(undo)):
             target = _summarize_target(call_id, undo)
@@ -80,14 +80,14 @@ def _apply_undos(
     return own + [call for incarnation, call in reversed(implied.items()) if incarnation not in known]
 
 
-def _has_begun_and_failed(undo: CallSummary) -> bool:
+def _has_begun_and_failed(undo: Story) -> bool:
     return undo.state is State.FAILED and undo.opened_at_ms is not None
 
 
-def _summarize_target(call_id: str, undo: CallSummary) -> CallSummary:
+def _summarize_target(call_id: str, undo: Story) -> Story:
     """Return what an undo tells about a call that is not in the file. A rollback can come at any time."""
     order = parse_undo_order(undo.labels)
-    success = CallSummary(
+    success = Story(
         call_id,
         incarnation=None if order is None else order.incarnation,
         tool=undo.tool,
@@ -98,15 +98,15 @@ def _summarize_target(call_id: str, undo: CallSummary) -> CallSummary:
     return success.with_undo(undo)
 
 
-def _is_old_fragment(summary: CallSummary, missing: MissingHistory) -> bool:
+def _is_old_fragment(summary: Story, missing: MissingHistory) -> bool:
     is_cancelled_unopened = summary.incarnation is None and summary.state is State.FAILED
     is_fragment = summary.opened_at_ms is None and not is_cancelled_unopened
     return is_fragment and not summary.state.is_open and summary.changed_at_ms < missing.whole_since_ms
 
 
-def _has_effect(summary: CallSummary) -> bool:
+def _has_effect(summary: Story) -> bool:
     return summary.state in (State.DONE, State.KEPT)  # KEPT: aborted, but its effect stays
 
 
-def _precedence(summary: CallSummary) -> tuple[bool, bool, int]:
+def _precedence(summary: Story) -> tuple[bool, bool, int]:
     return _has_effect(summary), summary.state.is_open, summary.seq  # open: being undone or escalated, so in doubt

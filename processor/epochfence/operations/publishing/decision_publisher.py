@@ -21,7 +21,7 @@ from epochfence.log.kafka.options import reader_config
 from epochfence.log.kafka.reader import Stopped
 from epochfence.log.kafka.reconnect import close_admin
 from epochfence.log.kafka.schemas import TopicSchemaLookup
-from epochfence.log.topics import OUTCOMES, PUBLISHED_DECISIONS
+from epochfence.log.topics import FORWARDED_UNDOS, OUTCOMES, PUBLISHED_DECISIONS
 from epochfence.logger import Logger
 from epochfence.operations.publishing.decision_batches import BatchCopier
 from epochfence.operations.publishing.decision_positions import (
@@ -69,14 +69,14 @@ class DecisionPublisher:
         self._status = status
         admin = open_admin(settings, bootstrap)
         stack.callback(close_admin, admin)
-        require_publisher_acls(admin, prefix, unused_topics=[OUTCOMES])
+        require_publisher_acls(admin, prefix, unused_topics=[OUTCOMES, FORWARDED_UNDOS])
         self._decoder = OutputDecoder(TopicSchemaLookup(settings, bootstrap, admin))
         self._topic = PublishedTopic(PUBLISHED_DECISIONS, settings, bootstrap, admin)
         self._topics = DecisionTopics(self._topic, settings, bootstrap, admin, should_stop, is_avro=options.is_avro)
         self.state_path = Path(f"{options.get_state_path(prefix, self._topic.ids.source)}{POSITIONS_SUFFIX}")
         self._position_file = stack.enter_context(closing(PositionFile(self.state_path, prefix)))
         self._initial_state: ResumeState | None = self._topics.fetch_resume_state(self._position_file)
-        self._election = Election(settings, bootstrap, status)
+        self._election = Election(settings, bootstrap, status, PUBLISHED_DECISIONS)
         self._schema_id = None
         if options.is_avro:
             schema = read_published_decision_schema()
@@ -168,6 +168,7 @@ class DecisionPublisher:
             read_from=offsets,
             follow=self._options.follow,
         )
+        self._status.record_start(self._topic.source, offsets)
         reader.set_goal({partition: bounds.high_watermark for partition, bounds in state.source_bounds.items()})
         return reader
 

@@ -12,12 +12,12 @@ from typing import Any, Final
 from pydantic_core import to_json
 
 from epochfence.operations.publishing.target import TRUNCATED_LENGTHS, replace_nul
-from epochfence.protocol.conventions.reason_codes import strip_detail
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import MAX_CALL_ID_BYTES
 from epochfence.wire.codec import CONFLUENT_MAGIC
 from epochfence.wire.compiler import compile_encoder
 from epochfence.wire.data_files import read_published_decision_schema
+from epochfence.wire.event_ids import strip_detail
 from epochfence.wire.schemas import ENUMS
 
 _SCHEMA: Final = json.loads(read_published_decision_schema())
@@ -96,6 +96,8 @@ def _build_fields(decision: Decision, partition: int, offset: int) -> dict[str, 
     fields["commit_seq"] = decision.commit_seq
     fields["unsettled"] = decision.unsettled
     fields["orphaned_effect"] = decision.orphaned_effect
+    fields["kept"] = decision.kept
+    fields["reported"] = decision.reported
     fields["rules_version"] = decision.rules_version
     dispatch = decision.dispatch
     if dispatch is not None:

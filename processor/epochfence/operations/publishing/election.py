@@ -1,4 +1,4 @@
-"""Choose the one publisher that writes a topic, through a Kafka consumer group.
+"""Choose the one publisher that writes a topic, or a shard of it, through a Kafka consumer group.
 
 All replicas subscribe to `schemas`. The one that is assigned its partition 0 is *active*, and the others *stand by*.
 The active one commits its progress as the group's offsets in `decisions`, so that a successor repeats little.
@@ -9,6 +9,7 @@ outcome_publisher.py for the fence.
 
 import time
 from collections.abc import Iterable, Mapping
+from contextlib import closing
 from enum import Enum, auto
 from typing import NamedTuple
 
@@ -17,6 +18,7 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, TopicPartition
 from epochfence.errors import ClusterError
 from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, call_kafka, no_response_error, translate_kafka_error
 from epochfence.log.kafka.group_exit import close_member
+from epochfence.log.kafka.group_requests import fetch_committed_offsets
 from epochfence.log.kafka.options import open_client, publisher_election_config
 from epochfence.log.kafka.reader import raise_unless_transient
 from epochfence.log.topics import DECISIONS, SCHEMAS, publisher_id, topic_name
@@ -47,8 +49,8 @@ class Progress(NamedTuple):
 class Election:
     """Call `poll` regularly. After a ClusterError, `close` leaves the group, and the next `poll` joins it again."""
 
-    def __init__(self, settings: Settings, bootstrap: str, status: PublisherStatus) -> None:
-        self._group = publisher_id(settings.topic_prefix, status.topic)
+    def __init__(self, settings: Settings, bootstrap: str, status: PublisherStatus, name: str) -> None:
+        self._group = publisher_id(settings.topic_prefix, name)
         self._acl = f"READ on the group {self._group}"
         self._config = publisher_election_config(settings, bootstrap, self._group)
         self._prefix = settings.topic_prefix
@@ -100,15 +102,7 @@ class Election:
     def commit_progress(self, progress: Mapping[int, Progress]) -> bool:
         """Return False during a rebalance. Raises ClusterError if the group has removed this member after a freeze."""
         assert self._consumer is not None
-        topic = topic_name(self._prefix, DECISIONS)
-        offsets = [TopicPartition(topic, partition, *entry) for partition, entry in progress.items()]
-        try:
-            self._consumer.commit(offsets=offsets, asynchronous=False)
-        except KafkaException as error:
-            if error.args[0].code() not in _REBALANCE_CODES:
-                raise translate_kafka_error(f"commit to the group {self._group}", error.args[0], self._acl) from None
-            return False
-        return True
+        return _commit(self._consumer, self._prefix, self._group, progress, _REBALANCE_CODES)
 
     def fetch_progress(self, partitions: Iterable[int]) -> dict[int, Progress]:
         """Return what an active publisher has last committed."""
@@ -116,8 +110,7 @@ class Election:
         assert consumer is not None
         wanted = [TopicPartition(topic_name(self._prefix, DECISIONS), partition) for partition in partitions]
         action = f"read the offsets of the group {self._group}"
-        committed = call_kafka(action, lambda: consumer.committed(wanted, RESPONSE_TIMEOUT_S), self._acl)
-        return {tp.partition: Progress(tp.offset, tp.metadata or "") for tp in committed if tp.offset >= 0}
+        return _parse_offsets(call_kafka(action, lambda: consumer.committed(wanted, RESPONSE_TIMEOUT_S), self._acl))
 
     def close(self) -> None:
         consumer = self._consumer
@@ -125,3 +118,37 @@ class Election:
         self._status.is_active = False
         if consumer is not None:
             close_member(consumer)
+
+
+def fetch_from_outside(settings: Settings, bootstrap: str, name: str, partitions: Iterable[int]) -> dict[int, Progress]:
+    """Like `Election.fetch_progress`, without joining the group."""
+    config = publisher_election_config(settings, bootstrap, publisher_id(settings.topic_prefix, name))
+    wanted = [TopicPartition(topic_name(settings.topic_prefix, DECISIONS), partition) for partition in partitions]
+    return _parse_offsets(fetch_committed_offsets(config, wanted))
+
+
+def commit_from_outside(settings: Settings, bootstrap: str, name: str, progress: Mapping[int, Progress]) -> bool:
+    """Commit without joining the group. Return False if Kafka refuses that, because the group has a member."""
+    group = publisher_id(settings.topic_prefix, name)
+    refusals = (KafkaError.UNKNOWN_MEMBER_ID, *_REBALANCE_CODES)
+    with closing(open_client(Consumer, publisher_election_config(settings, bootstrap, group))) as consumer:
+        return _commit(consumer, settings.topic_prefix, group, progress, refusals)
+
+
+def _commit(
+    consumer: Consumer, prefix: str, group: str, progress: Mapping[int, Progress], refusals: tuple[int, ...]
+) -> bool:
+    topic = topic_name(prefix, DECISIONS)
+    offsets = [TopicPartition(topic, partition, *entry) for partition, entry in progress.items()]
+    try:
+        consumer.commit(offsets=offsets, asynchronous=False)
+    except KafkaException as error:
+        if error.args[0].code() not in refusals:
+            acl = f"READ on the group {group}"
+            raise translate_kafka_error(f"commit to the group {group}", error.args[0], acl) from None
+        return False
+    return True
+
+
+def _parse_offsets(committed: Iterable[TopicPartition]) -> dict[int, Progress]:
+    return {tp.partition: Progress(tp.offset, tp.metadata or "") for tp in committed if tp.offset >= 0}

@@ -12,8 +12,8 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from epochfence.audit.summaries import MAX_CLOCK_SKEW_MS
-from epochfence.protocol.conventions.relations import to_undo_id
 from epochfence.protocol.decisions import Checkpoint
+from epochfence.wire.call_names import to_undo_id
 from epochfence.wire.routing import partition_for_key
 
 

@@ -4,6 +4,8 @@ import hashlib
 from pathlib import Path
 from typing import NamedTuple
 
+from epochfence.operations.publishing.shards import ONLY_SHARD, Shard
+
 
 class PublisherOptions(NamedTuple):
     is_avro: bool = False
@@ -18,7 +20,9 @@ class PublisherOptions(NamedTuple):
     archive: Path | None = None  # where `outcomes` finds the decisions that have left the log
     skip_archived: bool = False  # a new state file may begin without those decisions
     republish: bool = False  # write every outcome in the state file again
+    shard: Shard = ONLY_SHARD  # the part of `outcomes` that this publisher writes
 
     def get_state_path(self, prefix: str, decisions_topic_id: str) -> Path:
-        name = f"{prefix}{hashlib.sha256(decisions_topic_id.encode()).hexdigest()[:12]}.db"
+        suffix = "" if self.shard == ONLY_SHARD else f".{self.shard.index}-of-{self.shard.count}"
+        name = f"{prefix}{hashlib.sha256(decisions_topic_id.encode()).hexdigest()[:12]}{suffix}.db"
         return self.state or self.state_directory / name

@@ -24,7 +24,7 @@ class OutcomeProgress(NamedTuple):
     topic_id: str
     whole_since_ms: int | None  # None: mixed
     partition_count: int
-    is_from_0_8: bool = False  # that release could lose records, so no replica may rely on its offsets
+    has_short_form: bool = False  # 0.8 wrote it and could lose records, so no replica may rely on its offsets
 
     def to_group_offsets(self) -> dict[int, Progress]:
         since = _MIXED if self.whole_since_ms is None else self.whole_since_ms
@@ -41,8 +41,8 @@ def parse_progress(
     """Return None unless a publisher has reported on the topics with these ids."""
     reports = {entry.metadata for entry in committed.values()}
     words = next(iter(reports), "").split(" ")
-    is_from_0_8 = len(words) == 5
-    if is_from_0_8:
+    has_short_form = len(words) == 5
+    if has_short_form:
         words[4:4] = topic_id, "0"
     if len(words) != 7 or " ".join(words[:2]) != topic_ids or not words[6].isdecimal():
         return None
@@ -54,5 +54,5 @@ def parse_progress(
         topic_id=words[4],
         whole_since_ms=int(words[5]) if is_valid else None,
         partition_count=int(words[6]),
-        is_from_0_8=is_from_0_8,
+        has_short_form=has_short_form,
     )

@@ -17,7 +17,7 @@ from pydantic_core import from_json, to_json
 
 from epochfence.operations.publishing.target import TRUNCATED_LENGTHS, replace_nul
 from epochfence.stories.bodies import get_call_result
-from epochfence.stories.story import CallSummary
+from epochfence.stories.story import Story
 from epochfence.wire.codec import CONFLUENT_MAGIC
 from epochfence.wire.compiler import compile_encoder
 from epochfence.wire.data_files import read_outcome_schema
@@ -75,7 +75,7 @@ class OutcomeRecordEncoder:
         self._schema_id = schema_id
         self._encode_avro = compile_encoder(json.loads(read_outcome_schema()))
 
-    def encode(self, summary: CallSummary) -> bytes:
+    def encode(self, summary: Story) -> bytes:
         """Return the record value. To fit the size limit, omit the tool's result, and then labels and long texts."""
         if not self._with_messages and (summary.tool_error or summary.undo_error or summary.note):
             summary = replace(summary, tool_error=None, undo_error=None, note=None)
@@ -111,7 +111,7 @@ class OutcomeRecordEncoder:
         return _dump_json(fields | {"answer": result if _is_portable(result) else _dump_json(result)}).encode()
 
 
-def _build_fields(summary: CallSummary) -> dict[str, Any]:
+def _build_fields(summary: Story) -> dict[str, Any]:
     """Return the schema's fields, in its order and without the result. They mean the same as in `Story.to_json`."""
     kept_by, finished_by = summary.kept_by, summary.finished_by
     return {

@@ -7,7 +7,7 @@ again after a third of the retention. So even a failover just before that moment
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from epochfence.stories.story import CallSummary
+from epochfence.stories.story import Story
 
 _NEVER_MS = 2**63 - 1
 
@@ -21,9 +21,7 @@ def get_refresh_interval_ms(retention_ms: int) -> int:
     return retention_ms // 3
 
 
-def review_call(
-    summaries: Sequence[CallSummary], now_ms: int, retention_ms: int, log_retention_ms: int | None
-) -> Review:
+def review_call(summaries: Sequence[Story], now_ms: int, retention_ms: int, log_retention_ms: int | None) -> Review:
     """Review the calls with one id and their undos. They stay while the processor may still decide about them."""
     is_unresolved = any(summary.state.is_open for summary in summaries)
     # A file from before release 0.8.0 learns the processor's retention only with the next decision.

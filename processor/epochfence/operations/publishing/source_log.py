@@ -12,7 +12,7 @@ from epochfence.log.interface import (
     TopicLayout,
 )
 from epochfence.log.kafka.options import reader_config
-from epochfence.log.kafka.reader import CommittedReader, KafkaHistory
+from epochfence.log.kafka.reader import CommittedReader, KafkaHistory, fetch_high_watermarks
 from epochfence.log.kafka.schemas import TopicSchemaLookup
 from epochfence.operations.publishing import target
 from epochfence.settings import Settings
@@ -59,6 +59,11 @@ class SourceLog:
     def partition(self, number: int) -> PartitionHistory:
         history = KafkaHistory(number, self._admin, self.reader_config, self._should_stop, readers=self._readers)
         return _EventHistory(history)
+
+    def fetch_ends(self, partitions: list[int]) -> dict[int, int]:
+        """Return the high watermarks of `decisions`."""
+        ends = fetch_high_watermarks(self._admin, [self.facts.decisions_topic], partitions)
+        return {partition: end for (_, partition), end in ends.items()}
 
     def close(self) -> None:
         for reader in self._readers.values():

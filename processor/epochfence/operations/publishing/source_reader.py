@@ -43,7 +43,6 @@ class SourceReader:
         self._seal_filter.begin_at(read_from)
         self._reader = CommittedReader(config, topic)
         self._reader.assign(read_from)
-        status.record_start(topic, positions)
 
     def set_goal(self, end_offsets: Mapping[int, int]) -> None:
         self._end_offsets = end_offsets

@@ -42,6 +42,7 @@ class PublisherStatus(LoopStatus):
         self.written = 0
         self.unknown_outcomes = 0
         self.is_active = False
+        self.shard_count = 1
         self._gaps: dict[int, str] = {}
         self.topic_partitions: list[tuple[str, int]] = []
         self._lock = threading.Lock()
@@ -113,6 +114,8 @@ class PublisherStatus(LoopStatus):
         if self.topic == OUTCOMES:
             help_text = "Calls that were left out, because a part of their history is archived or deleted."
             yield CounterMetricFamily(f"{prefix}_unknown_outcomes", help_text, self.unknown_outcomes)
+            help_text = "The number of shards, each of which needs an active replica."
+            yield GaugeMetricFamily(f"{prefix}_shards", help_text, self.shard_count)
         yield GaugeMetricFamily(f"{prefix}_active", "1 if this replica writes the topic.", int(self.is_active))
         yield GaugeMetricFamily(f"{prefix}_gaps", "Partitions that are stuck behind a lost decision.", len(self._gaps))
         help_text = "Upper bound on how far publishing is behind the log. Keeps growing if Kafka is unreachable."

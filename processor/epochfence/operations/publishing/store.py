@@ -19,13 +19,14 @@ from epochfence.operations.publishing.choice import NoRecord, choose_summary, is
 from epochfence.operations.publishing.missing_history import MissingHistory, MissingStart
 from epochfence.operations.publishing.records import RecordHead
 from epochfence.operations.publishing.retention import get_refresh_interval_ms, review_call
+from epochfence.operations.publishing.shards import ONLY_SHARD, Shard
 from epochfence.operations.publishing.state_files import warn_state_reset
 from epochfence.operations.publishing.summary_table import SummaryTable, parse_row
-from epochfence.protocol.conventions.relations import is_undo, to_undo_id
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event
-from epochfence.stories.story import CallSummary
+from epochfence.stories.story import Story
 from epochfence.system.files import create_private
+from epochfence.wire.call_names import is_undo, to_undo_id
 
 log = Logger()
 
@@ -37,6 +38,7 @@ _TABLES = {
     **summary_table.TABLES,
     **standing_records.TABLES,
     "purpose": "text TEXT",  # the `_StoreConfig`
+    # A shard's file has " I/N" after the prefix. So a release without shards resets it, and does not take it as whole.
     "topic_prefix": "text TEXT",
     "positions": "number INTEGER PRIMARY KEY, next_offset INTEGER",  # by partition number
     "due": "call_id BLOB PRIMARY KEY",
@@ -63,7 +65,7 @@ class _StoreConfig(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> "_StoreConfig | None":
-        # Release 0.3.0 appended a list of CallSummary's fields. It can be ignored, because newer fields have defaults.
+        # Release 0.3.0 appended a list of Story's fields. It can be ignored, because newer fields have defaults.
         parts = text.partition(" [")[0].rsplit(" ", 2)
         return cls(*parts) if len(parts) == len(cls._fields) else None
 
@@ -73,9 +75,11 @@ class OutcomeStore:
 
     `topic_ids` is "<source id> <target id>". Only a change of the source id or of `prefix` resets the file. Changing
     the target id or `schema_id`, or turning off `stores_results`, makes all calls due. After turning it on, the file
-    `lacks_results` until `add_results` is called. `retention_ms` is explained in retention.py.
+    `lacks_results` until `add_results` is called. `retention_ms` is explained in retention.py. The file of
+    another `shard` goes on if it has all calls of this one, and they become due.
 
-    Raises UsageError if the file is in use or is not a state file, and StoreError if it cannot be read or written.
+    Raises UsageError if the file is in use, lacks calls of the shard or is not a state file, and StoreError if it
+    cannot be read or written.
     """
 
     def __init__(
@@ -88,7 +92,9 @@ class OutcomeStore:
         prefix: str = "",
         retention_ms: int | None = None,
         log_partition_count: int = 1,
+        shard: Shard = ONLY_SHARD,
     ) -> None:
+        self.shard = shard
         self._retention_ms = retention_ms
         self._prefix = prefix
         self.path = path
@@ -135,7 +141,9 @@ class OutcomeStore:
             self._lock_and_create_tables()
             row = db.execute("SELECT text FROM purpose").fetchone()
             previous = None if row is None else _StoreConfig.parse(row[0])
-            if previous is not None and self._belongs_to_other_log(previous, config):
+            prefix, shard = self._load_scope()
+            is_of_this_log = previous is None or previous.decisions_topic_id == config.decisions_topic_id
+            if previous is not None and not (is_of_this_log and prefix == self._prefix):
                 warn_state_reset(self.path)
                 db.execute("DELETE FROM partition_counts WHERE topic_id = ?", (NO_TOPIC_ID,))  # not unique to one log
                 previous = None
@@ -143,16 +151,20 @@ class OutcomeStore:
                 self._summaries.clear_cache()
                 for name in _TABLES:
                     db.execute(f"DELETE FROM {name}")
+            is_narrowed = previous is not None and shard != self.shard
+            if is_narrowed:
+                self._narrow_from(shard)
             had_results = self.stores_results if previous is None else previous.stores_results == "True"
             self.lacks_results = self.stores_results and not had_results
             if had_results and not self.stores_results:
                 self._summaries.delete_results()
             contents = config._replace(stores_results=str(self.stores_results and had_results))
-            if previous != contents or is_new_topic:
+            if previous != contents or is_new_topic or is_narrowed:
                 self._queue_all("due")
             db.execute("DELETE FROM purpose")
             db.execute("INSERT INTO purpose VALUES (?)", (" ".join(contents),))
-            db.execute("REPLACE INTO topic_prefix (rowid, text) VALUES (1, ?)", (self._prefix,))
+            scope = self._prefix if self.shard == ONLY_SHARD else f"{self._prefix} {self.shard}"
+            db.execute("REPLACE INTO topic_prefix (rowid, text) VALUES (1, ?)", (scope,))
             self._load_missing_starts()
             self._initialize_reviews()
         with self._transaction() as db:
@@ -199,10 +211,23 @@ class OutcomeStore:
         db.execute("DELETE FROM reviews WHERE retention_ms != ?", (self._retention_ms,))
         db.execute("INSERT OR IGNORE INTO reviews SELECT call_id, 0, ? FROM stories", (self._retention_ms,))
 
-    def _belongs_to_other_log(self, previous: _StoreConfig, config: _StoreConfig) -> bool:
-        """Compare the topic id and the prefix. Files from release 0.6.0 and earlier store no prefix."""
-        row = self._database.execute("SELECT text FROM topic_prefix").fetchone()
-        return row not in (None, (self._prefix,)) or previous.decisions_topic_id != config.decisions_topic_id
+    def _load_scope(self) -> tuple[str, Shard]:
+        """Return the file's topic prefix and shard. Files from release 0.6.0 and earlier store neither."""
+        (text,) = self._database.execute("SELECT text FROM topic_prefix").fetchone() or (self._prefix,)
+        prefix, _, shard = text.partition(" ")
+        return prefix, Shard.parse(shard) if shard else ONLY_SHARD
+
+    def _narrow_from(self, previous: Shard) -> None:
+        count = self._log_partition_count
+        if not set(self.shard.list_partitions(count)).issubset(previous.list_partitions(count)):
+            raise UsageError(
+                f"{self.path} is the state file of shard {previous}, and lacks calls of shard {self.shard}: check "
+                "--shard, or specify a new file with --state"
+            )
+        self._summaries.keep_only(self._is_needed)
+
+    def _is_needed(self, call_id: str) -> bool:
+        return self.shard.needs(call_id, self._log_partition_count)
 
     def pin_partition_count(self, topic_id: str, current_count: int) -> int:
         """Return the topic's lowest known partition count. A changed count would break per-call ordering."""
@@ -287,7 +312,7 @@ class OutcomeStore:
             starts = [(number, *start) for number, start in self.missing_starts.items()]
             db.executemany("REPLACE INTO missing_starts VALUES (?, ?, ?, ?)", starts)
 
-    def _note_changes(self, summaries: list[CallSummary]) -> None:
+    def _note_changes(self, summaries: list[Story]) -> None:
         """Mark each call, or the call that it undoes, as due."""
         due: list[str] = []
         # A hashed id names its call only in a label, which the input topic may have lost.
@@ -303,11 +328,11 @@ class OutcomeStore:
                 self._schedule_review(summary.undoes or summary.call_id, at_ms)
         self._execute_for_each("REPLACE INTO due VALUES (?)", due)
 
-    def iter_summaries_with_results(self) -> Iterator[CallSummary]:
+    def iter_summaries_with_results(self) -> Iterator[Story]:
         with self._transaction():
             yield from self._summaries.iter_with_results()
 
-    def add_results(self, found: Iterable[CallSummary]) -> None:
+    def add_results(self, found: Iterable[Story]) -> None:
         """Take the results of these summaries, which were read up to this file's positions."""
         with self._transaction() as db:
             for summary in found:
@@ -339,14 +364,16 @@ class OutcomeStore:
     def _execute_for_each(self, statement: str, call_ids: Iterable[str]) -> None:
         self._database.executemany(statement, zip(map(str.encode, call_ids)))
 
-    def load_due(self, limit: int) -> dict[str, CallSummary | NoRecord]:
+    def load_due(self, limit: int) -> dict[str, Story | NoRecord]:
         """Return what to publish for the due calls, oldest change first, or else for the repeats."""
         missing = self.missing_history
         with self._transaction():
             call_ids = self._load_queue("due", limit) or self._load_queue("repeats", limit)
-            undo_ids = {call_id: to_undo_id(call_id) for call_id in call_ids if not is_undo(call_id)}
+            # An undo with a hashed id makes its call due in every shard.
+            own_ids = call_ids if self.shard == ONLY_SHARD else filter(self._is_needed, call_ids)
+            undo_ids = {call_id: to_undo_id(call_id) for call_id in own_ids if not is_undo(call_id)}
             summaries = self._summaries.load_all({*undo_ids, *undo_ids.values()})
-            chosen: dict[str, CallSummary | NoRecord] = dict.fromkeys(call_ids, NoRecord.NOT_ENDED)
+            chosen: dict[str, Story | NoRecord] = dict.fromkeys(call_ids, NoRecord.NOT_ENDED)
             for call_id, undo_id in undo_ids.items():
                 chosen[call_id] = choose_summary(
                     call_id,

@@ -1,7 +1,8 @@
 """Bring the outcome publisher's state file up to date with the log, and with its archive if there is one."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
+from typing import Final
 
 from epochfence.audit.archive import LogSource, read_checkpointed_records
 from epochfence.audit.segmented_archive import SegmentedArchive, list_segments
@@ -12,26 +13,33 @@ from epochfence.log.committed_decision import decode_or_raise
 from epochfence.log.gap_watch import lost_decisions_error
 from epochfence.log.interface import Bounds, CommittedRecord, get_lookback_offset
 from epochfence.log.kafka.reader import Stopped
+from epochfence.operations.publishing.forwarded_undos import UndoExchange, UndoRange
 from epochfence.operations.publishing.options import PublisherOptions
+from epochfence.operations.publishing.other_partitions import OtherPartitions
 from epochfence.operations.publishing.source_log import SourceLog
 from epochfence.operations.publishing.source_reader import SourceReader
 from epochfence.operations.publishing.status import PublisherStatus
 from epochfence.operations.publishing.store import OutcomeStore
 from epochfence.protocol.decisions import Decision
 from epochfence.protocol.events import Event
+from epochfence.protocol.vocabulary import EventType, Outcome
 from epochfence.system.clock import wall_clock_ms
-from epochfence.wire.codec import OutputDecoder
+from epochfence.system.gc_tuning import paused_gc
+from epochfence.wire.call_names import LONG_UNDO_PREFIX, UNDO_PREFIX
+from epochfence.wire.codec import OutputDecoder, build_event_decoders
 
 _BATCH_SIZE = 40_000
 """Each batch costs a sync of the file, a seek in the input topics, and a write of each call that it changes."""
 _BATCH_SIZE_WITH_RESULTS = 2_000
 _ARCHIVED_BATCH_BYTES = 2 << 20
+_UNDO_PREFIXES: Final = (UNDO_PREFIX, LONG_UNDO_PREFIX)
 
 
 class StoreUpdater:
-    """Raises LogError or UsageError for missing decisions, Stopped, StoreError or ClusterError. Close `reader`.
+    """Raises LogError or UsageError for missing decisions, Stopped, StoreError or ClusterError. Close it.
 
-    With `within`, `store` gets only the calls of that other store, and only the decisions that it has read.
+    One of several shards needs an `exchange`. With `within`, `store` gets only the calls of that other store, and only
+    the decisions that it has read in the shard's own partitions.
     """
 
     def __init__(
@@ -42,29 +50,69 @@ class StoreUpdater:
         should_stop: Callable[[], bool],
         options: PublisherOptions,
         *,
+        exchange: UndoExchange | None = None,
         within: OutcomeStore | None = None,
     ) -> None:
         self._store = store
+        self._exchange = exchange
         self._within = within
         self._limits = None if within is None else within.load_positions()
         self._log = log
+        self._status = status
         self._should_stop = should_stop
+        self._follow = options.follow
+        self._shard = options.shard
+        self._batch_size = _BATCH_SIZE_WITH_RESULTS if store.stores_results else _BATCH_SIZE
         self._topic = topic = log.facts.decisions_topic
-        bounds = {partition: log.partition(partition).bounds(topic) for partition in log.partitions}
+        self._own = set(options.shard.list_partitions(log.facts.partition_count))
+        partitions = sorted(self._own if exchange is None else log.partitions)
+        bounds = {partition: log.partition(partition).bounds(topic) for partition in partitions}
         self.is_log_whole = not any(first for first, _ in bounds.values())
         positions = self._reach_log(bounds, options)
-        self.reader = SourceReader(
-            log.reader_config,
-            topic,
-            OutputDecoder(log.lookup),
-            status,
-            positions=positions,
-            read_from={number: get_lookback_offset(positions[number], first) for number, (first, _) in bounds.items()},
-            follow=options.follow,
-        )
+        status.record_start(topic, positions)
         ends = {partition: end for partition, (_, end) in bounds.items()}
         limits = ends if self._limits is None else self._limits
-        self.reader.set_goal({partition: min(end, limits.get(partition, 0)) for partition, end in ends.items()})
+        self._goal = {partition: min(end, limits.get(partition, 0)) for partition, end in ends.items()}
+        self._positions = {number: positions[number] for number in sorted(self._own)}
+        if exchange is not None:
+            exchange.begin_at(self._positions)
+        self._others = OtherPartitions(
+            {number: offset for number, offset in positions.items() if number not in self._own},
+            ends,
+            store.missing_starts,
+            open_reader=self._open_reader,
+            fetch_ends=log.fetch_ends,
+        )
+        self._reader = self._open_reader(self._positions, bounds)
+
+    def _open_reader(self, positions: Mapping[int, int], bounds: Mapping[int, Bounds] | None = None) -> SourceReader:
+        bounds = bounds or {number: self._log.partition(number).bounds(self._topic) for number in positions}
+        return SourceReader(
+            self._log.reader_config,
+            self._topic,
+            OutputDecoder(self._log.lookup),
+            self._status,
+            positions=dict(positions),
+            read_from={number: get_lookback_offset(start, bounds[number][0]) for number, start in positions.items()},
+            follow=self._follow,
+        )
+
+    @property
+    def offsets(self) -> dict[int, int]:
+        """How far the store knows each partition."""
+        return self._reader.offsets | self._others.offsets
+
+    @property
+    def is_caught_up(self) -> bool:
+        """Whether it has read what the log had at its start, or at the last `aim_at_end`."""
+        return all(offset >= self._goal[partition] for partition, offset in self.offsets.items())
+
+    def aim_at_end(self) -> None:
+        self._goal = self._log.fetch_ends(list(self._goal))
+
+    def close(self) -> None:
+        self._others.close()
+        self._reader.close()
 
     def _reach_log(self, bounds: Mapping[int, Bounds], options: PublisherOptions) -> dict[int, int]:
         """Read from the archive what precedes the log, and return the positions in the log."""
@@ -124,30 +172,70 @@ class StoreUpdater:
     def update(self) -> None:
         """Apply one fetch."""
         self._raise_if_stopped()
-        batch = self.reader.fetch(_BATCH_SIZE_WITH_RESULTS if self._store.stores_results else _BATCH_SIZE)
+        with paused_gc():
+            self._update()
+
+    def _update(self) -> None:
+        was_behind = self._exchange is not None and not self.is_caught_up
+        batch = self._reader.fetch(self._batch_size)
         if batch.resume_offsets:
-            self._apply(self._log, batch.records, batch.resume_offsets)
+            self._apply(self._log, batch.records, batch.resume_offsets, self._exchange)
+            self._positions.update(batch.resume_offsets)
+        if self._exchange is not None:
+            # The other shards probably wait for the same offsets, and this one may exit when it has reached them.
+            self._exchange.send(self._positions, self._seqs, is_urgent=was_behind)
+            self._apply_ranges(self._exchange.receive())
+            unforwarded = self._others.read_log(self._batch_size)
+            if unforwarded is not None and unforwarded.resume_offsets:
+                self._apply(self._log, unforwarded.records, unforwarded.resume_offsets)
 
     def _raise_if_stopped(self) -> None:
         if self._should_stop():
             raise Stopped
 
-    def _apply(self, source: LogSource, records: Iterable[CommittedRecord], positions: Mapping[int, int]) -> None:
+    def _apply(
+        self,
+        source: LogSource,
+        records: list[CommittedRecord],
+        positions: Mapping[int, int],
+        forward_to: UndoExchange | None = None,
+    ) -> None:
         if (limits := self._limits) is not None:
             records = [record for record in records if record.offset < limits.get(record.partition, 0)]
-        decisions = list(self._pair_with_events(source, records))
+        decisions_by_partition, undo_records = self._decode(source, records)
+        pairs: list[tuple[Decision, Event | None]] = []
+        for partition, decisions in decisions_by_partition.items():
+            events = self._fetch_events(source, partition, decisions)
+            for decision in decisions:
+                event = events.get(decision.seq)
+                if undo_records and (record := undo_records.get((partition, decision.seq))) is not None:
+                    if forward_to is not None:
+                        forward_to.add(record, decision, event)
+                    if not self._shard.needs(decision.call_id, source.facts.partition_count):
+                        continue
+                pairs.append((decision, event))
         if self._within is not None:
-            known = self._within.filter_known({decision.call_id for decision, _ in decisions})
-            decisions = [(decision, event) for decision, event in decisions if decision.call_id in known]
-        self._store.apply_decisions(decisions, positions, self._seqs)
+            known = self._within.filter_known({decision.call_id for decision, _ in pairs})
+            pairs = [(decision, event) for decision, event in pairs if decision.call_id in known]
+        self._store.apply_decisions(pairs, positions, self._seqs)
 
-    def _pair_with_events(
-        self, source: LogSource, records: Iterable[CommittedRecord]
-    ) -> Iterator[tuple[Decision, Event | None]]:
-        """Yield each decision about a call together with its input event, if available."""
+    def _fetch_events(self, source: LogSource, partition: int, decisions: list[Decision]) -> dict[int, Event | None]:
+        """By seq. Unless results are stored, only the payload of a failure matters, so `results` is rarely read."""
+        if not self._store.stores_results:
+            decisions = [
+                one for one in decisions if one.event is not EventType.RESULT or one.outcome is Outcome.FAILURE
+            ]
+        return {decision.seq: event for decision, event in fetch_input_events(source, partition, decisions)}
+
+    def _decode(
+        self, source: LogSource, records: list[CommittedRecord]
+    ) -> tuple[dict[int, list[Decision]], dict[tuple[int, int], CommittedRecord]]:
+        """Return the decisions that a shard may need, and the records of the undos among them by partition and seq."""
         decoder = OutputDecoder(source.lookup)
         missing_starts = self._store.missing_starts
+        is_sharded = self._shard.count > 1
         decisions_by_partition: dict[int, list[Decision]] = {}
+        undo_records: dict[tuple[int, int], CommittedRecord] = {}
         for record in records:
             decision = decode_or_raise(self._topic, record, decoder)
             partition = record.partition
@@ -160,7 +248,36 @@ class StoreUpdater:
             if partition in missing_starts:
                 checkpoint = parse_cut_checkpoint(decision.input.event_id, decoder) or decision.checkpoint
                 missing_starts[partition] = missing_starts[partition].narrow(decision.seq, checkpoint)
-            if decision.status is not None:  # None: it concerns no existing call
-                decisions_by_partition.setdefault(partition, []).append(decision)
-        for partition, decisions in decisions_by_partition.items():
-            yield from fetch_input_events(source, partition, decisions)
+            if decision.status is None:  # it concerns no existing call
+                continue
+            if is_sharded and decision.call_id.startswith(_UNDO_PREFIXES):
+                undo_records[partition, decision.seq] = record
+            elif is_sharded and partition not in self._own:
+                continue
+            decisions_by_partition.setdefault(partition, []).append(decision)
+        return decisions_by_partition, undo_records
+
+    def _apply_ranges(self, ranges: list[UndoRange]) -> None:
+        pairs: list[tuple[Decision, Event | None]] = []
+        positions: dict[int, int] = {}
+        for received in ranges:
+            accepted = self._others.accept(received)
+            if accepted is None:
+                continue
+            pairs += self._decode_undos(accepted)
+            positions[accepted.partition] = accepted.end
+            if accepted.last_seq is None:
+                self._seqs.pop(accepted.partition, None)
+            else:
+                self._seqs[accepted.partition] = accepted.last_seq
+        if positions:
+            self._store.apply_decisions(pairs, positions, self._seqs)
+            self._status.record_gaps(self._topic, {}, positions)
+
+    def _decode_undos(self, found: UndoRange) -> Iterator[tuple[Decision, Event | None]]:
+        decoder = OutputDecoder(self._log.lookup)
+        event_decoders = dict(zip(self._log.facts.input_topics, build_event_decoders(self._log.lookup), strict=True))
+        for undo in found.undos:
+            record = CommittedRecord(found.partition, undo.offset, 0, None, undo.decision)
+            decision = decode_or_raise(self._topic, record, decoder)
+            yield decision, event_decoders[decision.input.topic](None, undo.event)

@@ -7,7 +7,7 @@ the tool's decorator. An option that one of the four kinds lacks is named only t
 "Answer" is the tool's result, and `settle` is how long after its timeout a request can still land.
 """
 
-from epochfence.stories.probe_report import ProbeCheck
+from epochfence.testing.probing.report import ProbeCheck
 
 FIX_BY_CHECK = {
     ProbeCheck.FENCE_OPENS: "Fix the error above. Until then, Fence.open rejects this tool.",
@@ -116,6 +116,10 @@ REUSED_KEY_FIX = (
 RETRY_RESULT_NOTE = "a retry returns a different result than the first attempt. The caller and the undo may get either"
 LOOKUP_RESULT_NOTE = "lookup returns a different result than the tool. The caller and the undo may get either"
 UNDECLARED_NOTE = "the refusal is not declared in no_effect=, so each refused call is in doubt until it settles"
+AFTER_NOTE = (
+    "the arguments do not explain what the tool writes, so a write that lands late looks like somebody's edit, and is "
+    "escalated. To have it undone, add after=lambda undo: STATE, which returns what before= reads after the write"
+)
 EARLY_RETURN_NOTE = (
     "the effect was still visible when the undo returned. If the undo leaves its work to a background task, the fence "
     "will not see that task fail"
@@ -202,7 +206,7 @@ NO_RECONNECT_FIX = (
 )
 
 
-def get_default_fix(check: ProbeCheck, *, has_before: bool) -> str:
+def get_default_fixes(*, has_before: bool) -> dict[ProbeCheck, str]:
     """The undo of a tool with `before` restores a value, so advice to search by UUID would mislead."""
-    restores = has_before and check.startswith("undo-") and check is not ProbeCheck.TENANTS_STAY_APART
-    return RESTORE_FIX if restores else FIX_BY_CHECK[check]
+    restoring_checks = [check for check in ProbeCheck if has_before and check.startswith("undo-")]
+    return FIX_BY_CHECK | dict.fromkeys(restoring_checks, RESTORE_FIX)

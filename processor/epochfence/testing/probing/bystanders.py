@@ -11,12 +11,14 @@ come from a person or another program. So `key=`, which only deduplicates the fe
 from contextlib import suppress
 from typing import Any
 
-from epochfence.calls.tools import PersonNeeded
-from epochfence.stories.probe_report import ProbeCheck
 from epochfence.testing.probing import advice
 from epochfence.testing.probing.calls import ProbedCall
 from epochfence.testing.probing.invoking import Arguments
-from epochfence.testing.probing.session import CheckFailedError, CheckSkippedError, NotStartedError, ProbeSession
+from epochfence.testing.probing.recorder import CheckFailedError, CheckSkippedError
+from epochfence.testing.probing.report import ProbeCheck
+from epochfence.testing.probing.session import NotStartedError, ProbeSession
+from epochfence.testing.probing.shared_scenarios import check_second_call, check_undo_restores, undo_unless_escalated
+from epochfence.testing.probing.target import Mismatch
 
 
 async def check_undo_spares_equal_call(session: ProbeSession) -> None:
@@ -29,7 +31,7 @@ async def check_undo_spares_equal_call(session: ProbeSession) -> None:
     try:
         await _undo_second_calls(session, state, overrides=None, description="equal arguments")
     except NotStartedError as error:  # as for a tool that deletes: an equal call never starts, so it is never undone
-        session.record_step(f"for an equal call, {error}")
+        session.recorder.record_step(f"for an equal call, {error}")
     if session.sibling_overrides is not None:
         try:
             await _undo_second_calls(session, state, session.sibling_overrides, description="another key")
@@ -37,11 +39,10 @@ async def check_undo_spares_equal_call(session: ProbeSession) -> None:
             skip_reason = f"with other=, {error}"
     elif session.tool.key is not None:
         skip_reason = "only the tool's own key was tried: give other=, with arguments for another key"
-    if session.has_failed(ProbeCheck.UNDO_WITH_ANSWER):
+    if session.recorder.has_failed(ProbeCheck.UNDO_WITH_ANSWER):
         raise CheckSkippedError("correct the failed checks first")
 
-    await session.undo(older, with_result=True)
-    await session.expect_restored(session.start_state, "call A cannot be undone after the undo of an equal call")
+    await check_undo_restores(session, older, Mismatch("call A cannot be undone after the undo of an equal call"))
     if skip_reason:
         raise CheckSkippedError(skip_reason)
 
@@ -56,8 +57,7 @@ async def check_tenants_stay_apart(session: ProbeSession) -> None:
     await session.wait_out_lag()
     if await session.observe() == session.start_state:
         raise CheckFailedError("the undo of call A has also removed the other tenant's effect")
-    await session.undo(other, with_result=True)
-    await session.expect_restored(session.start_state, "the undos have not removed each tenant's own effect")
+    await check_undo_restores(session, other, Mismatch("the undos have not removed each tenant's own effect"))
 
 
 async def send_for_other_tenant(session: ProbeSession, own_state: Any) -> ProbedCall:
@@ -73,39 +73,29 @@ async def _undo_second_calls(session: ProbeSession, state: Any, overrides: Argum
     """Undo a call whose request is lost, and then one that the backend refuses or accepts. `state` must remain."""
     lost = await session.open_call(overrides)
     label = session.get_call_label(lost)
-    session.record_step(f"{label} has {description}, and its request is lost")
-    await _undo_unless_escalated(session, lost)
+    session.recorder.record_step(f"{label} has {description}, and its request is lost")
+    await undo_unless_escalated(session, lost)
     await session.expect_unchanged(state, f"the undo of {label} changed the effect of call A")
-    if session.has_failed(ProbeCheck.UNDO_WITH_ANSWER):
+    if session.recorder.has_failed(ProbeCheck.UNDO_WITH_ANSWER):
         return  # the effect of a call that is sent could not be removed
 
     sent = await session.open_call(overrides)
     label = session.get_call_label(sent)
-    await session.send(sent, description=f"is sent with {description}")
-    if sent.declares_no_effect:
-        await session.expect_restored(state, f"{label} is declared to have no effect, and it changed the state")
-        return
-    await session.wait_out_lag()
-    await _undo_unless_escalated(session, sent)
-    await session.undo_again_if_deferred(sent, state)
-    await session.expect_restored(state, f"the undo of {label} did not leave exactly the effect of call A")
-
-
-async def _undo_unless_escalated(session: ProbeSession, call: ProbedCall) -> None:
-    """An undo that meets a bystander may leave the decision to an operator."""
-    try:
-        await session.undo(call, with_result=call.has_succeeded)
-    except CheckFailedError as failure:
-        if not isinstance(failure.__cause__, PersonNeeded):
-            raise
+    await check_second_call(
+        session,
+        sent,
+        state,
+        description=f"is sent with {description}",
+        false_refusal=Mismatch(f"{label} is declared to have no effect, and it changed the state"),
+        harm=Mismatch(f"the undo of {label} did not leave exactly the effect of call A"),
+    )
 
 
 async def check_undo_spares_newer_record(session: ProbeSession) -> None:
     undone = await session.send_repeated_call()
     await session.wait_for_effect(advice.REUSED_KEY_FIX)
     await session.wait_out_lag()
-    await session.undo(undone, with_result=True)
-    await session.expect_restored(session.start_state, "the undo returned, and the state is not as before the call")
+    await check_undo_restores(session, undone, Mismatch("the undo returned, and the state is not as before the call"))
 
     newer = await _send_newer_call(session, undone)
     await session.wait_out_lag()

@@ -14,8 +14,11 @@ from epochfence.calls.tools import PersonNeeded
 from epochfence.testing.probing import advice
 from epochfence.testing.probing.calls import ProbedCall
 from epochfence.testing.probing.exchanges import NetworkFault, Traffic
+from epochfence.testing.probing.recorder import CheckFailedError
 from epochfence.testing.probing.scenarios import undo_until_settled
-from epochfence.testing.probing.session import CannotRepeatError, CheckFailedError, ProbeSession
+from epochfence.testing.probing.session import CannotRepeatError, ProbeSession
+from epochfence.testing.probing.shared_scenarios import check_undo_restores
+from epochfence.testing.probing.target import Mismatch
 
 _FAULTS = (NetworkFault.REQUEST_LOST_THEN_OUTAGE, NetworkFault.OUTAGE)
 
@@ -86,7 +89,7 @@ class CallbackFaultRunner:
             await session.undo_once(call, traffic, with_result=with_result)
         except CheckFailedError as failure:
             if not isinstance(failure.__cause__, PersonNeeded):
-                session.record_step(failure.problem)
+                session.recorder.record_step(failure.problem)
                 await self._retry_undo(call, with_result=with_result)
             return
         if traffic.injected_fault:
@@ -99,8 +102,8 @@ class CallbackFaultRunner:
         session = self._session
         try:
             if with_result:
-                await session.undo(call, with_result=True, when="once more")
-                await session.expect_restored(session.start_state, "the undo's retry has not restored the state")
+                mismatch = Mismatch("the undo's retry has not restored the state")
+                await check_undo_restores(session, call, mismatch, when="once more")
             else:
                 await undo_until_settled(session, call)
         except CheckFailedError as failure:

@@ -20,12 +20,13 @@ from epochfence.calls.tenancy.tenants import Tenants
 from epochfence.clients.bodies import NoBodyError
 from epochfence.errors import MisplacedError, UsageError
 from epochfence.logger import Logger
-from epochfence.stories.probe_report import ProbeCheck, ProbeReport
 from epochfence.system.event_loops import find_running_loop
 from epochfence.testing.probing.invoking import ToolInvoker
 from epochfence.testing.probing.network import check_network_faults
+from epochfence.testing.probing.recorder import CheckFailedError, ProbeStoppedError
+from epochfence.testing.probing.report import ProbeCheck, ProbeReport
 from epochfence.testing.probing.scenarios import SCENARIOS
-from epochfence.testing.probing.session import CannotRepeatError, CheckFailedError, ProbeSession, ProbeStoppedError
+from epochfence.testing.probing.session import CannotRepeatError, ProbeSession
 from epochfence.testing.probing.states import format_difference
 from epochfence.testing.probing.workers import run_in_new_loop
 from epochfence.testing.virtual_time import VirtualTimeLoop
@@ -214,18 +215,17 @@ async def _run_probe(session: ProbeSession) -> None:
     for check in ProbeCheck:
         if (reason := _find_skip_reason(session, check)) is not None:
             results.add_skip(check, reason)
-    with session.run_check(ProbeCheck.FENCE_OPENS):
+    with session.recorder.run_check(ProbeCheck.FENCE_OPENS):
         _require_fence_opens(session.tool)
     try:
-        with session.run_check(ProbeCheck.EFFECT, record_pass=False):
+        with session.recorder.run_check(ProbeCheck.EFFECT, record_pass=False):
             await session.reset_and_observe()
         initial_state = session.start_state
         skip_reason = await _run_scenarios(session)
         results.left_behind = _describe_leftovers(session, initial_state)
     except ProbeStoppedError:
         skip_reason = "the probe had to stop"
-    for check in ProbeCheck:
-        results.add_skip(check, skip_reason)  # affects only the checks without a result
+    session.recorder.skip_remaining(skip_reason)
     if session.tenant is None:
         del results.skipped[ProbeCheck.TENANTS_STAY_APART]  # a program with one customer misses nothing
 
@@ -242,17 +242,17 @@ def _require_fence_opens(tool: FencedTool) -> None:
 async def _run_scenarios(session: ProbeSession) -> str:
     """Run the applicable scenarios, and return the skip reason for any check left without a result."""
     for check, run_scenario, prerequisites in SCENARIOS:
-        is_blocked = session.has_failed(ProbeCheck.FENCE_OPENS, ProbeCheck.EFFECT, check, *prerequisites)
+        is_blocked = session.recorder.has_failed(ProbeCheck.FENCE_OPENS, ProbeCheck.EFFECT, check, *prerequisites)
         if is_blocked or check in session.results.skipped:
             continue
         stop_reason = ""
         try:
-            with session.run_check(check):
+            with session.recorder.run_check(check):
                 await run_scenario(session)
         except CannotRepeatError as error:
             stop_reason = f"{error}. Give a reset= that lets the backend accept it"
             log.warning("the probe is incomplete, and report.incomplete says why", tool=session.tool.name)
-        with session.run_check(check, record_pass=False):
+        with session.recorder.run_check(check, record_pass=False):
             if not await session.clean_up():
                 stop_reason = stop_reason or "the undo could not restore the backend: give reset="
             await session.reset_and_observe()
@@ -269,6 +269,6 @@ def _describe_leftovers(session: ProbeSession, initial_state: Any) -> str:
     if session.start_state != initial_state:
         before, after = format_difference(initial_state, session.start_state)
         return f"observe now shows {after}, and before the probe it showed {before}"
-    if session.has_failed(ProbeCheck.EFFECT) and session.results.calls:
+    if session.recorder.has_failed(ProbeCheck.EFFECT) and session.results.calls:
         return "perhaps the effect of one call, which observe does not show"
     return "nothing that observe shows"

@@ -15,7 +15,7 @@ from epochfence.agents.adapter_hints import require_single_tool
 from epochfence.agents.tool_options import FencedTool, find_fenced_tool
 from epochfence.agents.values.arguments import CallArguments
 from epochfence.errors import UsageError
-from epochfence.system.annotations import get_signature
+from epochfence.system.introspection import get_signature
 from epochfence.testing.direct_calls import PassThroughFence
 from epochfence.testing.probing.calls import ProbedCall, bind_arguments
 from epochfence.testing.probing.workers import call_without_blocking, run_in_new_loop

@@ -16,19 +16,23 @@ from typing import Any
 from weakref import WeakSet
 
 from epochfence.calls.tools import PersonNeeded
-from epochfence.clients.tool_errors.error_results import is_error_result
-from epochfence.stories.probe_report import ProbeCheck
+from epochfence.clients.tool_errors.returned_errors import is_error_result
 from epochfence.testing.probing import advice
 from epochfence.testing.probing.callback_faults import CallbackFaultRunner
 from epochfence.testing.probing.calls import ProbedCall
 from epochfence.testing.probing.exchanges import NetworkFault, Traffic
+from epochfence.testing.probing.recorder import CheckFailedError
+from epochfence.testing.probing.report import ProbeCheck
 from epochfence.testing.probing.scenarios import undo_until_settled
-from epochfence.testing.probing.session import CannotRepeatError, CheckFailedError, ProbeSession
+from epochfence.testing.probing.session import CannotRepeatError, ProbeSession
+from epochfence.testing.probing.shared_scenarios import check_reported_outcome
 from epochfence.testing.probing.state_changes import StateChange, has_stable_sum_delta
 from epochfence.testing.probing.states import format_difference
+from epochfence.testing.probing.target import Mismatch
 
 _EXTRA_BASELINES = 3  # before a mismatch is reported, because two baselines can share a timestamp by chance
 _MAX_RETRIES = 2
+_FALSE_REFUSAL = Mismatch("the call is declared to have no effect, and it changed the state", advice.FALSE_REFUSAL_FIX)
 
 
 async def check_network_faults(session: ProbeSession) -> None:
@@ -42,7 +46,7 @@ async def check_network_faults(session: ProbeSession) -> None:
     runner = _NetworkFaultRunner(session)
     callbacks = CallbackFaultRunner(session, runner.reset_and_open_call)
     try:
-        with session.run_check(check, record_pass=False):
+        with session.recorder.run_check(check, record_pass=False):
             await runner.run_all()
             await callbacks.run_all()
     except CannotRepeatError as error:
@@ -54,7 +58,7 @@ async def check_network_faults(session: ProbeSession) -> None:
         else:
             session.results.add_skip(check, "the tool has no connection that the probe may break")
     session.results.network = f"faults played: {session.fault_count}. {advice.COVERAGE_NOTE}"
-    with session.run_check(check, record_pass=False):
+    with session.recorder.run_check(check, record_pass=False):
         await session.clean_up()
         await session.reset_and_observe()
 
@@ -154,20 +158,19 @@ class _NetworkFaultRunner:
             raise
 
     async def _verify_outcome(self, call: ProbedCall, traffic: Traffic) -> None:
+        is_error = call.has_succeeded and is_error_result(call.return_value) and not self._success_looks_like_error
+        false_success = Mismatch(
+            "the tool's result would be committed as a success, and its effect is missing",
+            advice.RETURNED_ERROR_FIX if is_error else advice.SWALLOWED_ERROR_FIX,
+        )
+        await check_reported_outcome(self._session, call, false_refusal=_FALSE_REFUSAL, false_success=false_success)
         if call.has_succeeded:
-            await self._verify_success(call, traffic)
-        elif call.declares_no_effect:
-            problem = "the call is declared to have no effect, and it changed the state"
-            await self._session.expect_restored(self._session.start_state, problem, advice.FALSE_REFUSAL_FIX)
-        else:
+            await self._verify_success(traffic, is_error=is_error)
+        elif not call.declares_no_effect:
             await self._recover(call)
 
-    async def _verify_success(self, call: ProbedCall, traffic: Traffic) -> None:
+    async def _verify_success(self, traffic: Traffic, *, is_error: bool) -> None:
         """Check a result that the fence would commit: it must have one effect, and must not deny it."""
-        is_error = is_error_result(call.return_value) and not self._success_looks_like_error
-        if await self._session.wait_for_change() == self._session.start_state:
-            problem = "the tool's result would be committed as a success, and its effect is missing"
-            raise CheckFailedError(problem, fix=advice.RETURNED_ERROR_FIX if is_error else advice.SWALLOWED_ERROR_FIX)
         # The author's `failed=` may accept an error in an optional step after the write, such as a notification.
         is_accepted = self._tool.failed is not None and traffic.has_answered_write
         if is_error and not is_accepted:
@@ -219,7 +222,7 @@ class _NetworkFaultRunner:
         before = session.start_state
         state = await session.wait_for_change()
         change = StateChange.between(before, state)
-        steps = session.steps  # for the report, saved before the baseline calls below clear them
+        steps = tuple(session.recorder.steps)  # for the report, before the baseline calls below clear them
         # The last baseline waits as long as the faulted call took, in case the state changes with time alone.
         delays_s = [0.0] * (_EXTRA_BASELINES - 1) + [time.monotonic() - self._call_started_s]
         # If the backend accepts no more calls, use the baselines collected so far.

@@ -7,7 +7,7 @@ matter. A passing scenario restores the backend if the tool has an undo; a tool 
 - sibling: a second, independent call with equal arguments, or with another key if the tool has `key=`.
 - refusal: a failure that the tool declares to have had no effect.
 
-`with session.run_check(...)` records a failure and carries on. `description` and `when` only label a step's report.
+`run_check` records a failure and carries on. `description` and `when` only label a step in the report.
 """
 
 import asyncio
@@ -16,9 +16,7 @@ from typing import Any, NamedTuple
 
 from epochfence.agents.identity.call_identity import NoKeyError
 from epochfence.calls.call_log import parse_json_object
-from epochfence.clients.tool_errors.error_results import is_error_result
-from epochfence.clients.tool_errors.returned_errors import ToolReportedError
-from epochfence.stories.probe_report import ProbeCheck
+from epochfence.clients.tool_errors.returned_errors import ToolReportedError, is_error_result
 from epochfence.testing.probing import advice
 from epochfence.testing.probing.bystanders import (
     check_tenants_stay_apart,
@@ -28,7 +26,9 @@ from epochfence.testing.probing.bystanders import (
 )
 from epochfence.testing.probing.calls import ProbedCall
 from epochfence.testing.probing.exchanges import Traffic
-from epochfence.testing.probing.session import CheckFailedError, CheckSkippedError, NotStartedError, ProbeSession
+from epochfence.testing.probing.recorder import CheckFailedError, CheckSkippedError
+from epochfence.testing.probing.report import ProbeCheck
+from epochfence.testing.probing.session import NotStartedError, ProbeSession
 from epochfence.testing.probing.states import truncate
 
 _NOT_RESTORED = "the undo returned, and the state is not as before the call"
@@ -51,7 +51,7 @@ async def _check_first_call(session: ProbeSession) -> None:
     except NotStartedError as error:
         raise CheckFailedError(str(error), fix=advice.BEFORE_FIX) from error
     if session.tool.lookup is not None:
-        with session.run_check(ProbeCheck.LOOKUP_BEFORE_CALL):
+        with session.recorder.run_check(ProbeCheck.LOOKUP_BEFORE_CALL):
             _expect_not_found(await session.look_up(call, "before its request is sent", _watch_traffic(session)))
     await session.send(call, traffic=_watch_traffic(session))
     if not call.has_succeeded:
@@ -65,7 +65,7 @@ async def _check_first_call(session: ProbeSession) -> None:
         state_after_call = await session.wait_for_effect()
         session.results.add_pass(ProbeCheck.EFFECT)
         if session.tool.idempotent:
-            with session.run_check(ProbeCheck.ONE_EFFECT_PER_KEY):
+            with session.recorder.run_check(ProbeCheck.ONE_EFFECT_PER_KEY):
                 await _check_idempotent_retry(session, call, state_after_call)
         await lookup_task
     finally:
@@ -77,17 +77,17 @@ async def _check_first_call(session: ProbeSession) -> None:
 async def _check_sibling_and_rollback(session: ProbeSession, call: ProbedCall, state_after_call: Any) -> None:
     lookup_works = {ProbeCheck.LOOKUP_BEFORE_CALL, ProbeCheck.LOOKUP_AFTER_CALL} <= set(session.results.passed)
     if lookup_works and session.can_make_sibling:
-        with session.run_check(ProbeCheck.LOOKUP_IGNORES_EQUAL_CALL):
+        with session.recorder.run_check(ProbeCheck.LOOKUP_IGNORES_EQUAL_CALL):
             await _check_lookup_ignores_sibling(session, state_after_call)
     if session.tool.undo is None:
         if ProbeCheck.TENANTS_STAY_APART not in session.results.skipped:
-            with session.run_check(ProbeCheck.TENANTS_STAY_APART):
+            with session.recorder.run_check(ProbeCheck.TENANTS_STAY_APART):
                 await send_for_other_tenant(session, await session.observe())
         return
     if session.results.findings and await session.observe() != state_after_call:
         return  # a failed check has left extra effects, for which the undo would be blamed
     if await _check_rollback(session, call) and lookup_works and session.tool.key is not None:
-        with session.run_check(ProbeCheck.LOOKUP_IGNORES_EQUAL_CALL):
+        with session.recorder.run_check(ProbeCheck.LOOKUP_IGNORES_EQUAL_CALL):
             await _check_lookup_after_undo(session)
 
 
@@ -109,19 +109,19 @@ async def _check_idempotent_retry(session: ProbeSession, call: ProbedCall, state
 
 async def _check_rollback(session: ProbeSession, call: ProbedCall) -> bool:
     """Undo the call twice, passing its result. Return whether the state was restored and stayed that way."""
-    with session.run_check(ProbeCheck.UNDO_WITH_ANSWER, record_pass=False):
+    with session.recorder.run_check(ProbeCheck.UNDO_WITH_ANSWER, record_pass=False):
         await session.undo(call, _watch_traffic(session), with_result=True)
         await session.expect_restored(session.start_state, _NOT_RESTORED)
-    if session.has_failed(ProbeCheck.UNDO_WITH_ANSWER):
+    if session.recorder.has_failed(ProbeCheck.UNDO_WITH_ANSWER):
         return False
     await _check_repeated_undo(session, call, with_result=True)
-    return not session.has_failed(ProbeCheck.UNDO_TWICE)
+    return not session.recorder.has_failed(ProbeCheck.UNDO_TWICE)
 
 
 async def _check_repeated_undo(session: ProbeSession, call: ProbedCall, *, with_result: bool) -> None:
-    if session.has_failed(ProbeCheck.UNDO_TWICE):
+    if session.recorder.has_failed(ProbeCheck.UNDO_TWICE):
         return
-    with session.run_check(ProbeCheck.UNDO_TWICE):
+    with session.recorder.run_check(ProbeCheck.UNDO_TWICE):
         await session.undo(call, with_result=with_result, when="once more")
         await session.expect_unchanged(session.start_state, "a repeated undo changed the state again")
 
@@ -147,14 +147,14 @@ async def _check_lookup_after_call(session: ProbeSession, call: ProbedCall) -> N
         try:
             lookup_result = await session.look_up(call, when="repeatedly from now on")
         except CheckFailedError:
-            if session.has_failed(ProbeCheck.LOOKUP_BEFORE_CALL):
+            if session.recorder.has_failed(ProbeCheck.LOOKUP_BEFORE_CALL):
                 return False  # this lookup raises to signal "not found", which has already been reported
             raise
         if lookup_result is not None and _parse_return_value(lookup_result) != _parse_return_value(call.stored_result):
             session.results.add_note(advice.LOOKUP_RESULT_NOTE)
         return lookup_result is not None
 
-    with session.run_check(ProbeCheck.LOOKUP_AFTER_CALL):
+    with session.recorder.run_check(ProbeCheck.LOOKUP_AFTER_CALL):
         if not await _measure_lag(session, "lookup", is_found):
             problem = f"lookup did not find the call within {session.max_lag_s:g} s"
             raise CheckFailedError(problem, "the tool's answer", "None")
@@ -221,7 +221,7 @@ async def undo_until_settled(session: ProbeSession, call: ProbedCall) -> None:
 
 async def _check_lost_request(session: ProbeSession) -> None:
     call = await session.open_repeated_call()
-    session.record_step("the request of call A is lost")
+    session.recorder.record_step("the request of call A is lost")
     for when in ("", "once more"):
         await session.undo(call, with_result=False, when=when)
         problem = "the undo changed the state, although its call had done nothing"
@@ -231,11 +231,11 @@ async def _check_lost_request(session: ProbeSession) -> None:
 async def _check_lost_result(session: ProbeSession) -> None:
     call = await session.send_repeated_call()
     await session.wait_for_effect(advice.REUSED_KEY_FIX)
-    session.record_step("that answer is lost")
+    session.recorder.record_step("that answer is lost")
     await undo_until_settled(session, call)
-    if not session.has_failed(ProbeCheck.UNDO_WITHOUT_EFFECT):
+    if not session.recorder.has_failed(ProbeCheck.UNDO_WITHOUT_EFFECT):
         await _check_repeated_undo(session, call, with_result=False)
-    if not session.has_failed(ProbeCheck.UNDO_WITH_ANSWER):
+    if not session.recorder.has_failed(ProbeCheck.UNDO_WITH_ANSWER):
         await _check_repeated_undo(session, call, with_result=True)  # the result arrives after all
 
 
@@ -265,12 +265,15 @@ async def _check_lag_without_deferred(session: ProbeSession) -> None:
 
 async def _check_late_request(session: ProbeSession) -> None:
     call = await session.open_repeated_call()
-    session.record_step("the request of call A is delayed beyond its deadline")
+    session.recorder.record_step("the request of call A is delayed beyond its deadline")
     await session.undo(call, with_result=False)
     # Success is not required: a backend that checks fencing tokens rejects the late request.
     await session.send(call, description="reaches the backend")
-    session.record_step("that answer is lost")
+    session.recorder.record_step("that answer is lost")
+    call.is_write_late = True
     await undo_until_settled(session, call)
+    if call.needs_after:
+        session.results.add_note(advice.AFTER_NOTE)
 
 
 # ---- A refused call --------------------------------------------------------------------------------------------------
@@ -297,7 +300,7 @@ async def _check_refused_call(session: ProbeSession) -> None:
         await session.expect_restored(session.start_state, problem)
         return
     if tool.undo is not None:
-        if tool.lookup is not None and not session.has_failed(ProbeCheck.LOOKUP_BEFORE_CALL):
+        if tool.lookup is not None and not session.recorder.has_failed(ProbeCheck.LOOKUP_BEFORE_CALL):
             await _check_lookup_after_refusal(session, call)
         await undo_until_settled(session, call)
     elif tool.lookup is not None:

@@ -2,80 +2,50 @@
 
 Each step runs user code under a timeout, and a failed check reports the steps that led to it. The *state* is whatever
 the user's `observe` function returns. The tool's *settle* time is how long after its timeout a request can still land.
-Backends may be eventually consistent, so waits scale with the lag measured so far. An expected change is polled for. A
-state that should not change is read after twice the lag of `observe`, so a backend without lag causes no wait.
 """
 
 import asyncio
 import inspect
 import time
 import traceback
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
 from epochfence.agents.scope.call_sites import CURRENT_SCOPE
 from epochfence.agents.state_reader import BeforeFailedError, UnsuitableBeforeError
+from epochfence.calls.ledgers import StateChange
 from epochfence.calls.tools import StateChangedError
 from epochfence.clients.tool_errors.returned_errors import ToolReportedError
-from epochfence.errors import PortableError
-from epochfence.protocol.conventions.ledgers import StateChange
-from epochfence.stories.probe_report import ProbeCheck, ProbeFinding, ProbeResults
-from epochfence.system.backoff import backoff_delays
 from epochfence.testing.probing import advice
 from epochfence.testing.probing.calls import ProbedCall
 from epochfence.testing.probing.exchanges import Traffic
 from epochfence.testing.probing.invoking import Arguments, ToolInvoker, invoke_and_intercept
+from epochfence.testing.probing.recorder import CheckFailedError, CheckSkippedError, ProbeRecorder, ProbeStoppedError
+from epochfence.testing.probing.report import ProbeResults
+from epochfence.testing.probing.shared_scenarios import undo_leftovers
 from epochfence.testing.probing.sockets import patch_sockets
 from epochfence.testing.probing.states import format_difference, snapshot, truncate
+from epochfence.testing.probing.target import Mismatch, ProbeTarget
 from epochfence.testing.probing.workers import call_without_blocking
 from epochfence.text.secret_masking import mask_credentials
 
 Value = TypeVar("Value")
 
-_BASE_WAIT_S = 2.0  # how long an undo gets to become visible or to stop raising, if no lag has been measured
 _MAX_LAG_PAST_SETTLE_S = 3.0
 _RECONNECT_ALLOWANCE_S = 20.0  # extra time for an attempt with a network fault, for its client's backoff
-_FIRST_POLL_S = 0.02
-_POLLS_PER_WAIT = 20
-
-
-@dataclass(eq=False)
-class CheckFailedError(PortableError):
-    """The current check failed. If `fix` is empty, the report shows the check's default fix followed by `hint`."""
-
-    problem: str
-    expected: str = ""
-    observed: str = ""
-    fix: str = ""
-    hint: str = ""
-    steps: tuple[str, ...] = ()  # the steps to report, if not those of the current scenario
-
-
-class CheckSkippedError(Exception):
-    """The current check cannot tell whether the tool is right. The message says why."""
 
 
 class CannotRepeatError(Exception):
     """The backend accepted the call once, but the probe cannot repeat it."""
 
 
-class NotStartedError(Exception):
+class NotStartedError(CheckSkippedError):
     """The tool's `before` failed, so the fence would not start the tool, and the call has no effect."""
 
 
-class ProbeStoppedError(PortableError):
-    """User code hung, or `observe` or `reset` raised. The probe stops because later checks would be unreliable."""
-
-    def __init__(self, problem: str, fix: str) -> None:
-        super().__init__(problem)
-        self.fix = fix
-
-
-class ProbeSession:
+class ProbeSession(ProbeTarget[ProbedCall]):
     def __init__(
         self,
         invoker: ToolInvoker,
@@ -92,9 +62,9 @@ class ProbeSession:
         self.tenant = tenant
         self.other_tenant = other_tenant
         self.tool = invoker.tool
-        self.settle_s = self.tool.settle_ms / 1000
+        results = ProbeResults(self.tool.name, self.tool.settle_ms / 1000)
+        super().__init__(ProbeRecorder(results, advice.get_default_fixes(has_before=self.tool.before is not None)))
         self.max_lag_s = self.settle_s + min(self.tool.timeout_ms / 1000, _MAX_LAG_PAST_SETTLE_S)
-        self.results = ProbeResults(self.tool.name, self.settle_s)
         self.refused_overrides = refused_overrides  # arguments that make the backend refuse the call
         self.other_overrides = other_overrides  # arguments for another key or resource
         self.sibling_overrides = None if self.tool.key is None else other_overrides
@@ -104,14 +74,12 @@ class ProbeSession:
         self.has_reset = reset is not None
         self.has_seen_exchange = False  # a network request with a response
         self.fault_count = 0  # of injected network faults
-        self.start_state: Any = None  # of the backend, when the current scenario began
         self._sent_calls: list[ProbedCall] = []  # the scenario's calls whose tool has run
         self._invoker = invoker
         self._arguments = arguments
         self._observe = observe
         self._reset = reset
         self._hang_timeout_s = hang_timeout_s
-        self._steps: list[str] = []
         self._arguments_by_call: dict[ProbedCall, Arguments] = {}
         self._keyed_calls: dict[str, ProbedCall] = {}
         self._state_changes: list[StateChange] = []
@@ -121,43 +89,6 @@ class ProbeSession:
         self._hang_error: ProbeStoppedError | None = None
 
     # ---- Reporting ---------------------------------------------------------------------------------------------------
-
-    @contextmanager
-    def run_check(self, check: ProbeCheck, *, record_pass: bool = True) -> Iterator[None]:
-        """Record the block's outcome under `check`. CheckFailedError becomes a finding and is suppressed.
-
-        So are CheckSkippedError and NotStartedError, which leave the check without a verdict.
-        Use `record_pass=False` if the block covers only part of the check.
-        """
-        try:
-            yield
-        except CheckFailedError as failure:
-            default_fix = advice.get_default_fix(check, has_before=self.tool.before is not None)
-            fix = failure.fix or f"{default_fix} {failure.hint}".strip()
-            steps = failure.steps or self.steps
-            finding = ProbeFinding(check, failure.problem, steps, failure.expected, failure.observed, fix)
-            self.results.add_finding(finding)
-        except (CheckSkippedError, NotStartedError) as reason:
-            self.results.add_skip(check, str(reason))
-        except ProbeStoppedError as stop:
-            if str(stop) not in (finding.problem for finding in self.results.findings):
-                self.results.add_finding(ProbeFinding(check, str(stop), self.steps, fix=stop.fix))
-            raise
-        else:
-            if record_pass:
-                self.results.add_pass(check)
-
-    @property
-    def steps(self) -> tuple[str, ...]:
-        return tuple(self._steps)
-
-    def has_failed(self, *checks: ProbeCheck) -> bool:
-        return any(check in self.results.failed for check in checks)
-
-    def record_step(self, step: str) -> None:
-        """Add a step to the scenario's trace, collapsing consecutive duplicates from polling."""
-        if step not in self._steps[-1:]:
-            self._steps.append(step)
 
     def get_call_label(self, call: ProbedCall) -> str:
         """Return `call A`, `call B` and so on, in order of creation."""
@@ -183,7 +114,7 @@ class ProbeSession:
             text = mask(text)
         return truncate(text)
 
-    # ---- Timeouts and polling ----------------------------------------------------------------------------------------
+    # ---- Timeouts ----------------------------------------------------------------------------------------------------
 
     async def _run_user_code(self, label: str, function: Callable[[], Awaitable[Value]], extra_s: float = 0) -> Value:
         """Run user code outside any enclosing `fence.step`. An exception fails the check; a hang stops the probe."""
@@ -212,39 +143,6 @@ class ProbeSession:
                 self._hang_error = ProbeStoppedError(problem, advice.HANG_FIX)
             raise self._hang_error
 
-    async def poll(self, timeout_s: float) -> AsyncIterator[float]:
-        """Yield the elapsed seconds at each poll: at 0, then with backoff, and finally at `timeout_s`.
-
-        One poll falls on the settle time, so that callers can tell whether a lag exceeds it.
-        """
-        started_s = time.monotonic()
-        delays_s = backoff_delays(_FIRST_POLL_S, max(timeout_s / _POLLS_PER_WAIT, _FIRST_POLL_S))
-        elapsed_s = 0.0
-        yield elapsed_s
-        while elapsed_s < timeout_s:
-            boundary_s = self.settle_s if elapsed_s < self.settle_s < timeout_s else timeout_s
-            await asyncio.sleep(min(next(delays_s), started_s + boundary_s - time.monotonic()))
-            elapsed_s = time.monotonic() - started_s
-            yield elapsed_s
-
-    def record_lag(self, reader: str, lag_s: float) -> None:
-        """Track the maximum lag per reader: "observe", "lookup" or "undo"."""
-        self.results.lags_s[reader] = max(lag_s, self.results.lags_s.get(reader, 0))
-
-    @property
-    def observe_lag_s(self) -> float:
-        """The longest time so far from a tool's return until `observe` showed its effect."""
-        return self.results.lags_s.get("observe", 0)
-
-    async def wait_out_lag(self) -> None:
-        """Sleep long enough for all writes so far to become visible to the lookup and the undo."""
-        await asyncio.sleep(1.5 * max(self.results.lags_s.values(), default=0))
-
-    @property
-    def wait_timeout_s(self) -> float:
-        """How long to wait for an expected change, given the lag measured so far."""
-        return max(min(self.settle_s, _BASE_WAIT_S), 2 * max(self.results.lags_s.values(), default=0))
-
     # ---- Backend state -----------------------------------------------------------------------------------------------
 
     async def _run_test_callback(self, label: str, function: Callable[[], Awaitable[Value]]) -> Value:
@@ -267,14 +165,9 @@ class ProbeSession:
 
         return await self._run_test_callback("observe", read)
 
-    async def observe(self) -> Any:
-        """Wait for earlier writes to become visible, and return a copy of the state."""
-        await asyncio.sleep(2 * self.observe_lag_s)
-        return await self._read_state()
-
     async def reset_and_observe(self) -> None:
         """Clear the previous scenario, call `reset` if there is one, and record the start state."""
-        for collection in (self._steps, self._arguments_by_call, self._keyed_calls, self._sent_calls):
+        for collection in (self.recorder.steps, self._arguments_by_call, self._keyed_calls, self._sent_calls):
             collection.clear()
         self._state_changes.clear()
         if self._reset is not None:
@@ -286,11 +179,7 @@ class ProbeSession:
         """Undo the scenario's remaining effects, unless `reset` will. Return False if the undos fail to do so."""
         if self.tool.undo is None or self.has_reset:
             return True
-        for call in reversed(dict.fromkeys(self._sent_calls)):
-            if await self.observe() != self.start_state:
-                await self.wait_out_lag()
-                with suppress(CheckFailedError):
-                    await self.undo(call, with_result=call.has_succeeded, when="to clean up")
+        await undo_leftovers(self, dict.fromkeys(self._sent_calls))
         return bool(await self.observe() == self.start_state)
 
     async def wait_for_effect(self, fix: str = "") -> Any:
@@ -304,33 +193,14 @@ class ProbeSession:
         hint = advice.NO_STATE_HINT if self.start_state is None else ""
         raise CheckFailedError(problem, "any other state", truncate(repr(self.start_state)), fix, hint)
 
-    async def wait_for_change(self) -> Any:
-        """Poll for as long as the measured lag suggests, and return the new state, or the start state on timeout."""
-        async for _ in self.poll(self.wait_timeout_s):
-            state = await self.observe()
-            if state != self.start_state:
-                return state
-        return self.start_state
+    def build_failure(self, mismatch: Mismatch, states: tuple[Any, Any] | None = None) -> CheckFailedError:
+        expected, observed = ("", "") if states is None else format_difference(*states)
+        return CheckFailedError(mismatch.problem, expected, observed, mismatch.fix)
 
-    async def expect_unchanged(self, expected: Any, problem: str, fix: str = "") -> None:
-        observed = await self.observe()
-        if observed != expected:
-            raise CheckFailedError(problem, *format_difference(expected, observed), fix)
-
-    async def expect_restored(self, expected: Any, problem: str, fix: str = "") -> None:
-        """Poll until the state equals `expected`. Fail the check on timeout."""
-        observed = None
-        async for elapsed_s in self.poll(self.wait_timeout_s):
-            observed = await self.observe()
-            if observed != expected:
-                continue
-            if elapsed_s:
-                self.results.add_note(advice.EARLY_RETURN_NOTE)
-            return
-        # A state seen neither before nor after the call suggests that the undo left a record, such as a refund.
+    def _get_restore_hint(self, observed: Any) -> str:
+        """A state seen neither before nor after the call suggests that the undo left a record, such as a refund."""
         is_new_state = len(self._seen_states) > 1 and observed not in self._seen_states
-        hint = advice.UNDO_RECORDS_HINT if is_new_state else ""
-        raise CheckFailedError(problem, *format_difference(expected, observed), fix, hint=hint)
+        return advice.UNDO_RECORDS_HINT if is_new_state else ""
 
     # ---- Calls -------------------------------------------------------------------------------------------------------
 
@@ -382,17 +252,17 @@ class ProbeSession:
         """Run one attempt of the tool. Store its outcome in `call` and its network exchanges in `traffic`."""
         self.results.calls += 1
         self._sent_calls.append(call)
-        step_index = len(self._steps)
-        self._steps.append(f"{self.get_call_label(call)} {description}")
+        step_index = len(self.recorder.steps)
+        self.recorder.steps.append(f"{self.get_call_label(call)} {description}")
         started_s = time.monotonic()
         call.traffic = traffic
         has_fault = traffic is not None and traffic.fault is not None
         attempt = partial(invoke_and_intercept, self._invoker, self._arguments_by_call[call], call)
         await self._run_with_traffic("the tool", attempt, traffic)
         if traffic is not None and traffic.injected_fault:
-            self.record_step(f"the tool {self.describe_outcome(call)}")
+            self.recorder.record_step(f"the tool {self.describe_outcome(call)}")
         else:
-            self._steps[step_index] += f", and {self.describe_outcome(call)}"
+            self.recorder.steps[step_index] += f", and {self.describe_outcome(call)}"
         timeout_s = (self.tool.max_timeout_ms or self.tool.timeout_ms) / 1000
         if not has_fault and time.monotonic() - started_s > timeout_s:
             self.results.add_note("a call took longer than the tool's timeout, so the fence would have found it late")
@@ -415,7 +285,7 @@ class ProbeSession:
             if traffic.injected_fault:
                 self.fault_count += 1
                 traffic.injected_fault = self._redact(traffic.injected_fault)
-                self.record_step(traffic.injected_fault)
+                self.recorder.record_step(traffic.injected_fault)
 
     async def undo_once(
         self, call: ProbedCall, traffic: Traffic | None = None, *, with_result: bool, when: str = ""
@@ -423,7 +293,7 @@ class ProbeSession:
         """Run the undo. `when` only describes the step in the report."""
         result_text = "with the answer" if with_result else "without an answer"
         step = f"the undo of {self.get_call_label(call)} runs {result_text}"
-        self.record_step(f"{step}, {when}" if when else step)
+        self.recorder.record_step(f"{step}, {when}" if when else step)
         self.results.undos += 1
         undo = partial(call.undo, with_result=with_result, traffic=traffic)
         try:
@@ -466,6 +336,6 @@ class ProbeSession:
     async def look_up(self, call: ProbedCall, when: str, traffic: Traffic | None = None) -> bytes | None:
         """Run the tool's lookup. Return the serialized result, or None if it finds no effect."""
         step = f"lookup is asked for {self.get_call_label(call)}, {when}"
-        if step not in self._steps:
-            self.record_step(step)
+        if step not in self.recorder.steps:
+            self.recorder.record_step(step)
         return await self._run_with_traffic("lookup", partial(call.look_up, traffic), traffic)

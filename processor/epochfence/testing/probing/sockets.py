@@ -27,7 +27,7 @@ from types import ModuleType
 from typing import Any
 from unittest.mock import patch
 
-from epochfence.system.contexts import keep_in_empty_context
+from epochfence.system.tasks import keep_in_empty_context
 from epochfence.testing.probing.exchanges import BAD_GATEWAY_RESPONSE, CLOSE_HEADER, Traffic
 
 _Function = Callable[..., Any]

@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from epochfence.protocol.conventions.ledgers import StateChange
+from epochfence.calls.ledgers import StateChange
 
 
 class ProbedStateHistory(NamedTuple):
@@ -15,6 +15,12 @@ class ProbedStateHistory(NamedTuple):
 
     async def fetch_outer_results(self) -> list[bytes | None]:
         return self.outer_results
+
+    async def fetch_outer_arguments(self) -> list[bytes | None]:
+        return []  # each undo is a first look
+
+    async def fetch_own_changes(self) -> list[StateChange]:
+        return []  # so each run of an undo is judged afresh
 
     async def fetch_changes(self) -> list[StateChange]:
         return self.changes

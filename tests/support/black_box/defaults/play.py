@@ -197,6 +197,8 @@ def _read_answer(messages, order):
     calls = [call for message in messages[start:] for call in message.get("tool_calls", ())]
     for call in reversed(calls):
         if (call["function"]["name"], json.loads(call["function"]["arguments"])) == order:
+            if "was already done" in texts[call["id"]]:  # in another conversation
+                return NOTHING_NEW
             if not texts[call["id"]].startswith('{"done"'):
                 return NOT_DONE
             return NOTHING_NEW if f"{order.tool} did not run again" in str(messages[start:]) else DONE

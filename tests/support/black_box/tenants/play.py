@@ -38,13 +38,17 @@ def play_tenants(seed):
 
 
 class TenantsScenario(FleetScenario):
+    customer_class = None
+    """A subclass of `Customer`, if any."""
+
     def __init__(self, seed):
         super().__init__(Plan(f"fleet {seed}"))
         self.chance = random.Random(f"tenants {seed}")
         self._former = self.chance.choice(["none", "none", "unknown", "name", "function"])
         self.theatre = Theatre(self.plan, self._note, self._fault)
         self.visitors = count()
-        self.customers = {tenant: Customer(self, tenant, Plan(f"{tenant} {seed}")) for tenant in TENANTS}
+        create = self.customer_class or Customer
+        self.customers = {tenant: create(self, tenant, Plan(f"{tenant} {seed}")) for tenant in TENANTS}
 
     async def run(self):
         asyncio.get_running_loop().set_exception_handler(lambda _, context: self._fault("error", repr(context)))
@@ -54,8 +58,10 @@ class TenantsScenario(FleetScenario):
                 if self._former != "none":
                     await self._work_before_tenants()
                 self._tasks += [outside(self._supervise(slot)) for slot in range(2)]
+                self._start_faults()
                 await asyncio.gather(*(one.work() for one in self.customers.values()))
                 await asyncio.sleep(REST_S)
+                await self._judge_log()
                 for one in self.customers.values():
                     one.judge(has_former_calls=self._former != "none")
                 if len(self.theatre.list_redeemers()) > 1:
@@ -65,10 +71,20 @@ class TenantsScenario(FleetScenario):
         finally:
             self._end()
 
+    def _connect(self, opening, *, is_former=False):
+        return opening
+
+    def _start_faults(self):
+        """For faults beyond the plan's."""
+
+    async def _judge_log(self):
+        """For what the shops cannot show."""
+
     async def _work_before_tenants(self):
         self._note(f"the former tenant is: {self._former}")
         tools = declare_tools(lambda _: self.customers["acme"].shop)
-        async with Fence.open(tools.values(), connection=self._cluster.connect(), tenant=None) as fence:
+        connection = self._connect(self._cluster.connect(), is_former=True)
+        async with Fence.open(tools.values(), connection=connection, tenant=None) as fence:
             with fence.step("acme/old", step=1, tool_call_id="a"), suppress(*_REFUSALS):
                 await tools["pay"](invoice=0, cents=1200)
                 await tools["send_receipt"](order=7, number=0, text="hi")
@@ -84,7 +100,7 @@ class TenantsScenario(FleetScenario):
         options = {"tenant": customer.get, "former_tenant": _FORMER_TENANTS[self._former]}
         on_attention = with_all_clear(self._open_alert, self._close_alert)
         async with (
-            machine.connect(self._cluster) as connection,
+            self._connect(machine.connect(self._cluster)) as connection,
             Fence.open(tools.values(), connection=connection, on_attention=on_attention, **options) as fence,
         ):
             self._replicas[slot] = Replica(machine, fence, tools)

@@ -160,7 +160,7 @@ async def _take_back(world, replica, model, request):
     goes = {id_of[call] for call in stood if call.is_gone}
     gone = {id_of[call] for call in model.calls if call.is_gone}
     left = {id_of[call] for call in asked if not call.is_gone}
-    preview, undone_before = await world.preview(request), len(world.undone)
+    (preview, has_written), undone_before = await world.preview(request), len(world.undone)
     report = await replica.do(request)
     shown = {state: {call for call in preview if preview[call] == state} for state in ("to undo", "cannot be undone")}
     undone, not_undone = ({line.call_id for line in lines} for lines in (report.undone, report.not_undone))
@@ -171,6 +171,7 @@ async def _take_back(world, replica, model, request):
     if request.do == "undo" and in_order[-1:] == [request.call]:
         in_order.pop()  # its own effect goes after all that it has held
     checks = {
+        "the preview has written to a ledger": not has_written,
         f"the preview would undo {shown['to undo']}, and the model {goes}": shown["to undo"] == goes,
         f"the preview leaves {shown['cannot be undone']}, and the model {left}": shown["cannot be undone"] == left,
         f"the report has undone {undone}, and the model {goes}": goes <= undone <= gone,

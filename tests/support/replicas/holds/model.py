@@ -29,6 +29,8 @@ class Model:
                     self._go(call)
             elif outer is not None and (outer is not same[0].outer or ORIGINAL_CALLER not in same[0].holders):
                 same[0].holders.add(outer)
+            elif outer is None and conversation != same[0].conversation:
+                same[0].holders.add(conversation)
 
     def _release(self, call, holder):
         call.holders.discard(holder)
@@ -62,4 +64,6 @@ class Model:
         for call in chosen:
             if not self._is_part_of_a_keyed_call(call):
                 self._release(call, ORIGINAL_CALLER)
+        for call in [call for call in self.calls if conversation in call.holders and not call.is_gone]:
+            self._release(call, conversation)
         return chosen

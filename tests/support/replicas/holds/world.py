@@ -8,6 +8,7 @@ import asyncio
 from collections import Counter
 from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
+from unittest import mock
 
 from epochfence.agents import Fence, fenced, this_call
 from epochfence.agents.scope.call_sites import CURRENT_SCOPE
@@ -76,6 +77,22 @@ def effects_of(model):
     return Counter(call.name for call in model.calls if not call.is_gone and call.kind != "transaction")
 
 
+class _WatchedLog(CallLog):
+    """Puts a spy around each ledger that it hands out."""
+
+    def __init__(self, connection):
+        super().__init__(connection, "operator", 30_000)
+        self._spies = []
+
+    def ledger(self, definition):
+        self._spies.append(mock.Mock(wraps=super().ledger(definition)))
+        return self._spies[-1]
+
+    @property
+    def has_written(self):
+        return any(spy.append.called or spy.close.called for spy in self._spies)
+
+
 class World:
     """A log, and a shop whose effects are named by the call_ids that made them."""
 
@@ -93,15 +110,15 @@ class World:
         return [record.call_id for record in self.cluster.records() if not record.closed]
 
     async def preview(self, request):
-        """The state of each call in the lines of `epochfence undo`."""
+        """The state of each call in the lines of `epochfence undo`, and whether the preview has written anything."""
         call_id = None if request.call is None else self.started[request.call]
         async with self.cluster.connect() as connection:
-            asked = OperatorRollback(CallLog(connection, "operator", 30_000))
+            asked = OperatorRollback(log := _WatchedLog(connection))
             if request.do == "undo":
                 await asked.select_call(call_id)
             else:
                 await asked.select_conversation(request.what, call_id, None)
-            return {line.call_id: line.state for line in await asked.preview()}
+            return {line.call_id: line.state for line in await asked.preview()}, log.has_written
 
 
 class Replica:
@@ -129,7 +146,7 @@ class Replica:
         common = {"undo": undo, "timeout": 20, "settle": 0}
         self._tools = {
             "plain": fenced(name="plain", **common)(work),
-            "keyed": fenced(name="keyed", key=lambda args: args["name"], **common)(work),
+            "keyed": fenced(name="keyed", key=lambda args: args["name"], share_result=True, **common)(work),
         }
 
     @asynccontextmanager

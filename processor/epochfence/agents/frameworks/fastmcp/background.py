@@ -10,6 +10,7 @@ from weakref import WeakKeyDictionary
 
 from epochfence.agents.adapter import CallIdentity
 from epochfence.agents.fence import Fence
+from epochfence.agents.mcp import McpToolRequest
 from epochfence.agents.scope.call_sites import CallScope, ModelCall, create_model_call_scope
 from epochfence.agents.tool_options import FenceInterface
 from epochfence.errors import extra
@@ -35,13 +36,14 @@ else:
         return fastmcp_context.request_context.experimental.is_task
 
 
-async def reject_key_for_background_task(fence: Fence, name: str, fastmcp_context: Context) -> None:
-    """Raise ToolError if the idempotency key that a client has sent would be ignored.
+async def reject_ignored_meta(fence: Fence, name: str, request: McpToolRequest, fastmcp_context: Context) -> None:
+    """Raise ToolError if the idempotency key or the conversation that a client has sent would be ignored.
 
     Every request creates a new task, so a retry would duplicate the effect. A tool with `@fenced(key=…)` is safe,
     because it derives a key from its arguments.
     """
-    if not _may_run_as_task(fastmcp_context):
+    has_meta = request.has_idempotency_key or request.conversation is not None
+    if not has_meta or not _may_run_as_task(fastmcp_context):
         return
     tool: Any = await fastmcp_context.fastmcp.get_tool(name)
     if tool is None or not tool.task_config.supports_tasks():
@@ -50,6 +52,11 @@ async def reject_key_for_background_task(fence: Fence, name: str, fastmcp_contex
     while getattr(tool, "_server", None) is not None:
         tool = await tool._server.get_tool(tool._original_name)
     fenced = fence.tool_of(tool)
+    if fenced is not None and request.conversation is not None:
+        raise ToolError(
+            f"{name} is a background task, which no rollback of a conversation would find, and was not started. Send "
+            "the request without the conversation, or not as a task"
+        )
     if fenced is not None and fenced.key is None:
         raise ToolError(
             f"{name} is a background task, which cannot keep an idempotency key, and was not started. Send the "
@@ -68,5 +75,11 @@ def find_task_call_scope(fence: FenceInterface) -> CallScope | None:
     delivery = sys.modules["docket.dependencies"].current_execution.get()
     # The task id is stable across redeliveries and requests for input. The other two values are fixed labels.
     identity = CallIdentity(scope="mcp task", step=task.task_id, tool_call_id="task")
-    call = ModelCall(lambda: identity, name="", asks=(InputRequiredResult,), conversation=lambda: None)
+    call = ModelCall(
+        lambda: identity,
+        name="",
+        asks=(InputRequiredResult,),
+        questions=(InputRequiredResult,),
+        conversation=lambda: None,
+    )
     return _SCOPE_BY_DELIVERY.setdefault(delivery, create_model_call_scope(fence, call))

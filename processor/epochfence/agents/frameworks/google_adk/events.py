@@ -9,12 +9,11 @@ from typing import Any
 
 from epochfence.agents.frameworks.google_adk.exclusive_runs import find_exclusive_run
 from epochfence.agents.history import restored_ids, rules
-from epochfence.agents.history.rules import ContentReader, Message, MessageKind, ModelToolCall
+from epochfence.agents.history.rules import ContentReader, Message, MessageKind
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
 from epochfence.errors import extra
 
 with extra("google-adk"):
-    from google.adk import Context
     from google.adk.events import Event
     from google.adk.sessions import Session
     from google.genai.types import Content, FunctionResponse, Part
@@ -27,7 +26,7 @@ IS_NOTE_KEY = "epochfence_note"
 FOR_OTHER_AGENTS_KEY = "epochfence_for_other_agents"
 """Marks a note that tells the session's other agents about a restored call. Its own agent does not see it."""
 RESTORED_SUCCESSES_KEY = "epochfence_successes"
-"""The call_ids of the successful calls whose results the event fills in, so that none is restored twice."""
+"""Written up to 0.10.0: the call_ids of the successes whose results the event fills in, which need no restoring."""
 
 
 def drop_rewound(events: Sequence[Event]) -> list[Event]:
@@ -48,32 +47,6 @@ def list_results(events: Sequence[Event]) -> list[FunctionResponse]:
     real_events = [event for event in events if event.error_code != _ABORTED_ERROR_CODE]
     results = [result for event in real_events for result in event.get_function_responses()]
     return [result for result in results if result.response != {"error": rules.PLACEHOLDER_RESULT}]
-
-
-def find_unanswered_calls(events: Sequence[Event], context: Context) -> list[ModelToolCall]:
-    """Return the calls without a result in the agent's last message, if the user has sent a message since.
-
-    Otherwise the run is resuming, and ADK retries these calls itself. Long-running calls may still be pending.
-    """
-    index = _find_last_model_message(events, context)
-    if index is None:
-        return []
-    event, *later_events = events[index:]
-    user_events = [later for later in later_events if later.author == "user"]
-    if not any(later.content and not later.get_function_responses() for later in user_events):
-        return []
-    excluded_ids = {result.id for result in list_results(later_events)} | set(event.long_running_tool_ids or ())
-    calls = [call for call in event.get_function_calls() if call.id not in excluded_ids]
-    return [ModelToolCall(call.id or "", call.name or "", call.args or {}) for call in calls]
-
-
-def _find_last_model_message(events: Sequence[Event], context: Context) -> int | None:
-    invocation = context.get_invocation_context()
-    origin = (context.agent_name, invocation.branch, invocation.isolation_scope, "model")
-    for index, event in reversed(list(enumerate(events))):
-        if event.content and (event.author, event.branch, event.isolation_scope, event.content.role) == origin:
-            return index
-    return None
 
 
 def list_tagged_texts(session: Session, key: str) -> list[str]:

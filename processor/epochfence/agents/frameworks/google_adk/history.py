@@ -66,7 +66,13 @@ def build_history(
         # Enables the check for a resent user message. Safe on every request, as only a new agent run adds a message.
         # A sub-agent has no such check, and each of its requests would count as another sub-agent.
         begins_run=current_model_call() is None,
+        run_key=None if context is None else get_run_key(context),
     )
+
+
+def get_run_key(context: Context) -> tuple[str, str | None]:
+    """Agents that hand over to each other share a branch, and parallel ones do not."""
+    return context.invocation_id, context.branch
 
 
 def list_calls(events: Sequence[Event], context: Context | None) -> list[tuple[str, str]]:

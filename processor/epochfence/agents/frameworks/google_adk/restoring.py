@@ -20,13 +20,12 @@ from epochfence.agents.adapter import MissedCall
 from epochfence.agents.frameworks.google_adk.events import (
     FOR_OTHER_AGENTS_KEY,
     IS_NOTE_KEY,
-    RESTORED_SUCCESSES_KEY,
     build_text_content,
     list_tagged_texts,
     to_message,
 )
 from epochfence.agents.history import ordering, restored_ids, rules
-from epochfence.agents.history.rules import Message, MessageKind, ModelToolCall
+from epochfence.agents.history.rules import Message, MessageKind
 from epochfence.agents.restoring import Restored
 from epochfence.errors import extra
 
@@ -44,7 +43,7 @@ _PLACEHOLDER_SIGNATURE = b"skip_thought_signature_validator"
 
 
 async def add_to_session_and_request(additions: Restored, context: Context, request: LlmRequest) -> None:
-    """Before a model request, add the note, and the calls that the session has lost entirely."""
+    """Before a model request, add the note, and the calls whose results the session lacks."""
     # Some providers require a model message between a tool result and a user message.
     filler = build_text_content("model", rules.FILLER_REPLY)
     # History trimming would mistake a stored user message for the start of a turn.
@@ -68,28 +67,6 @@ async def add_to_session_and_request(additions: Restored, context: Context, requ
     messages = map(convert, [*request.contents, *new_contents])
     arranged = ordering.arrange_messages(messages, convert(filler), build_text_content)
     request.contents = [_to_content(message) for message in arranged]
-
-
-async def fill_in_results(
-    unanswered: Sequence[ModelToolCall], additions: Restored, context: Context, tools: Mapping[str, BaseTool]
-) -> None:
-    """When an agent starts, complete in place the calls that the session has without a result.
-
-    If the log has a result for any of them, store one for each: the real one or a placeholder.
-    """
-    if not additions.in_place:
-        return
-    parts = []
-    for model_call, recovered in additions.for_each(unanswered):
-        if recovered is None:
-            result = {"error": rules.PLACEHOLDER_RESULT}
-        else:
-            result = await _restore_result(recovered, additions, context, tools)
-        parts.append(_build_result_part(model_call.tool_call_id, model_call.name, result))
-    successes = [call.call_id for call in additions.in_place if call.error is None]
-    await _append_event(Content(role="user", parts=parts), context, {RESTORED_SUCCESSES_KEY: successes})
-    # Needed even with a single agent: if a result were the last event, ADK would drop the user's message.
-    await _notify_other_agents(additions.in_place, context)
 
 
 async def _append_event(content: Content, context: Context, metadata: dict[str, Any] | None) -> None:

@@ -33,7 +33,7 @@ def build_missing_messages(
         if (call := recovered_results.pop(tool_call.tool_call_id, None)) is not None:
             added.append(_build_result(call, additions))
         else:
-            text = rules.PLACEHOLDER_RESULT
+            text = additions.placeholder_for(tool_call.tool_call_id)
             added.append(_build_tool_message(tool_call.name, tool_call.tool_call_id, text, is_error=True))
     # Some providers reject a user message right after a tool result, so a filler reply must separate the two.
     if ordering.needs_filler([*messages, *wrap_messages(added)]):

@@ -18,7 +18,12 @@ from typing import Any, TypeVar
 from weakref import WeakSet
 
 from epochfence.agents.frameworks.langchain.bookmarks import find_recent_start, get_state_bookmark, locate_bookmark
-from epochfence.agents.frameworks.langchain.langgraph_runs import get_namespace, get_parallel_agent_calls, get_thread_id
+from epochfence.agents.frameworks.langchain.langgraph_runs import (
+    get_agent_key,
+    get_namespace,
+    get_parallel_agent_calls,
+    get_thread_id,
+)
 from epochfence.agents.frameworks.langchain.messages import (
     WrappedMessage,
     find_replayed_success_ids,
@@ -29,9 +34,9 @@ from epochfence.agents.frameworks.langchain.messages import (
 )
 from epochfence.agents.frameworks.langchain.turns import find_turn_in_messages, get_text, has_turn_ids
 from epochfence.agents.history import ordering, rules
+from epochfence.agents.history.provider_messages import group_results, pair_results
 from epochfence.agents.history.result_attribution import SavedResult
 from epochfence.agents.history.rules import MessageKind, ModelToolCall
-from epochfence.agents.history.saved_results import group_results, pair_results
 from epochfence.agents.restoring import BOOKMARK, History
 from epochfence.errors import extra
 
@@ -165,6 +170,7 @@ def _build_history(
         bookmark=location.bookmark,
         turn=find_turn_in_messages(messages, config),
         begins_run=is_first_request,
+        run_key=get_agent_key(config),
         # What the model already knows, and must not be told twice.
         answered=answered,
         has_older_answers=location.is_only_in_state and is_first_request,  # the last reply may have been removed

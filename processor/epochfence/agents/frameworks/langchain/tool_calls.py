@@ -27,7 +27,7 @@ with extra("langchain"):
     from langchain_core.messages import AIMessage, ToolCall, ToolMessage
     from langchain_core.runnables import RunnableConfig
     from langchain_core.tools import BaseTool
-    from langgraph.errors import GraphBubbleUp
+    from langgraph.errors import GraphBubbleUp, GraphInterrupt
     from langgraph.prebuilt.tool_node import ToolCallRequest, ToolInvocationError
     from langgraph.types import Command
 
@@ -46,6 +46,7 @@ def to_model_tool_call(fence: Fence, request: ToolCallRequest, method: str) -> M
         tool_call["args"],
         tool=tool,
         asks=(GraphBubbleUp,),  # the exceptions by which a tool asks for user input, before it has any effect
+        questions=(GraphInterrupt,),
         rebuild=tuple if has_artifact(request.tool) else None,  # a stored (content, artifact) is a JSON list
         turn=partial(find_turn, request.state, request.runtime.config),
         exclusive_run=langgraph_runs.get_or_create_run(request.runtime.config),

@@ -59,13 +59,16 @@ def find_turn(state: Any, config: RunnableConfig) -> Turn | None:
 
 def find_turn_in_messages(messages: list[BaseMessage], config: RunnableConfig) -> Turn | None:
     """Return the current turn, or None if the config has no turn ids and there is no user message."""
+    dialogue = _iter_dialogue_reversed(messages)
     # The latest user message is the first item, or the second if the model has replied to it.
-    newest_two = list(islice(_iter_dialogue_reversed(messages), 2))
+    newest = list(islice(dialogue, 2))
+    while newest and newest[-1].kind is MessageKind.USER and (earlier := next(dialogue, None)):
+        newest.append(earlier)  # back to the last reply before that message
     turn_ids = TurnIds.of_run(config.get("configurable"), get_or_create_run(config))
-    turn = find_current_turn(newest_two[::-1], _CONTENT_READER, turn_ids)
+    turn = find_current_turn(newest[::-1], _CONTENT_READER, turn_ids)
     if turn is None:
         return None
-    # For speed, `turn` was built from two messages. The digests need all of them, so compute those on demand.
+    # For speed, `turn` was built from the newest messages. The digests need all of them, so compute those on demand.
     return replace(turn, hash_texts=partial(_hash_dialogue, messages))
 
 

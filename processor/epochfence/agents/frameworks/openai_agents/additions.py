@@ -17,9 +17,9 @@ from epochfence.agents.fence import Fence
 from epochfence.agents.frameworks.openai_agents.missing import Item
 from epochfence.agents.history.provider_messages import get_text
 from epochfence.agents.restoring import Restored
+from epochfence.calls import ledgers
+from epochfence.calls.ledgers import HistoryAddition
 from epochfence.clients.ledgers import EntryTooLargeError
-from epochfence.protocol.conventions import ledgers
-from epochfence.protocol.conventions.ledgers import HistoryAddition
 
 _RETENTION_MS = 30 * 24 * 3600 * 1000
 _ERROR_SUBJECT = "the conversation"  # what an error message names if the log is unavailable

@@ -22,8 +22,8 @@ from epochfence.agents.frameworks.openai_agents.additions import hash_prefixes, 
 from epochfence.agents.frameworks.openai_agents.items import find_turn, get_last_user_text, has_calls
 from epochfence.agents.frameworks.openai_agents.missing import Item
 from epochfence.agents.history.turns import Turn, TurnIds
+from epochfence.calls.ledgers import HistoryAddition
 from epochfence.errors import extra
-from epochfence.protocol.conventions.ledgers import HistoryAddition
 from epochfence.system.bounded_dict import BoundedDict
 
 with extra("openai-agents"):

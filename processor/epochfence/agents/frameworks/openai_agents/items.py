@@ -9,9 +9,14 @@ from typing import Any
 
 from epochfence.agents.frameworks.openai_agents.missing import FILLER_REPLY_ITEM, Item
 from epochfence.agents.history import ordering
-from epochfence.agents.history.provider_messages import CONTENT_READER, ResponsesFormat, build_text_item, get_text
+from epochfence.agents.history.provider_messages import (
+    CONTENT_READER,
+    ResponsesFormat,
+    build_text_item,
+    get_text,
+    group_results,
+)
 from epochfence.agents.history.rules import MessageKind
-from epochfence.agents.history.saved_results import group_results
 from epochfence.agents.history.turns import Turn, TurnIds, find_current_turn
 from epochfence.agents.restoring import History
 

@@ -33,8 +33,8 @@ from epochfence.agents.frameworks.openai_agents.missing import Item, build_missi
 from epochfence.agents.history.turns import TurnIds
 from epochfence.agents.restoring import History, Restore
 from epochfence.agents.scope.accessors import current_model_call
+from epochfence.calls.ledgers import HistoryAddition
 from epochfence.errors import extra
-from epochfence.protocol.conventions.ledgers import HistoryAddition
 
 with extra("openai-agents"):
     from agents import Session

@@ -5,6 +5,7 @@ too, both are added. The tool does not run again, but its result passes the appl
 """
 
 from collections.abc import Sequence
+from copy import copy
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -24,7 +25,7 @@ from epochfence.agents.frameworks.pydantic_ai.edits import (
     replace_message,
 )
 from epochfence.agents.frameworks.pydantic_ai.history import find_last_response_index, to_list
-from epochfence.agents.history import recorded_result, rules
+from epochfence.agents.history import recorded_result
 from epochfence.agents.history.rules import ModelToolCall
 from epochfence.agents.restoring import Restored
 from epochfence.errors import extra
@@ -41,6 +42,7 @@ with extra("pydantic-ai"):
     )
     from pydantic_ai.models import ModelRequestContext
     from pydantic_ai.tool_manager import ValidatedToolCall
+    from pydantic_ai.usage import RunUsage
 
 _TOOL_RETURN_ADAPTER: TypeAdapter[Any] = TypeAdapter(ToolReturn)
 _CONTENT_ADAPTER: TypeAdapter[Any] = TypeAdapter(ToolReturnContent)
@@ -68,7 +70,7 @@ class HistoryRestorer:
         results = []
         for model_call, logged_call in self.additions.for_each(unanswered):
             if logged_call is None:
-                text = rules.PLACEHOLDER_RESULT
+                text = self.additions.placeholder_for(model_call.tool_call_id)
                 results.append(ToolReturnPart(model_call.name, text, model_call.tool_call_id, outcome="interrupted"))
             else:
                 results.append(await self._restore_result(logged_call))
@@ -129,7 +131,8 @@ async def _replay_through_hooks(call: MissedCall, ctx: RunContext[Any]) -> Any:
 
     Validation is skipped because unlogged arguments are unavailable, and approval because the call has already run.
     """
-    manager: Any = ctx.tool_manager
+    manager: Any = copy(ctx.tool_manager)
+    manager.ctx = replace(manager.ctx, usage=RunUsage())  # nothing runs, so nothing counts for `tool_calls_limit`
     call_part = ToolCallPart(call.name, dict(call.arguments), call.tool_call_id)
     context = replace(ctx, tool_name=call.name, tool_call_id=call.tool_call_id, tool_call_approved=True)
     validated = ValidatedToolCall(

@@ -1,3 +1,16 @@
+// The printed link has the password, which every relative link would inherit.
+document.head.append(Object.assign(document.createElement('base'), {href: location.origin + location.pathname + location.search}));
+
+// A search keeps what was typed into the filter's fields, although Narrow was not pressed.
+document.querySelector('[role=search]').addEventListener('formdata', ({formData}) => {
+  const fields = document.querySelector('.narrow');
+  if (!fields) return;
+  const text = formData.get('text');
+  for (const name of [...formData.keys()]) formData.delete(name);
+  for (const [name, value] of new FormData(fields)) if (value && name !== 'anywhere') formData.set(name, value);
+  formData.set('text', text);
+});
+
 addEventListener('click', async ({target: button}) => {
   if (!button.matches('button.copy')) return;
   const command = button.previousElementSibling;

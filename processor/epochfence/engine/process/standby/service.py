@@ -1,7 +1,19 @@
-"""Runs a worker's standby, and delays its join until it can take over partitions without loading them."""
+"""Start and stop a worker's standby, and delay the worker's join until its copies are *warm*: nearly up to date.
+
+A worker that joins its group gets partitions at once, and they stall while it loads their tables. So a new worker first
+copies those tables, while the other members still serve them. It goes through three phases:
+
+    WARMING_UP   it has not joined yet, and waits for its copies
+    JOINED       it serves its partitions, and /ready waits for the copies that a failover would need
+    READY        /ready no longer depends on the copies
+
+The last phase is final. A departure makes all workers load new copies, and Kubernetes may evict pods that are not
+ready.
+"""
 
 import time
 from collections.abc import Callable
+from enum import Enum, auto
 
 from confluent_kafka.admin import AdminClient
 
@@ -25,6 +37,12 @@ _WARM_UP_POLL_S = 0.25
 _STOP_TIMEOUT_S = 2.0
 
 
+class _Phase(Enum):
+    WARMING_UP = auto()
+    JOINED = auto()
+    READY = auto()
+
+
 class Standby:
     """With `own_share_only`, it copies only the partitions that the worker gets when it joins."""
 
@@ -44,9 +62,8 @@ class Standby:
         self._slot = slot
         self._store = store
         self._metrics = metrics
-        self._is_warming_up = False
+        self._phase = _Phase.JOINED
         self._is_warm = False
-        self._delays_readiness = True
         self._peers = Peers(settings, bootstrap, slot)
         self.readers = ReaderPool(admin, options.tail_reader_config(settings, bootstrap), topics)
         self.follower = Follower(
@@ -56,27 +73,31 @@ class Standby:
             readers=self.readers,
             make_decoder=lambda: OutputDecoder(TopicSchemaLookup(settings, bootstrap, admin)),
             open_store=store.open_table,
-            select=self._select_partitions,
-            report=self._on_lags,
+            select=self._choose_copies,
+            report=self._record_lags,
         )
 
     def start(self, should_stop: Callable[[], bool]) -> None:
         """Return when the copies are warm, nobody else serves the partitions, or loading fails. Raises Stopped."""
         self._peers.members = self._peers.fetch_members()
         # A store that is locked belongs to a process with this slot, which gives it up only when it is fenced.
-        self._is_warming_up = self.has_peers and self._store.try_open()
-        if self._is_warming_up:
+        if self.has_peers and self._store.try_open():
+            self._phase = _Phase.WARMING_UP
             log.info("warming up", slot=self._slot, members=sorted(self._peers.members))
             self.follower.set_owned([])
         self._peers.start()
         self.follower.start()
-        while self._is_warming_up and self.has_peers and not self._is_warm and not self.follower.failure_count:
+        if self._phase is _Phase.WARMING_UP:
+            self._wait_until_warm(should_stop)
+            self._phase = _Phase.JOINED
+        self.follower.postpone_maintenance()
+
+    def _wait_until_warm(self, should_stop: Callable[[], bool]) -> None:
+        while self.has_peers and not self._is_warm and not self.follower.failure_count:
             if should_stop():
                 raise Stopped
             self._peers.refresh_soon()
             time.sleep(_WARM_UP_POLL_S)
-        self._is_warming_up = False
-        self.follower.postpone_maintenance()
 
     @property
     def has_peers(self) -> bool:
@@ -95,20 +116,23 @@ class Standby:
         self._metrics.set_standby_lags({})
         self._metrics.health.loading_standbys = []
 
-    def _select_partitions(self, partition_count: int) -> set[int]:
+    # The follower's thread calls these two.
+
+    def _choose_copies(self, partition_count: int) -> set[int]:
         members = self._peers.members
-        if self._own_share_only or (self._is_warming_up and self._slot in members):
-            # After a crash, the slot's partitions are stalled until it rejoins or its session ends. They come first.
+        # After a crash the group still lists the slot, and its partitions stall until it rejoins. They come first.
+        has_crashed = self._phase is _Phase.WARMING_UP and self._slot in members
+        if self._own_share_only or has_crashed:
             return placement.predict_share(self._slot, members, partition_count)
         # A rolling restart stops the next worker as soon as the last one is back, which leaves no time to load.
         for_next_restart = placement.predict_after_departure(self._slot, self._peers.expected_members, partition_count)
         return placement.select_partitions(self._slot, members, partition_count) | for_next_restart
 
-    def _on_lags(self, lags: dict[int, StandbyLag]) -> None:
+    def _record_lags(self, lags: dict[int, StandbyLag]) -> None:
         self._metrics.set_standby_lags(lags)
         loading = sorted(partition for partition, lag in lags.items() if not lag.is_warm)
-        # Only after a start. A departure makes all workers load, and Kubernetes may evict pods that are not ready.
-        if self._delays_readiness:
+        if self._phase is not _Phase.READY:
             self._metrics.health.loading_standbys = loading
-            self._delays_readiness = self._is_warming_up or bool(loading)
+        if self._phase is _Phase.JOINED and not loading:
+            self._phase = _Phase.READY
         self._is_warm = not loading
