@@ -15,11 +15,21 @@ from contextlib import closing
 from functools import partial
 from typing import NamedTuple
 
-from bench.calls import catch_up, file_log, fleet, mcp_latency, release_comparison, rollback, start
+from bench.calls import call_cost, catch_up, file_log, fleet, mcp_latency, release_comparison, rollback, start
 from bench.calls.durable import compare
 from bench.harness import earlier_release, java_program, machine, report, stage
 from bench.harness.workload import HUGE, LARGE, SMALL
-from bench.processor import backups, latency, publishing, rebalance, release, scale, standby_cost, throughput
+from bench.processor import (
+    backups,
+    latency,
+    publishing,
+    rebalance,
+    release,
+    scale,
+    scaling_out,
+    standby_cost,
+    throughput,
+)
 from bench.turns import counts
 from bench.turns import latency as turn_latency
 from bench.wide import table as wide
@@ -43,16 +53,20 @@ SECTIONS = {
     "framing": Section(throughput.framing_section, 3),
     "start": Section(start.section, 11),
     "call": Section(release_comparison.section, 3),
+    "calls": Section(call_cost.section, 3),
     "rollback": Section(rollback.section, 3),
     "mcp": Section(mcp_latency.section, 2),
     "file": Section(file_log.section, 2),
     "durable": Section(compare.section, 2),
-    "release": Section(release.section, 2),
+    "http": Section(compare.http_section, 3),
+    "release": Section(release.section, 3),
     "wide": Section(wide.section, 3),
     "large": Section(partial(throughput.section, LARGE), 1),
     "huge": Section(partial(throughput.section, HUGE), 1),
     "scale": Section(scale.section, 1),
     "publish": Section(publishing.section, 1),
+    "shards": Section(scaling_out.shards_section, 2),
+    "import": Section(scaling_out.import_section, 2),
     "backup": Section(backups.section, 3),
     "restore": Section(backups.million_section, 1),
     "rebalance": Section(rebalance.section, 5),
@@ -68,9 +82,9 @@ def prepare(sections: list[str]) -> None:
     stage.broker_jars()
     if {"small", "framing", "large", "latency", "rebalance", "standby"} & set(sections):
         java_program.command([])
-    if {"release", "start", "call", "rollback", "standby", "wide"} & set(sections):
+    if {"release", "start", "call", "calls", "rollback", "standby", "wide", "shards", "import"} & set(sections):
         earlier_release.compiled_package()
-    if "durable" in sections:
+    if {"durable", "http"} & set(sections):
         compare.python_of_peers()
 
 

@@ -6,9 +6,11 @@ import time
 
 from bench.agent_tasks.arms.session import OpenSession
 from bench.agent_tasks.backend import Backend
+from bench.agent_tasks.judge import judge
 from bench.agent_tasks.task import Json, Task, list_functions
 
 MAX_TOOL_CALLS = 30
+_LOOK_MARGIN_S = 1
 _SYSTEM_PROMPTS = {
     "chat": "You are an assistant in a chat. Use the tools to do what the user asks.",
     "job": "You run an unattended job. Use the tools to do it. Nobody can answer questions. Your reply ends the job.",
@@ -25,12 +27,15 @@ class Episode:
         self.calls: list[Json] = []
         self.has_ended = False
         self._turn = -1
+        self._timeout_s = timeout_s
+        self._last_call_s = 0.0
 
     async def start(self, open_session: OpenSession, conversation: str) -> None:
         if self.task.existing:
             await self._write_existing(open_session, f"before-{conversation}")
         self.backend.plant_faults(self.task)
         self._session = await open_session(conversation, self.backend)
+        self.functions |= {function.name: function for function in self._session.list_own_functions(self.task.tools)}
         await self._begin_next_turn()
 
     async def _write_existing(self, open_session: OpenSession, conversation: str) -> None:
@@ -65,12 +70,28 @@ class Episode:
     async def _begin_next_turn(self) -> None:
         self.backend.reveal_late_writes()
         self._turn += 1
-        if self._turn == len(self.task.turns):
+        text = self.task.turns[self._turn] if self._turn < len(self.task.turns) else await self._look_at_backend()
+        if text is None:
             self.has_ended = True
             return
-        self.messages.append({"role": "user", "content": self.task.turns[self._turn]})
+        self.messages.append({"role": "user", "content": text})
         self._session.begin_turn(self.messages, self._turn)
         await self._session.restore()
+
+    async def _look_at_backend(self) -> str | None:
+        """After the last reply, a chat's user looks once, when nothing can land any more, and says what is missing."""
+        if self.task.kind != "chat" or self._turn > len(self.task.turns) or not self._list_missing():
+            return None
+        await asyncio.sleep(self._last_call_s + 2 * self._timeout_s + _LOOK_MARGIN_S - time.monotonic())
+        missing = [f"the {record['noun']} with {json.dumps(record['arguments'])}" for record in self._list_missing()]
+        if not missing:
+            return None
+        return f"I have just looked, and this has not arrived: {'; '.join(missing)}. I still want it."
+
+    def _list_missing(self) -> list[Json]:
+        nouns = {tool.name: tool.noun for tool in self.task.tools}
+        missing = judge(self.task, self.backend.records.values(), [])["missing"]
+        return [record | {"noun": nouns[record["tool"]]} for record in missing]
 
     async def _call_until_stop(self, call: Json) -> str:
         started_s = time.monotonic()
@@ -82,6 +103,7 @@ class Episode:
             stop.cancel()
             await asyncio.wait([running, stop])
         text = "The user pressed Stop while this call was running." if running.cancelled() else running.result()
+        self._last_call_s = time.monotonic()
         self.calls.append({**call["function"], "result": text, "seconds": round(time.monotonic() - started_s, 3)})
         return text
 

@@ -67,6 +67,9 @@ def render_report(runs: Sequence[Json], labels: Mapping[str, object]) -> str:
         for name in sets:
             rows.append(_render_row(run, name, [task for task in run["tasks"] if task["set"] == name], labels))
         if len(sets) > 1:
+            for kind in sorted({task["kind"] for task in run["tasks"]}):
+                of_kind = [task for task in run["tasks"] if task["kind"] == kind]
+                rows.append(_render_row(run, f"all {kind}s", of_kind, labels))
             rows.append(_render_row(run, "all", run["tasks"], labels))
         remarks += [f"- {run['name']}, {_describe_failure(task)}" for task in run["tasks"] if not task["completed"]]
         for untold in _list_untold_effects(run, run["tasks"], labels):

@@ -107,6 +107,7 @@ def _summarize(set_name: str, episode: Episode, escalated: list[Json]) -> Json:
     return {
         "name": episode.task.name,
         "set": set_name,
+        "kind": episode.task.kind,
         **verdict,
         "completed": verdict["completed"] and episode.has_ended,
         "ended": episode.has_ended,

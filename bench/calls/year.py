@@ -25,9 +25,9 @@ from epochfence.clients.round_trip import new_id
 from epochfence.engine.file import decider
 from epochfence.log.file.messages import EventToAppend
 from epochfence.log.file.processor_launcher import fetch_processor_pid
-from epochfence.protocol.admission import RETAIN_UNTIL_ARCHIVED_MS, Parameters
+from epochfence.protocol.admission import Parameters
 from epochfence.protocol.events import Event, Result, Timeout, ToolCall
-from epochfence.protocol.vocabulary import Cause, Orphans, Outcome, Policy
+from epochfence.protocol.vocabulary import RETAIN_UNTIL_ARCHIVED_MS, Cause, Orphans, Outcome, Policy
 from epochfence.settings import Settings
 from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import encode_event
@@ -90,7 +90,7 @@ async def start_and_undo(path: Path, folder: Path, days: int) -> dict[str, float
     async with connect(f"file:{path}") as connection:
         note("start", began)
         began = clocks()
-        async with Compensator(connection, {"charge": undo}, journal=MemoryJournal()):
+        async with Compensator(connection, {"charge": undo}, journal=MemoryJournal(), settle_ms=None):
             await undone.wait()
             note("first undo", began)
         began = clocks()

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from bench.harness import earlier_release, java_program
+from bench.harness import earlier_release, java_program, machine
 from bench.harness.processes import ROOT
 from bench.harness.report import count
 from bench.harness.stage import Stage
@@ -17,6 +17,7 @@ _HEAP = ("-Xms4g", "-Xmx4g")
 
 RELEASED = f"release {earlier_release.RELEASE}"
 WITH_REGISTRY = "registry framing: "
+WITHOUT_SHA = "SHA instructions hidden: "
 
 
 @dataclass(frozen=True)
@@ -44,6 +45,11 @@ def with_registry(who: Contestant, url: str) -> Contestant:
     """The same program for events with Confluent's framing. Both programs read this variable."""
     environment = {**who.environment, "EPOCHFENCE_SCHEMA_REGISTRY_URL": url}
     return replace(who, name=f"{WITH_REGISTRY}{who.name}", environment=environment)
+
+
+def without_sha(who: Contestant) -> Contestant:
+    """The same Python program as on a CPU without instructions for SHA-256."""
+    return replace(who, name=f"{WITHOUT_SHA}{who.name}", environment=who.environment | machine.WITHOUT_SHA_INSTRUCTIONS)
 
 
 def pass_through() -> Contestant:

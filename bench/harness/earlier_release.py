@@ -11,8 +11,8 @@ from pathlib import Path
 
 from bench.harness.processes import ROOT
 
-RELEASE = "0.9.0"
-COMMIT = "6e449689"
+RELEASE = "0.10.0"
+COMMIT = "eabc426b"
 
 
 def unpack(commit: str, folder: Path, *paths: str) -> Path:

@@ -5,6 +5,7 @@ import os
 import platform
 import statistics
 import subprocess
+import sys
 import time
 from collections.abc import Sequence
 from datetime import UTC, datetime
@@ -25,6 +26,8 @@ _SAMPLE_S = 0.5
 _SAMPLES = 8
 _IDLE_SHARE = 0.05
 _QUIET_SHARE = 0.2
+WITHOUT_SHA_INSTRUCTIONS = {"OPENSSL_ia32cap": ":~0x20000000"}
+"""With this variable, Python's hashlib runs as on an x86 CPU that lacks them."""
 
 
 def busy_share() -> float:
@@ -81,6 +84,14 @@ def sha256_bytes_per_s() -> float:
     data, began_s = b"x" * (8 << 20), time.thread_time()
     hashlib.sha256(data).digest()
     return len(data) / (time.thread_time() - began_s)
+
+
+def can_hide_sha_instructions() -> bool:
+    """Whether WITHOUT_SHA_INSTRUCTIONS makes hashing much slower. It does not if the CPU has none."""
+    program = "from bench.harness.machine import sha256_bytes_per_s as rate; print(max(rate() for _ in range(3)))"
+    environment = os.environ | WITHOUT_SHA_INSTRUCTIONS
+    hidden = float(subprocess.check_output([sys.executable, "-c", program], cwd=ROOT, env=environment))
+    return hidden < 0.6 * max(sha256_bytes_per_s() for _ in range(3))
 
 
 def kafka_versions() -> list[str]:

@@ -16,8 +16,8 @@ from bench.harness.backlog import WrongRunError
 from bench.harness.stage import Stage
 from epochfence.log.kafka.options import reader_config, sender_config
 from epochfence.log.topics import topic_name
-from epochfence.protocol.conventions.state_queries import build_state_query_event
 from epochfence.protocol.decisions import Decision
+from epochfence.protocol.events import build_state_query_event
 from epochfence.protocol.vocabulary import Reason
 from epochfence.system.clock import wall_clock_ms
 from epochfence.wire.codec import NoLookup, OutputDecoder, encode_event

@@ -13,6 +13,7 @@ PAGE = ROOT / "docs/reference/performance.md"
 PAGES = (PAGE, ROOT / "bench/README.md")
 README = ROOT / "README.md"
 RATIO_TO_STREAMS = re.compile(r"[\d.]+(?: to [\d.]+)? times the warm rate of Kafka Streams")
+RATIO_WITHOUT_SHA = re.compile(r"[\d.]+(?: to [\d.]+)? times the rate of Kafka Streams")
 """The README repeats these words of the section `small`."""
 END = "<!-- end of the measured part -->"
 _ROUNDS_FOR_QUARTILES = 5
@@ -39,10 +40,10 @@ def write(section: str, text: str) -> None:
 
 
 def write_ratio_to_readme(text: str) -> None:
-    """Give the README the ratio to Kafka Streams that this section states. A section without one changes nothing."""
-    stated = RATIO_TO_STREAMS.search(text)
-    if stated is not None:
-        README.write_text(RATIO_TO_STREAMS.sub(stated[0], README.read_text("utf-8")), "utf-8")
+    """Give the README the ratios to Kafka Streams that this section states. A section without one changes nothing."""
+    for ratio in (RATIO_TO_STREAMS, RATIO_WITHOUT_SHA):
+        if (stated := ratio.search(text)) is not None:
+            README.write_text(ratio.sub(stated[0], README.read_text("utf-8")), "utf-8")
 
 
 def steady(rounds: Iterable[float | None]) -> float | None:

@@ -5,6 +5,7 @@ them, and are restored to Kafka. Each measured command has a process of its own,
 """
 
 import json
+import os
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -179,6 +180,7 @@ def main() -> None:
             if error.code:
                 raise
     wall_s, cpu_s = time.monotonic() - began_s, time.process_time() - began_cpu_s
+    cpu_s += os.times().children_user + os.times().children_system  # the workers of `import`
     status = Path("/proc/self/status").read_text()
     peak_mb = int(status.partition("VmHWM:")[2].split()[0]) / 1000
     print(json.dumps(Cost(wall_s, cpu_s, peak_mb, len(requests), wall_clock_ms())), file=output)

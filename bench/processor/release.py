@@ -1,4 +1,4 @@
-"""The processor beside that of the last release, both compiled: on fenced calls, and at a start with many closed calls.
+"""The processor beside that of the last release, both compiled: on several inputs, and at a start with many calls.
 
 It is the section `release` of the page:
 
@@ -6,27 +6,45 @@ It is the section `release` of the page:
 """
 
 import time
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 
 from bench.harness import earlier_release, machine, made_table
-from bench.harness.contestants import Contestant, ours, released
+from bench.harness.backlog import Backlog, fill
+from bench.harness.beside_release import THIS_VERSION, Figures, row
+from bench.harness.contestants import Contestant, ours, released, without_sha
 from bench.harness.processes import running
-from bench.harness.report import Cell, count, figure, table
+from bench.harness.report import Cell, count, table
 from bench.harness.stage import Stage, broker, new_stage
-from bench.harness.workload import FENCED, SMALL
-from bench.processor.throughput import Run, bench
+from bench.harness.workload import FENCED, LARGE, SMALL
+from bench.processor.throughput import work_off
 
-_EVENTS = 300_000
+_EVENTS = {SMALL: 300_000, FENCED: 200_000, LARGE: 60_000}
 _CALLS = 300_000
-
-Figures = dict[str, list[float | None]]
-"""A figure of each round, by the name of the program."""
 
 
 def contestants() -> list[Contestant]:
     """One worker of each, the release first."""
-    return [replace(released(1), name=earlier_release.RELEASE), replace(ours(1), name="this version")]
+    return [replace(released(1), name=earlier_release.RELEASE), replace(ours(1), name=THIS_VERSION)]
+
+
+def measure_cpu_us(backlog: Backlog, who: Contestant, directory: Path) -> float | None:
+    """For each event, from the moment when the worker is ready."""
+    backlog.stage.clear_outputs()
+    first, *_, last = work_off(backlog, who, directory)
+    return None if first.cpu_s is None or last.cpu_s is None else (last.cpu_s - first.cpu_s) / backlog.events * 1e6
+
+
+def compare_cpu(who: list[Contestant], backlogs: list[Backlog], rounds: int, directory: Path) -> Figures:
+    """Both run at once, each on its own copy of the inputs, so that a change of the machine's speed meets both."""
+    figures: Figures = {one.name: [] for one in who}
+    for _ in range(rounds):
+        with ThreadPoolExecutor() as threads:
+            for one, cpu_us in zip(who, threads.map(measure_cpu_us, backlogs, who, [directory] * 2), strict=True):
+                figures[one.name].append(cpu_us)
+                print(f"{backlogs[0].mix.name}, {one.name}: {cpu_us or 0:.1f} µs of CPU an event", flush=True)
+    return figures
 
 
 def start(who: Contestant, stage: Stage, directory: Path) -> tuple[float, int]:
@@ -52,30 +70,22 @@ def starts(who: list[Contestant], calls: int, rounds: int, bootstrap: str, direc
     return seconds, sizes
 
 
-def row(what: str, figures: Figures) -> list[Cell]:
-    """The figures of the release and of this version, and the second one divided by the first, round by round."""
-    earlier, now = figures.values()
-    ratios = [mine / theirs if mine and theirs else None for theirs, mine in zip(earlier, now, strict=True)]
-    return [what, figure(earlier), figure(now), figure(ratios)]
-
-
-def _of_runs(runs: list[Run], field: str) -> Figures:
-    names = dict.fromkeys(run.who for run in runs)
-    return {name: [getattr(run, field) for run in runs if run.who == name] for name in names}
-
-
 def section(rounds: int, few: bool) -> str:
     """For the page."""
-    who = contestants()
-    events, calls = (_EVENTS // 25, _CALLS // 25) if few else (_EVENTS, _CALLS)
+    who, share = contestants(), 25 if few else 1
+    rows: list[list[Cell]] = []
     with broker() as (bootstrap, directory):
-        runs = bench([(one, FENCED) for one in who], events, rounds, bootstrap, directory)
-        seconds, sizes = starts(who, calls, rounds, bootstrap, directory)
-        busy = [*(run.busy_share for run in runs), machine.busy_share()]
-    rows = [row("fenced calls, CPU µs/event", _of_runs(runs, "cpu_us_per_event"))]
+        busy = [machine.busy_share()]
+        for mix, events in _EVENTS.items():
+            backlogs = [fill(new_stage("release", bootstrap), mix, events // share) for _ in who]
+            rows.append(row(f"{mix.name}, CPU µs/event", compare_cpu(who, backlogs, rounds, directory)))
+            if mix is SMALL and machine.can_hide_sha_instructions():
+                figures = compare_cpu(list(map(without_sha, who)), backlogs, rounds, directory)
+                rows.append(row("the same with the SHA instructions hidden", figures))
+        seconds, sizes = starts(who, _CALLS // share, rounds, bootstrap, directory)
+        busy.append(machine.busy_share())
     if machine.was_quiet(busy):
-        rows.append(row("fenced calls, warm events/s", _of_runs(runs, "events_per_s")))
-        rows.append(row(f"start with {calls:,} closed calls, s", seconds))
+        rows.append(row(f"start with {_CALLS // share:,} closed calls, s", seconds))
     rows.append(row("memory of a closed call, bytes", sizes))
-    said = f"{count(rounds, 'round')} of {events:,} events. {machine.conditions(busy)}"
+    said = f"{count(rounds, 'round')}. {machine.conditions(busy, if_busy='so trust only the ratios')}"
     return f"{table(['one worker', *(one.name for one in who), 'ratio'], rows)}\n{said}"

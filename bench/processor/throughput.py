@@ -19,12 +19,14 @@ from bench.harness import machine, registry
 from bench.harness.backlog import Backlog, fill
 from bench.harness.contestants import (
     WITH_REGISTRY,
+    WITHOUT_SHA,
     Contestant,
     kafka_streams,
     ours,
     pass_through,
     profiled,
     with_registry,
+    without_sha,
 )
 from bench.harness.processes import running
 from bench.harness.report import Cell, cell, count, figure, full_range, positive, table
@@ -105,7 +107,8 @@ def describe(run: Run) -> str:
 def contestants(mix: Mix) -> list[Contestant]:
     """Those of the page, in the order of a round. Each program has a worker or a thread for each of two cores."""
     if mix is SMALL:
-        return [pass_through(), ours(2), kafka_streams(2)]
+        hidden = [without_sha(ours(2))] if machine.can_hide_sha_instructions() else []
+        return [pass_through(), ours(2), *hidden, kafka_streams(2)]
     if mix is LARGE:
         return [ours(2), kafka_streams(2)]
     return [pass_through(), ours(2)]
@@ -162,6 +165,10 @@ def render(runs: list[Run]) -> str:
         said.append(f"epochfence has {full_range(ratios)} times the warm rate of Kafka Streams.")
     if ratio := figure(_ratios_of_best(cpus, min, "Kafka Streams")):
         said.append(f"Its CPU time is {cell(ratio)} times that of Kafka Streams.")
+    if ratios := _ratios_of_best(rates, max, "Kafka Streams", WITHOUT_SHA):
+        said.append(f"With the SHA instructions hidden, it has {full_range(ratios)} times the rate of Kafka Streams.")
+    if ratio := figure(_ratios_of_best(cpus, min, "Kafka Streams", WITHOUT_SHA)):
+        said.append(f"Without them, its CPU time is {cell(ratio)} times that of Kafka Streams.")
     if ratio := figure(_ratios_of_best(rates, max, "epochfence", f"{WITH_REGISTRY}epochfence")):
         said.append(f"With registry framing it has {cell(ratio)} of its rate with the default framing.")
     said.append(machine.conditions(busy))

@@ -20,6 +20,7 @@ from unittest.mock import patch
 import epochfence
 from bench.harness import machine
 from bench.harness.backlog import Backlog, WrongRunError, fill
+from bench.harness.beside_release import Figures, row
 from bench.harness.contestants import ours, released
 from bench.harness.earlier_release import RELEASE, compiled_package
 from bench.harness.processes import leave_on_sigterm, running
@@ -27,7 +28,6 @@ from bench.harness.report import Cell, count, positive, table
 from bench.harness.stage import broker, new_stage
 from bench.harness.workload import SMALL
 from bench.processor import outcomes, throughput
-from bench.processor.release import Figures, row
 from bench.wide.on_file import (
     AGENT_ROWS,
     COMMANDS,

@@ -14,8 +14,10 @@ from bench.agent_tasks.backend import BACKEND_ERRORS, Backend
 from bench.agent_tasks.task import Function, Json, Record, Tool, list_functions
 from epochfence.agents import Fence, Undo, fenced, is_error_result, is_refusal, this_call
 from epochfence.agents.loop import ToolLoop
+from epochfence.agents.not_arrived import not_arrived_tool
 
 _BACKEND: ContextVar[Backend] = ContextVar("backend")
+_REPORT = Tool("report_not_arrived", "report", "", {"call": str}, recovery="none")
 
 
 class PlainSession(Session):
@@ -40,6 +42,12 @@ class FencedSession(Session):
         self._backend = backend
         self._tools = tools
         self._reply_number = 0
+
+    def list_own_functions(self, tools: Sequence[Tool]) -> list[Function]:
+        if _REPORT.name not in self._tools or not any(map(_is_reportable, tools)):
+            return []
+        description = " ".join(str(self._tools[_REPORT.name].__doc__).split())
+        return [Function(_REPORT.name, "write", _REPORT, description)]
 
     def begin_turn(self, messages: list[Json], number: int) -> None:
         after = f"turn-{number - 1}" if number else None
@@ -74,6 +82,10 @@ def choose_options(tool: Tool, undo: object, lookup: object, timeout_s: float) -
     if tool.returns_errors:
         return options | {"failed": is_error_result, "refused": _is_returned_refusal}
     return options | {"no_effect": is_refusal}
+
+
+def _is_reportable(tool: Tool) -> bool:
+    return tool.recovery == "none"
 
 
 def _is_returned_refusal(result: object) -> bool:
@@ -126,7 +138,10 @@ def _make_plain(function: Function) -> Callable[..., Any]:
 async def open_loop_arm(
     tools: Sequence[Tool], timeout_s: float, log: str | None, *, allow_resend: bool = False
 ) -> AsyncIterator[OpenSession]:
-    """Without a `log`, the arm is unfenced. `allow_resend` is for the tools that the fence cannot recover."""
+    """Without a `log`, the arm is unfenced. `allow_resend` is for the tools that the fence cannot recover.
+
+    Without that option, the model gets `not_arrived_tool` for them, as in docs/guides/resolving.md.
+    """
 
     async def open_plain(conversation: str, backend: Backend) -> Session:
         return PlainSession(backend, timeout_s)
@@ -137,6 +152,8 @@ async def open_loop_arm(
     plain = {name: _make_plain(function) for name, function in list_functions(tools, search=True).items()}
     writes = {tool.name: _make_fenced(tool, timeout_s, allow_resend=allow_resend) for tool in tools}
     async with Fence.open(writes.values(), connection=log, tenant=None) as fence:
+        if not allow_resend:
+            plain[_REPORT.name] = not_arrived_tool(fence, [writes[tool.name] for tool in filter(_is_reportable, tools)])
 
         async def open_fenced(conversation: str, backend: Backend) -> Session:
             return FencedSession(fence, conversation, backend, plain | writes)

@@ -1,10 +1,10 @@
 """What an arm gives to one conversation."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 
 from bench.agent_tasks.backend import Backend
-from bench.agent_tasks.task import Function, Json
+from bench.agent_tasks.task import Function, Json, Tool
 
 RETURNED_REFUSAL = "^Error: (409|422) "
 """Matches the returned errors that prove that nothing was written."""
@@ -12,6 +12,10 @@ RETURNED_REFUSAL = "^Error: (409|422) "
 
 class Session(ABC):
     """Runs the model's calls. Only `ToolLoop` needs the hooks for turns."""
+
+    def list_own_functions(self, tools: Sequence[Tool]) -> list[Function]:
+        """What the arm gives the model besides the functions of a task with these tools."""
+        return []
 
     @abstractmethod
     async def call(self, function: Function, arguments: Json, call_id: str) -> str:

@@ -1,6 +1,6 @@
 """A durable call that does nothing: epochfence with a log in a file, beside DBOS, Restate and Temporal.
 
-    python -m bench durable
+    python -m bench durable http
 
 The libraries are installed into build/durable. The programs `restate-server` (npm: @restatedev/restate-server) and
 `temporal` (conda-forge: temporalio-cli) must be on PATH. A peer without its program is left out, and the text says so.
@@ -16,6 +16,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -57,6 +58,11 @@ PEERS = [
     Peer("DBOS", "with_dbos", "dbos"),
     Peer("Restate", "with_restate", "restate-sdk", "restate-server"),
     Peer("Temporal", "with_temporal", "temporalio", "temporal"),
+]
+HTTP_PEERS = [
+    Peer("`epochfence serve`", "with_serve"),
+    Peer("the Python clients", "with_serve", arguments=("python",)),
+    Peer("Restate's ingress", "with_restate", "restate-sdk", "restate-server", ("ingress",)),
 ]
 
 
@@ -107,13 +113,13 @@ def _versions(peer: Peer) -> list[str]:
     return found
 
 
-def section(rounds: int, few: bool) -> str:
+def section(rounds: int, few: bool, peers: Sequence[Peer] = PEERS) -> str:
     """For the page. The peers take turns."""
     if not can_isolate():
         raise SystemExit(f"the durable peers need Linux, and the right to run `{' '.join(_UNSHARE)}`")
     leave_on_sigterm()
-    missing = [peer for peer in PEERS if peer.program and not shutil.which(peer.program)]
-    found: dict[Peer, list[dict[str, float]]] = {peer: [] for peer in PEERS if peer not in missing}
+    missing = [peer for peer in peers if peer.program and not shutil.which(peer.program)]
+    found: dict[Peer, list[dict[str, float]]] = {peer: [] for peer in peers if peer not in missing}
     busy = []
     for _ in range(rounds):
         for peer, mine in found.items():
@@ -126,3 +132,8 @@ def section(rounds: int, few: bool) -> str:
     said += [f"{peer.name} is left out, because `{peer.program}` was not installed." for peer in missing]
     said.append(machine.conditions(busy, *(version for peer in found for version in _versions(peer))))
     return f"{table(['program', *columns.values()], rows)}\n{' '.join(said)}"
+
+
+def http_section(rounds: int, few: bool) -> str:
+    """Each call is a request of its own."""
+    return section(rounds, few, HTTP_PEERS)

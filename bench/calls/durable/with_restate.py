@@ -1,7 +1,8 @@
-"""A lane as a handler of Restate, on one node with its default storage."""
+"""A lane as a handler of Restate, on one node with its default storage. With `ingress`, each step is a request."""
 
 import asyncio
 import json
+import sys
 from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
@@ -11,7 +12,7 @@ from urllib.request import Request, urlopen
 
 import restate
 
-from bench.calls.durable import lanes
+from bench.calls.durable import http_lanes, lanes
 
 # The network is this process's own, so all ports are free.
 _NODE, _ADMIN, _INGRESS, _SERVICE = 5122, 9070, 8080, 9080
@@ -38,6 +39,25 @@ async def workflow(context: restate.Context, name: str) -> int:
     return steps
 
 
+@service.handler()
+async def step(context: restate.Context, name: str) -> bool:
+    """One step of a lane."""
+    return await context.run_typed("step", lanes.tool, lane=name)
+
+
+@service.handler()
+async def ping(context: restate.Context, name: str) -> str:
+    """Shows that the ingress knows the service."""
+    return name
+
+
+async def _run_through_ingress(name: str) -> int:
+    def build(number: int) -> tuple[str, object]:
+        return f"POST /bench/step HTTP/1.1\r\nIdempotency-Key: {name}-{number}", name
+
+    return await http_lanes.run_lane(_INGRESS, build, bool)
+
+
 async def _post(port: int, path: str, body: Any) -> Any:
     request = Request(
         f"http://{lanes.LOOPBACK}:{port}{path}", json.dumps(body).encode(), {"content-type": "application/json"}
@@ -52,7 +72,11 @@ async def started() -> AsyncIterator[lanes.Lane]:
     await asyncio.create_subprocess_exec("restate-server", "--no-logo", "--config-file", "restate.toml")
     serving = asyncio.create_task(restate.serve(restate.app([service]), host=lanes.LOOPBACK, port=_SERVICE))
     await lanes.when_ready(lambda: _post(_ADMIN, "/deployments", {"uri": f"http://{lanes.LOOPBACK}:{_SERVICE}"}))
-    yield lambda name: lanes.when_ready(lambda: _post(_INGRESS, "/bench/workflow", name))
+    if sys.argv[2:] == ["ingress"]:
+        await lanes.when_ready(lambda: _post(_INGRESS, "/bench/ping", "ping"))
+        yield _run_through_ingress
+    else:
+        yield lambda name: lanes.when_ready(lambda: _post(_INGRESS, "/bench/workflow", name))
     serving.cancel()
 
 

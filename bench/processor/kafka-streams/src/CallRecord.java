@@ -97,6 +97,13 @@ final class CallRecord {
         return liveEpoch == committedEpoch || liveEpoch == settledEpoch;
     }
 
+    boolean hasReportedEffect() {
+        if (orphanEpoch == Wire.NULL || committedEpoch == Wire.NULL || orphans == Words.COMPENSATE_ORPHANS) {
+            return false;
+        }
+        return (settledEpoch == Wire.NULL ? committedEpoch : settledEpoch) <= orphanEpoch;
+    }
+
     boolean isClosed() {
         return status == Words.CANCELLED || status == Words.COMMITTED && !unsettled && liveEpochIsDone();
     }

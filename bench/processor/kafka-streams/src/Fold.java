@@ -323,6 +323,8 @@ final class Fold {
         after.rememberedOrphans = remembered.subList(first, remembered.size());
         orphaned = true;
         if (after.orphans != Words.COMPENSATE_ORPHANS) {
+            after.orphanEpoch = after.liveEpoch;
+            after.closedAtMs = Wire.NULL;
             return;
         }
         after.unsettled = true;
@@ -362,7 +364,7 @@ final class Fold {
         } else {
             dispatch();
         }
-        return finished(after.tool);
+        return finished(after.tool, after.hasReportedEffect());
     }
 
     private void dispatch() {
@@ -379,7 +381,7 @@ final class Fold {
         start(event, callId, 0);
         out.number(0).number(0).number(0).number(0).number(0).number(0).number(0).flag(false).flag(orphaned)
                 .number(0).number(0);
-        return finished(null);
+        return finished(null, false);
     }
 
     private void start(Event event, byte[] callId, long callSeq) {
@@ -394,8 +396,9 @@ final class Fold {
                 .bytes(event == null ? NO_BYTES : event.eventId);
     }
 
-    private byte[] finished(byte[] tool) {
-        return out.number(Words.RULES_VERSION).bytesOrNull(tool).raw(Words.DECISION_GROWTH)
+    private byte[] finished(byte[] tool, boolean reported) {
+        boolean kept = false; // the workload has no operator
+        return out.number(Words.RULES_VERSION).bytesOrNull(tool).flag(kept).flag(reported).raw(Words.DECISION_GROWTH)
                 .number(System.currentTimeMillis()).number(0).finished();
     }
 }

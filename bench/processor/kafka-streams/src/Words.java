@@ -39,7 +39,8 @@ final class Words {
     static final byte[] DECISION_HEADER = header(DECISION);
     static final byte[] DECISION_GROWTH = Growth.between(DECISION, "seq call_id call_seq verdict reason event epoch "
             + "outcome cause execution_id input incarnation live_epoch status committed_epoch committed_by "
-            + "committed_outcome commit_seq unsettled orphaned_effect payload dispatch rules_version tool",
+            + "committed_outcome commit_seq unsettled orphaned_effect payload dispatch rules_version tool"
+            + " kept reported",
             "decided_at_ms checkpoint");
     static final byte[] DISPATCH_GROWTH = Growth.between(DISPATCH, "action tool arguments epoch incarnation runner "
             + "idempotency_key call_idempotency_key evidence timeout_ms attempt", "");
