@@ -40,10 +40,7 @@ def rewrap() -> None:
         if keyring.wrapper is None:
             raise UsageError("there is no master key to wrap with: set `key_wrapper`")
         living = [stored for stored in keyring.list_keys() if stored.secret is not None]
-        for stored in living:  # a wrapper that lacks the old master key must fail before it has changed any key
-            keyring.read_secret(stored)
-        for stored in living:
-            keyring.rewrap(stored)
+        keyring.rewrap(living)
     typer.echo(f"wrapped {pluralize(len(living), 'key')}")
 
 

@@ -44,10 +44,14 @@ def test_another_file_is_left_alone(tmp_path):
     assert (tmp_path / "notes").read_text() == "my notes, which are no database at all"
 
 
-def test_rewrap_changes_no_key_unless_it_can_unwrap_them_all(tmp_path, monkeypatch):
+def test_rewrap_changes_no_key_unless_it_can_wrap_them_all(tmp_path, monkeypatch):
     (tmp_path / "rotated_keys.py").write_text(
         "from epochfence.clients.encryption import MasterKeys\n"
         "old, new, both = MasterKeys('o' * 32), MasterKeys('n' * 32), MasterKeys('n' * 32, 'o' * 32)\n"
+        "class OnlyOnce:\n"
+        "    wraps, unwrap = [both.wrap], staticmethod(both.unwrap)\n"
+        "    def wrap(self, secret, key_id): return self.wraps.pop()(secret, key_id)\n"
+        "only_once = OnlyOnce()\n"
     )
     monkeypatch.syspath_prepend(tmp_path)
     path = str(tmp_path / "keyring")
@@ -67,6 +71,7 @@ def test_rewrap_changes_no_key_unless_it_can_unwrap_them_all(tmp_path, monkeypat
 
     secrets = read_secrets("old")
     assert "none of the master keys" in rewrap("new").stderr
+    assert "has failed for key" in rewrap("only_once").stderr
     assert read_secrets("old") == secrets
     assert rewrap("both").returncode == 0
     assert read_secrets("new") == secrets

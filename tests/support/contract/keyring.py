@@ -36,7 +36,7 @@ def an_erasure_is_final_and_noticed(location):
         keyring.set_state(stored.id, KeyState.ERASED)
         assert not keyring.fetch_revision().only_adds_to(revision)
         keyring.set_state(stored.id, KeyState.ACTIVE)
-        keyring.rewrap(stored)  # read before the erasure
+        keyring.rewrap([stored])  # read before the erasure
         assert keyring.find_or_create("acme") == stored._replace(state=KeyState.ERASED, secret=None)
 
 
@@ -46,7 +46,7 @@ def the_master_key_rotates(location):
         secret = keyring.read_secret(keyring.find_or_create("acme"))
         for wrapper in MasterKeys(OLD), MasterKeys(NEW, OLD):
             keyring.wrapper = wrapper
-            keyring.rewrap(keyring.find("acme"))
+            keyring.rewrap(keyring.list_keys())
         keyring.wrapper = MasterKeys(NEW)
         assert keyring.read_secret(keyring.find("acme")) == secret
         for keyring.wrapper in MasterKeys(OLD), None:

@@ -11,7 +11,7 @@ import hashlib
 import os
 import sqlite3
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -143,12 +143,16 @@ class Keyring(ABC):
         statement = f"{_UPDATE} state = :state, changes = changes + 1{secret} WHERE id = :id AND state <> :erased"
         self._execute(statement, id=key_id, state=state.value, erased=KeyState.ERASED.value)
 
-    def rewrap(self, stored: StoredKey) -> None:
-        """Store a key under the current master key. One that was erased meanwhile stays erased."""
-        secret = self.read_secret(stored)
-        if secret is not None:
-            statement = f"{_UPDATE} secret = :secret, is_wrapped = :is_wrapped WHERE id = :id AND secret IS NOT NULL"
-            self._execute(statement, id=stored.id, **self._to_columns(secret, stored.id))
+    def rewrap(self, keys: Iterable[StoredKey]) -> None:
+        """Store keys under the current master key. One that was erased meanwhile stays erased.
+
+        If the wrapper fails for one key, none is changed.
+        """
+        secrets = {stored.id: self.read_secret(stored) for stored in keys}
+        rows = {key_id: self._to_columns(secret, key_id) for key_id, secret in secrets.items() if secret is not None}
+        statement = f"{_UPDATE} secret = :secret, is_wrapped = :is_wrapped WHERE id = :id AND secret IS NOT NULL"
+        for key_id, columns in rows.items():
+            self._execute(statement, id=key_id, **columns)
 
     def _to_columns(self, secret: bytes, key_id: str) -> dict[str, object]:
         stored = secret
