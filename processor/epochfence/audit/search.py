@@ -51,9 +51,11 @@ class SearchResult(NamedTuple):
     """The newest matching calls, ordered by start time."""
     total: int
     partial_matches: int = 0
-    """The number of calls omitted because they contain the text only inside a longer word or number."""
+    """The number of calls omitted for having the text only inside a longer word or number, before any filter."""
     encrypted_calls: int = 0
     """The number of calls whose values were not searched, because their keys are missing. Erased ones do not count."""
+    has_only_partial_matches: bool = False
+    """Whether longer words are listed although `anywhere` was not set, because no call has the whole word."""
 
 
 class _Candidates(NamedTuple):
@@ -62,6 +64,7 @@ class _Candidates(NamedTuple):
     total: int
     """How many calls they were picked from."""
     partial_matches: int = 0
+    has_only_partial_matches: bool = False
 
 
 def find_calls(
@@ -107,7 +110,11 @@ def find_calls(
     has_read_all = len(candidates.newest) == candidates.total
     total = len(summaries) if has_read_all else candidates.total
     return SearchResult(
-        read_successors(log, summaries[-limit:]), total, candidates.partial_matches, unreadable[ENCRYPTED]
+        read_successors(log, summaries[-limit:]),
+        total,
+        candidates.partial_matches,
+        unreadable[ENCRYPTED],
+        candidates.has_only_partial_matches and bool(summaries),
     )
 
 
@@ -133,7 +140,7 @@ def _pick_newest_matches(
         # Too many to read, so filter in SQL. A matching call may have reached its state after the range ended.
         _index_call_states(index, log, TimeRange(within.since_ms), call_filter.tenant)
         newest, total = index.find_newest(call_filter, limit, whole_word=whole_word)
-    return _Candidates(newest, total, partial_matches)
+    return _Candidates(newest, total, partial_matches, has_only_partial_matches=not whole_word and not anywhere)
 
 
 def _index_call_states(index: CallIndex, log: LogSource, within: TimeRange, tenant: str | None) -> None:

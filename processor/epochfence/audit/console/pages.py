@@ -48,6 +48,7 @@ _MAX_EXPANDED_CALLS = 20
 _MAX_INDEX_WAIT_S = 3.0
 """After this time, a page says that the log is still being read, and reloads itself."""
 _MAX_OFFERED_NAMES = 500
+_ONLY_PARTIAL_MATCHES = "No searched call has the text as a whole word. These have it inside a longer word or number."
 
 
 class NotFoundError(EpochfenceError):
@@ -78,6 +79,10 @@ class PageRenderer:
         groups = group_escalated(escalated) if page_filter.parameters else work.groups
         if page_filter.cause is not None:  # a group's link and command must not widen a narrow key
             groups = [group._replace(key=max(group.key, page_filter.cause, key=len)) for group in groups]
+        notes = self._list_hints(index, page_filter, counts)
+        if counts is not None and counts.partial_matches:
+            hidden = pluralize(counts.partial_matches, "call")
+            notes.append(f"Left out: {hidden} with the text inside a longer word or number.")
         return self._render_page(
             "home",
             page_filter,
@@ -91,7 +96,7 @@ class PageRenderer:
             charts=charts,
             since_ms=since_ms,
             has_whole_log=index is not None and index.has_whole_log,
-            notes=self._list_hints(index, page_filter),
+            notes=notes,
             dry_run=partial(
                 format_dry_run, page_filter=page_filter, escalated=work.escalated, log_options=self._log_options
             ),
@@ -129,7 +134,7 @@ class PageRenderer:
             page_filter,
             self._follower.with_successors(calls[page.rows]),
             path=path,
-            notes=notes + self._list_hints(index, page_filter),
+            notes=notes + self._list_hints(index, page_filter, counts if calls else None),
             links={f"All {len(of_all):,}, without the filter": path} if len(calls) < len(of_all) else {},
             commands=commands,
             tenants=count_tenants(calls),
@@ -165,7 +170,7 @@ class PageRenderer:
             page_filter,
             self._follower.with_successors(index.read_summaries(keys[page.rows])),
             path="find",
-            notes=notes + self._list_hints(index, page_filter),
+            notes=notes + self._list_hints(index, page_filter, counts),
             links=links,
             tenants=Counter({tenant: by_state.total() for tenant, by_state in counts.by_tenant.items()}),
             page=page,
@@ -247,11 +252,13 @@ class PageRenderer:
         index = self._follower.index
         return {group.tool for group in self._follower.work.groups}.union(() if index is None else index.tools)
 
-    def _list_hints(self, index: RecentCalls | None, page_filter: PageFilter) -> list[str]:
-        """Say so if a name in the filter may be mistyped."""
+    def _list_hints(
+        self, index: RecentCalls | None, page_filter: PageFilter, counts: queries.Counts | None
+    ) -> list[str]:
+        """Say so if a name in the filter may be mistyped, or if the text may have found the wrong calls."""
         if index is None:
             return []
-        hints = []
+        hints = [_ONLY_PARTIAL_MATCHES] if counts is not None and counts.has_only_partial_matches else []
         if page_filter.tenant is not None and page_filter.tenant not in index.tenants:
             hints.append(_describe_unknown_name("tenant", page_filter.tenant, index.tenants))
         if page_filter.tool is not None:

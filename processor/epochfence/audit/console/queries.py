@@ -59,6 +59,8 @@ class Counts(NamedTuple):
     open_keys: set[str]
     partial_matches: int
     """The number of calls left out because they have the text only inside a longer word or number."""
+    has_only_partial_matches: bool
+    """Whether such calls are selected although `anywhere` is not set, because no call has the whole word."""
 
     @property
     def by_state(self) -> Counter[State]:
@@ -119,13 +121,15 @@ def _select(db: sqlite3.Connection, page_filter: PageFilter) -> Counts:
     columns = f"key, tool, tenant, state, reason, problem, began_ms, last_ms, happenings, {match} AS match"
     db.execute("DROP TABLE IF EXISTS selected")
     db.execute(f"CREATE TABLE selected AS SELECT {columns} FROM calls WHERE {_IS_SELECTED}", values)
-    partial_matches = 0
+    partial_matches, has_only_partial_matches = 0, False
     if page_filter.text:
         db.execute("DELETE FROM selected WHERE NOT match")
         if not page_filter.anywhere:
             has_whole_word = f"EXISTS (SELECT 1 FROM calls WHERE {match} = {Match.WHOLE_WORD:d})"
             statement = f"DELETE FROM selected WHERE match = {Match.INSIDE:d} AND {has_whole_word}"
             partial_matches = db.execute(statement, values).rowcount
+            remaining = db.execute(f"SELECT 1 FROM selected WHERE match = {Match.INSIDE:d} LIMIT 1").fetchall()
+            has_only_partial_matches = bool(remaining)
     rows = db.execute(
         "SELECT tool, tenant, state, count(*), min(began_ms), max(began_ms) FROM selected GROUP BY 1, 2, 3"
     ).fetchall()
@@ -134,7 +138,13 @@ def _select(db: sqlite3.Connection, page_filter: PageFilter) -> Counts:
     times_ms = [time_ms for row in rows for time_ms in row[4:]] or [0]
     open_keys = {key for (key,) in db.execute(f"SELECT key FROM selected WHERE state IN ({_OPEN_STATES})")}
     return Counts(
-        _worst_first(by_tool), _worst_first(by_tenant), min(times_ms), max(times_ms), open_keys, partial_matches
+        _worst_first(by_tool),
+        _worst_first(by_tenant),
+        min(times_ms),
+        max(times_ms),
+        open_keys,
+        partial_matches,
+        has_only_partial_matches,
     )
 
 

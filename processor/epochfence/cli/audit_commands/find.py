@@ -101,7 +101,11 @@ def find(
     log_options = format_current_options(bootstrap_servers, prefix)
     print_summaries(result.summaries, log_options, as_json=as_json)
     if partial_count := result.partial_matches:
-        notify(f"{partial_count:,} more with the text inside a longer word or number: --anywhere includes them")
+        included = "them" if call_filter == OutcomeFilter() else "those that pass the filters"
+        notify(f"{partial_count:,} more with the text inside a longer word or number: --anywhere includes {included}")
+    if result.has_only_partial_matches:
+        scope = _describe_scope(time_window)
+        notify(f"no call{scope} has the text as a whole word: these have it inside a longer word or number")
     if result.encrypted_calls:
         notify(f"the values of {result.encrypted_calls:,} calls are encrypted, and were not searched: set `keyring`")
     if result.total > len(result.summaries):
@@ -138,12 +142,15 @@ def conversation(
     _report_totals(log, time_window, summaries, f"there is no call of the conversation {name!r:.300}", _FIND_HINT)
 
 
+def _describe_scope(time_window: TimeRange) -> str:
+    return "" if time_window == ALL_TIME else " in this range"
+
+
 def _report_totals(log: LogSource, time_window: TimeRange, summaries: list[Story], if_empty: str, hint: str) -> None:
     if missing_data := describe_missing_data(log, log.partitions, time_window):
         notify(f"only a part of the log was searched: {'; '.join(missing_data)}")
     if not summaries:
-        scope = "" if time_window == ALL_TIME else " in this range"
-        raise tag_not_found("call", EpochfenceError(f"{if_empty}{scope}{hint}"))
+        raise tag_not_found("call", EpochfenceError(f"{if_empty}{_describe_scope(time_window)}{hint}"))
     notify(format_state_counts(Counter(summary.state for summary in summaries)))
     if retried_count := sum(summary.successor is not None for summary in summaries):
         notify(f"a later equal call succeeded for {retried_count:,} of them")

@@ -10,7 +10,7 @@ from epochfence.audit.escalated_calls import EscalatedCalls
 from epochfence.audit.outcome_counts import OutcomeFilter
 from epochfence.audit.search import find_calls
 from epochfence.audit.summaries import read_conversation, read_summaries
-from epochfence.audit.time_ranges import ALL_TIME, TimeRange
+from epochfence.audit.time_ranges import ALL_TIME, TimeRange, format_timestamp
 from epochfence.clients.call_ids import for_step
 from epochfence.clients.ledgers import Ledgers
 from epochfence.clients.operator import Operator
@@ -81,6 +81,22 @@ def test_a_longer_number_is_counted_and_shown_on_request(log):
         len(ids(find_calls(log, "4711", anywhere=True)) - ids(find_calls(log, "4711")))
         == find_calls(log, "4711").partial_matches
     )
+
+
+def test_a_longer_number_is_listed_only_with_a_warning(monkeypatch, capfd):
+    archive = MemoryArchive()
+    archive.say(call(call_id="ship/715", occurred_at_ms=archive.now_ms))
+    archive.now_ms += 3_600_000
+    archive.say(call(call_id="ship/71599", occurred_at_ms=archive.now_ms))
+    since = format_timestamp(archive.now_ms - 60_000).replace(" UTC", "Z").replace(" ", "T")
+
+    def find(*words):
+        return run_audit(monkeypatch, capfd, archive, "find", "715", *words)
+
+    assert "ship/71599" in find("--since", since).out
+    assert "no call in this range has the text as a whole word" in find("--since", since).err
+    assert "whole word" not in find().err + find("--since", since, "--anywhere").err
+    assert "--anywhere includes those that pass the filters" in find("--outcome", "done").err
 
 
 @pytest.mark.parametrize("few", [1_000, 0], ids=["by stories", "by the overview"])

@@ -160,6 +160,14 @@ def test_a_filter_that_hides_the_exact_match_does_not_list_a_longer_word_instead
     assert "shipped-0" not in page
     assert "3 more with the text inside a longer word" in page
     assert "shipped-0" in pages.render_search(query | {"anywhere": "on"})
+    assert "Left out: 3 calls with the text inside a longer word" in render_counted(pages, **query)
+
+
+def test_each_page_says_if_its_calls_have_the_text_only_inside_a_longer_word(pages):
+    for render in pages.render_search, pages.render_escalated, lambda query: render_counted(pages, **query):
+        assert "has the text as a whole word" in render({"text": "shipp"})
+        for query in {"text": "shipped"}, {"text": "shipp", "anywhere": "on"}, {"text": "nowhere"}, {}:
+            assert "whole word" not in render(query)
 
 
 def test_until_the_log_is_read_a_search_says_so_and_reloads_itself(archive):
