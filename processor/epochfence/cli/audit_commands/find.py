@@ -100,9 +100,12 @@ def find(
     )
     log_options = format_current_options(bootstrap_servers, prefix)
     print_summaries(result.summaries, log_options, as_json=as_json)
-    if partial_count := result.partial_matches:
-        included = "them" if call_filter == OutcomeFilter() else "those that pass the filters"
-        notify(f"{partial_count:,} more with the text inside a longer word or number: --anywhere includes {included}")
+    if result.partial_matches and call_filter == OutcomeFilter():
+        notify(
+            f"{result.partial_matches:,} more with the text inside a longer word or number: --anywhere includes them"
+        )
+    elif result.partial_matches:
+        notify("the text is also inside longer words or numbers: --anywhere includes the calls that pass the filters")
     if result.has_only_partial_matches:
         scope = _describe_scope(time_window)
         notify(f"no call{scope} has the text as a whole word: these have it inside a longer word or number")

@@ -96,7 +96,10 @@ def test_a_longer_number_is_listed_only_with_a_warning(monkeypatch, capfd):
     assert "ship/71599" in find("--since", since).out
     assert "no call in this range has the text as a whole word" in find("--since", since).err
     assert "whole word" not in find().err + find("--since", since, "--anywhere").err
-    assert "--anywhere includes those that pass the filters" in find("--outcome", "done").err
+    assert "1 more with the text" in find().err
+    filtered = find("--outcome", "done").err
+    assert "--anywhere" in filtered
+    assert "1 more" not in filtered
 
 
 @pytest.mark.parametrize("few", [1_000, 0], ids=["by stories", "by the overview"])
