@@ -292,7 +292,7 @@ def run_named(suite: str, parts: Sequence[str], options: Sequence[str]) -> Outco
 
 def run_suites(suites: list[str], parts: Sequence[str]) -> list[Outcome]:
     """Run them all, also after one that failed: a person wants the whole list."""
-    outcomes = []
+    outcomes, began_s = [], time.monotonic()
     options = ["-m", "not alone and not once" if "compiled" in suites and is_compiled() else "not alone"]
     with ThreadPoolExecutor(1) as thread:
         beside = {suite: thread.submit(run_named, suite, parts, options) for suite in suites if suite in COMPUTING}
@@ -301,7 +301,8 @@ def run_suites(suites: list[str], parts: Sequence[str]) -> list[Outcome]:
             for suite in sorted(suites, key=lambda suite: (suite in beside, suite not in ("integration", "smoke"))):
                 print(f"\n--- suite {suite}", flush=True)
                 outcomes.append(beside[suite].result() if suite in beside else run_named(suite, parts, options))
-                print(outcomes[-1].output, end="", flush=True)
+                print(outcomes[-1].output, end="")
+                print(f"{suite} took {outcomes[-1].times}; {time.monotonic() - began_s:.0f} s so far", flush=True)
         finally:
             thread.shutdown(cancel_futures=True)  # after Ctrl-C no further suite starts
     if "integration" in suites and "tools" in parts and not os.environ.get(CLUSTER_FACE):
