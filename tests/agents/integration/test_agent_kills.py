@@ -14,7 +14,7 @@ from tests.support.logs import file_log
 from tests.support.runner.suites import ROOT
 from tests.support.servers.fenced import Fenced
 
-pytestmark = pytest.mark.rotating(one_in=4, files="programs")
+pytestmark = pytest.mark.rotating(files="programs")
 
 each_kill = pytest.mark.parametrize("kill", ["before", "inside", "after"])
 each_framework = pytest.mark.parametrize("framework", FRAMEWORKS)

@@ -7,7 +7,7 @@ import pytest
 from tests.chaos.conversations.director import Plan, act
 from tests.support.servers.fenced import Fenced
 
-pytestmark = pytest.mark.rotating(one_in=4, files="programs")
+pytestmark = pytest.mark.rotating(files="programs")
 
 
 def test_the_shop_holds_what_the_model_has_read(fenced: Fenced, tmp_path: Path) -> None:

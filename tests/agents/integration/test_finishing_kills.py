@@ -22,7 +22,7 @@ from tests.support.programs.finishing_agent import SCENES, effects
 from tests.support.runner import rotation
 from tests.support.servers.fenced import Fenced
 
-pytestmark = pytest.mark.rotating(one_in=4, files="programs")
+pytestmark = pytest.mark.rotating(files="programs")
 
 EVERY = int(os.environ.get("EPOCHFENCE_KILL_EVERY", "7"))
 _AT_ONCE = 6

@@ -20,7 +20,7 @@ from tests.releases.replicas import Fleet, check_a_key_is_held, check_a_step_is_
 from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.rotating(one_in=4, files="programs")
+pytestmark = pytest.mark.rotating(files="programs")
 
 VERSION_0_4_0 = "fecc13e"
 

@@ -16,7 +16,7 @@ from tests.support.servers.fenced import fence as fence_on
 from tests.support.tool_defaults import fenced_with_defaults
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.rotating(one_in=4, files="programs")
+pytestmark = pytest.mark.rotating(files="programs")
 
 HELD_BACK_S = 8
 """The timeout of a tool in the scenarios that wait for the deadline of a call or of an undo."""

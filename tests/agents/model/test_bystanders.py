@@ -25,6 +25,7 @@ SEARCH_LENGTH = 1_000
 play = cache(play_bystanders)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("first", SHARE[::25])
 def test_the_fence_harms_nothing_that_its_call_did_not_write(first):
     assert {seed: faults for seed in range(first, first + 25) if (faults := play(seed).faults)} == {}

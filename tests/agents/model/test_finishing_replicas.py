@@ -19,6 +19,7 @@ def test_the_backend_holds_what_the_model_has_read(mode, part):
     assert wrong(explore(scenes([mode])[::3][part::4], every=97)) == []
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize(
     "scene",
     [

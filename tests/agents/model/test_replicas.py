@@ -30,6 +30,7 @@ def test_the_shop_holds_what_the_callers_were_told(scene, stop):
     assert list(broken(explore(scene, [stop], every, first=list(STOPS).index(stop)))) == []
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("scene", ["plain-slow", "key-lost"])
 def test_a_replica_that_wakes_up_late_erases_no_retry(scene):
     assert list(broken(explore(scene, ["long pause"]))) == []

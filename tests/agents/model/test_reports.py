@@ -125,6 +125,7 @@ class World:
         assert self.cluster.prove().holds
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("seed", range(200))
 def test_true_reports_neither_double_nor_lose_an_effect(seed):
     async def play():

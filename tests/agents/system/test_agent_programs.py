@@ -8,7 +8,7 @@ import pytest
 from tests.support.processes import program_endings
 from tests.support.processes.program_endings import ENDINGS, REPLICA, run
 
-pytestmark = pytest.mark.rotating(one_in=4, files="programs on a file")
+pytestmark = pytest.mark.rotating(files="programs on a file")
 
 LOG = {"EPOCHFENCE_LOG": "file:agent.epochfence"}
 

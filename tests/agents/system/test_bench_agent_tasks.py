@@ -26,7 +26,7 @@ from bench.agent_tasks.tools import ROOM
 from epochfence import __version__
 from epochfence.agents import is_error_result, is_refusal
 
-pytestmark = pytest.mark.rotating(one_in=4, files="frameworks and servers")
+pytestmark = pytest.mark.rotating(files="frameworks and servers")
 
 GUIDES = Path(__file__).parents[3] / "docs/guides"
 TASKS = {task.name: task for _, task in select_tasks([])}

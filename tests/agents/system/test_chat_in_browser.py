@@ -14,7 +14,7 @@ from tests.support.logs.file_log import end_processors
 from tests.support.processes.browser import tab
 from tests.support.processes.verbs import ROOT, environment
 
-pytestmark = pytest.mark.rotating(one_in=4, files="frameworks and servers")
+pytestmark = pytest.mark.rotating(files="frameworks and servers")
 
 
 class Provider(BaseHTTPRequestHandler):

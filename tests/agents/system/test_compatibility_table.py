@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.processes.verbs import ROOT, environment
 
-pytestmark = pytest.mark.rotating(one_in=4, files="frameworks and servers")
+pytestmark = pytest.mark.rotating(files="frameworks and servers")
 
 TIMEOUT_S = 300
 

@@ -17,7 +17,7 @@ from tests.support.logs.file_log import end_processors
 from tests.support.processes.verbs import ROOT, environment
 from tests.support.requests.drawn_values import SECRET, draw_with_secrets, draw_with_sets
 
-pytestmark = pytest.mark.rotating(one_in=4, files="programs on a file")
+pytestmark = pytest.mark.rotating(files="programs on a file")
 
 SEEDS = range(int(os.getenv("DRAWN_VALUES", "20")))
 

@@ -8,7 +8,7 @@ import pytest
 from tests.support.frameworks import python_with_google_adk
 from tests.support.runner.suites import ONE_PLUGIN, ROOT
 
-pytestmark = pytest.mark.rotating(one_in=4, files="frameworks and servers")
+pytestmark = pytest.mark.rotating(files="frameworks and servers")
 
 
 @pytest.mark.timeout(900)  # each case is a suite, whose tests have the usual timeout

@@ -14,7 +14,7 @@ from tests.support.processes.hosted_programs import Host, programs_of
 from tests.support.processes.verbs import run_verb
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.rotating(one_in=4, files="frameworks and servers")
+pytestmark = pytest.mark.rotating(files="frameworks and servers")
 
 CELERY = """
 broker_url = "filesystem://"

@@ -12,7 +12,7 @@ from tests.support.processes.hosted_programs import Host, programs_of
 from tests.support.processes.hung_agent import close_hung_agent, frozen, recover
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.rotating(one_in=4, files="programs on a file")
+pytestmark = pytest.mark.rotating(files="programs on a file")
 
 WORKER = """
 import sys

@@ -20,7 +20,7 @@ from tests.support.providers.conversations import SEEDS, Replies, talk_at_random
 from tests.support.providers.mock import ProviderDownError
 from tests.support.providers.rules import Call, Said
 
-pytestmark = pytest.mark.rotating(one_in=4, files="frameworks and servers")
+pytestmark = pytest.mark.rotating(files="frameworks and servers")
 
 FRAMEWORKS = ("langchain", "pydantic_ai", "openai_agents")
 DRIVERS = [(framework, "Drives") for framework in FRAMEWORKS]

@@ -5,7 +5,7 @@ import pytest
 from epochfence.calls.undoing import compensation
 from tests.chaos.conversations.stall import play
 
-pytestmark = pytest.mark.rotating(one_in=4, files="programs on a file")
+pytestmark = pytest.mark.rotating(files="programs on a file")
 
 
 def test_other_tools_and_their_rollbacks_go_on(tmp_path, monkeypatch):

@@ -10,7 +10,7 @@ from tests.support.frameworks import python_with_google_adk, require
 from tests.support.logs.file_log import end_processors
 from tests.support.processes.verbs import ROOT, environment
 
-pytestmark = pytest.mark.rotating(one_in=4, files="programs on a file")
+pytestmark = pytest.mark.rotating(files="programs on a file")
 
 PROGRAM = """
 import asyncio, json, os, sys, uuid

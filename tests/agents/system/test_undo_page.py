@@ -11,7 +11,7 @@ from epochfence.agents import NotDone, fenced, this_call
 from epochfence.testing import MemoryFence, run
 from tests.support.markdown import all_blocks
 
-pytestmark = pytest.mark.rotating(one_in=4, files="programs on a file")
+pytestmark = pytest.mark.rotating(files="programs on a file")
 
 ROOT = Path(__file__).parents[3]
 BLOCKS = list(all_blocks((ROOT / "docs/guides/writing-an-undo.md").read_text("utf-8")))

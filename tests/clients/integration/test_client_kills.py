@@ -10,7 +10,7 @@ import pytest
 from tests.support.processes.client_kills import kill_clients
 from tests.support.servers.fenced import Fenced
 
-pytestmark = [pytest.mark.integration, pytest.mark.rotating(one_in=4, files="programs")]
+pytestmark = [pytest.mark.integration, pytest.mark.rotating(files="programs")]
 
 
 def test_killed_on_a_broker_nothing_acts_twice_on_a_token(fenced: Fenced, tmp_path: Path) -> None:

@@ -23,7 +23,7 @@ from tests.support.servers.cluster import Cluster, unique_prefix
 from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.integration, pytest.mark.rotating(one_in=4, files="programs")]
+pytestmark = [pytest.mark.integration, pytest.mark.rotating(files="programs")]
 
 
 class Decided:

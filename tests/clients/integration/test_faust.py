@@ -27,7 +27,7 @@ from tests.support.servers.sandbox import Sandbox
 from tests.support.servers.topic_changes import create_topic
 from tests.support.waiting import stays, until
 
-pytestmark = [pytest.mark.integration, pytest.mark.rotating(one_in=4, files="programs")]
+pytestmark = [pytest.mark.integration, pytest.mark.rotating(files="programs")]
 
 PAGE = Path(__file__).parents[3] / "docs/clients/decisions.md"
 EXAMPLE = "examples.faust_planner"

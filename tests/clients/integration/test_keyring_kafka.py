@@ -88,7 +88,7 @@ def test_no_topic_state_file_or_backup_has_a_value(fenced, settings, tmp_path):
     assert [path for path in files if MARK.encode() in path.read_bytes()] == []
 
 
-@pytest.mark.rotating(one_in=4, files="programs")
+@pytest.mark.rotating(files="programs")
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: f"{scenario.__module__}.{scenario.__name__}")
 def test_contract(settings, scenario):
     async def scene():

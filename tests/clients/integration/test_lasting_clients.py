@@ -27,7 +27,7 @@ from tests.support.logs import builders
 from tests.support.servers.cluster import Cluster
 from tests.support.servers.sandbox import Sandbox
 
-pytestmark = [pytest.mark.integration, pytest.mark.rotating(one_in=4, files="programs")]
+pytestmark = [pytest.mark.integration, pytest.mark.rotating(files="programs")]
 
 
 class _Forgetful(Consumer):

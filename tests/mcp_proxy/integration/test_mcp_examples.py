@@ -20,7 +20,7 @@ from tests.support.mcp_peers.mcp_client import Client, Fence, log_in_file, words
 from tests.support.processes.verbs import ROOT, command_line, environment
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.integration, pytest.mark.rotating(one_in=4, files="programs")]
+pytestmark = [pytest.mark.integration, pytest.mark.rotating(files="programs")]
 
 CONFIGS = sorted((ROOT / "examples" / "mcp").glob("*.toml"))
 

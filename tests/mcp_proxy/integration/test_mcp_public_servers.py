@@ -21,7 +21,7 @@ from tests.support.mcp_peers.mcp_client import Fence, log_in_file
 from tests.support.processes.verbs import command_line, environment
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.integration, pytest.mark.rotating(one_in=4, files="programs")]
+pytestmark = [pytest.mark.integration, pytest.mark.rotating(files="programs")]
 
 MEMORY = """
 [tools.create_entities]

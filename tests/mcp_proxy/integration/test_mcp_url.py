@@ -17,7 +17,7 @@ from tests.support.mcp_peers.listening import GREETING, Listening, door_to, open
 from tests.support.mcp_peers.mcp_client import Fence, log_in_file, words
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.integration, pytest.mark.rotating(one_in=4, files="programs")]
+pytestmark = [pytest.mark.integration, pytest.mark.rotating(files="programs")]
 
 TOOLS = """
 [tools.book]

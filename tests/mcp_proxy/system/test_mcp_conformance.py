@@ -17,7 +17,7 @@ from tests.support.mcp_peers.mcp_client import Fence, log_in_file
 from tests.support.processes.verbs import environment
 from tests.support.runner import rotation
 
-pytestmark = pytest.mark.rotating(one_in=4, files="frameworks and servers")
+pytestmark = pytest.mark.rotating(files="frameworks and servers")
 
 AT_LEAST = {"2025-11-25": 60, "2026-07-28": 120}
 """So many checks of each revision the server must pass directly. Otherwise the comparison would show nothing."""

@@ -25,7 +25,7 @@ from tests.support.mcp_peers.oauth_provider import served
 from tests.support.processes.verbs import environment
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.rotating(one_in=4, files="frameworks and servers")
+pytestmark = pytest.mark.rotating(files="frameworks and servers")
 
 TOOLS = '[tools.book]\nundo = "free_seat"\nundo_arguments = { seat = "$.arguments.seat" }\n'
 

@@ -20,7 +20,7 @@ from tests.support.mcp_peers.mcp_client import Fence, log_in_file, words
 from tests.support.mcp_peers.oauth_provider import Provider, Seats, protected_seats, served
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.rotating(one_in=4, files="frameworks and servers")
+pytestmark = pytest.mark.rotating(files="frameworks and servers")
 
 TOOLS = """
 [tools.book]

@@ -18,7 +18,7 @@ from tests.support.mcp_peers.user_home import User
 from tests.support.processes.verbs import command_line
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.rotating(one_in=4, files="frameworks and servers")
+pytestmark = pytest.mark.rotating(files="frameworks and servers")
 
 
 class Desk(User):

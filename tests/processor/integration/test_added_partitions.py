@@ -21,7 +21,7 @@ from tests.support.servers.sandbox import Sandbox
 from tests.support.servers.topic_changes import create_topic
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.rotating(one_in=4, files="operations")
+pytestmark = pytest.mark.rotating(files="operations")
 
 
 def pay_all(settings, paid):

@@ -13,7 +13,7 @@ from epochfence.errors import UsageError
 from epochfence.settings import load_settings
 from tests.support.servers.cluster import Cluster, skip_or_fail
 
-pytestmark = pytest.mark.rotating(one_in=4, files="other versions and languages")
+pytestmark = pytest.mark.rotating(files="other versions and languages")
 
 
 def test_kafka_streams_makes_the_same_decisions(cluster: Cluster, prefix: str, tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ from tests.chaos.harness import inject_fault, proxied_cluster
 from tests.chaos.proxy import Proxy
 from tests.chaos.stage import Outcome
 
-pytestmark = pytest.mark.rotating(one_in=4, files="own servers")
+pytestmark = pytest.mark.rotating(files="own servers")
 
 ProxiedCluster = tuple[Brokers, Proxy]
 

@@ -6,7 +6,7 @@ from tests.chaos.brokers import NODES
 from tests.chaos.catalogue import SCENARIOS
 from tests.chaos.harness import inject_fault, proxied_cluster
 
-pytestmark = pytest.mark.rotating(one_in=4, files="own servers")
+pytestmark = pytest.mark.rotating(files="own servers")
 
 
 def test_a_frozen_follower_in_the_processors_rack_hides_no_timely_result(tmp_path):

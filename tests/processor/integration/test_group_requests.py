@@ -9,7 +9,7 @@ from tests.chaos.harness import proxied_cluster
 from tests.chaos.proxy import FIND_COORDINATOR, OFFSET_FETCH, Fault, Trap
 from tests.support.processes.verbs import run_verb
 
-pytestmark = [pytest.mark.integration, pytest.mark.rotating(one_in=4, files="workers")]
+pytestmark = [pytest.mark.integration, pytest.mark.rotating(files="workers")]
 
 
 @pytest.fixture(scope="module")

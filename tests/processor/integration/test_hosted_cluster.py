@@ -25,7 +25,7 @@ from tests.support.servers.cluster import Cluster, skip_or_fail
 from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.rotating(one_in=4, files="own servers")
+pytestmark = pytest.mark.rotating(files="own servers")
 
 VERSION = "3.9.1"
 OAUTH = "org.apache.kafka.common.security.oauthbearer.OAuthBearerLoginModule"

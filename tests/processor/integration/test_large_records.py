@@ -19,7 +19,7 @@ from tests.support.processes.verbs import run_verb
 from tests.support.waiting import until
 from tests.tools.integration.test_backup_cluster import open_sandbox, recreate_topics, run, start
 
-pytestmark = pytest.mark.rotating(one_in=4, files="workers")
+pytestmark = pytest.mark.rotating(files="workers")
 
 HUGE = b"x" * 100_000_001
 

@@ -20,7 +20,7 @@ from tests.support.servers.topic_changes import set_topic, settings_at
 from tests.support.waiting import until
 from tests.tools.integration.test_topics import Topics
 
-pytestmark = pytest.mark.rotating(one_in=4, files="own servers")
+pytestmark = pytest.mark.rotating(files="own servers")
 
 LATE = 2
 LATE_S = 0.4

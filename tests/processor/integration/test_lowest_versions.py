@@ -16,7 +16,7 @@ from tests.support.processes.verbs import ROOT, environment, run_verb
 from tests.support.servers.cluster import skip_or_fail
 from tests.support.servers.sandbox import Sandbox
 
-pytestmark = pytest.mark.rotating(one_in=4, files="other versions and languages")
+pytestmark = pytest.mark.rotating(files="other versions and languages")
 
 CLIENTS = """
 import asyncio, importlib.metadata, json, sys

@@ -19,7 +19,7 @@ from tests.support.servers.cluster import Cluster, free_port_pair
 from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import stays, until
 
-pytestmark = [pytest.mark.integration, pytest.mark.rotating(one_in=4, files="operations")]
+pytestmark = [pytest.mark.integration, pytest.mark.rotating(files="operations")]
 
 USAGE = 2
 

@@ -14,7 +14,7 @@ from tests.support.logs import builders
 from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.rotating(one_in=4, files="operations")
+pytestmark = pytest.mark.rotating(files="operations")
 
 
 def test_each_decision_is_found_in_its_sealed_copy_and_later_searches_need_few_reads(cluster, prefix, tmp_path):

@@ -13,7 +13,7 @@ from tests.support.logs import builders
 from tests.support.servers.cluster import Cluster
 from tests.support.servers.sandbox import Sandbox
 
-pytestmark = [pytest.mark.integration, pytest.mark.rotating(one_in=4, files="workers")]
+pytestmark = [pytest.mark.integration, pytest.mark.rotating(files="workers")]
 
 HUGE_BYTES = 9 << 20
 """More than any topic takes, until it is compressed."""

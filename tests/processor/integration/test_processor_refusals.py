@@ -12,7 +12,7 @@ from tests.support.servers.cluster import Cluster
 from tests.support.servers.sandbox import Sandbox
 from tests.support.servers.topic_changes import create_topic
 
-pytestmark = [pytest.mark.integration, pytest.mark.rotating(one_in=4, files="workers")]
+pytestmark = [pytest.mark.integration, pytest.mark.rotating(files="workers")]
 
 USAGE, LOG = 2, 4
 

@@ -16,7 +16,7 @@ from tests.support.servers.cluster import Cluster
 from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import stays, until
 
-pytestmark = [pytest.mark.integration, pytest.mark.rotating(one_in=4, files="workers")]
+pytestmark = [pytest.mark.integration, pytest.mark.rotating(files="workers")]
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from tests.support.servers.cluster import Cluster, free_port_pair
 from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import stays, until
 
-pytestmark = [pytest.mark.integration, pytest.mark.rotating(one_in=4, files="workers")]
+pytestmark = [pytest.mark.integration, pytest.mark.rotating(files="workers")]
 
 LOG_CONTRADICTS, FENCED = 4, 5
 

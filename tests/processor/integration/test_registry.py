@@ -21,7 +21,7 @@ from tests.support.servers import registry_server
 from tests.support.servers.registry_server import RegistryServer
 from tests.support.servers.sandbox import Sandbox
 
-pytestmark = pytest.mark.rotating(one_in=4, files="own servers")
+pytestmark = pytest.mark.rotating(files="own servers")
 SCHEMA_DIRECTORY = Path(__file__).parents[3] / "schemas"
 ANSWER_S = 60.0
 

@@ -27,7 +27,7 @@ from tests.support.servers.cluster import Cluster
 from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.rotating(one_in=4, files="other versions and languages")
+pytestmark = pytest.mark.rotating(files="other versions and languages")
 
 SLOTS = ("red", "green", "blue")
 PARTITIONS = 3

@@ -8,7 +8,7 @@ from tests.support.programs.compared_processor import ComparedProcessor, logged
 from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.integration, pytest.mark.rotating(one_in=4, files="workers")]
+pytestmark = [pytest.mark.integration, pytest.mark.rotating(files="workers")]
 
 
 @pytest.fixture

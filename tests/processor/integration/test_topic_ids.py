@@ -17,7 +17,7 @@ from tests.support.processes.verbs import command_line, run_verb
 from tests.support.servers.cluster import Cluster, skip_or_fail
 from tests.support.servers.sandbox import Sandbox
 
-pytestmark = pytest.mark.rotating(one_in=4, files="own servers")
+pytestmark = pytest.mark.rotating(files="own servers")
 
 RELEASE_0_5_0 = "5ed45c3"
 API_VERSIONS = 18

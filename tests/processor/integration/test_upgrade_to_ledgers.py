@@ -17,7 +17,7 @@ from tests.support.logs.file_log import address, end_processors, proof_of
 from tests.support.processes.verbs import run_verb
 from tests.support.servers.sandbox import Sandbox
 
-pytestmark = pytest.mark.rotating(one_in=4, files="other versions and languages")
+pytestmark = pytest.mark.rotating(files="other versions and languages")
 
 NAMES = [f"ledger-{number}" for number in range(8)]
 OLD_VIEW = """

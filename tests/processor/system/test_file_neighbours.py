@@ -18,7 +18,7 @@ from tests.support.logs.file_log import end_processors, proof_of
 from tests.support.processes.verbs import environment, start_verb
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.rotating(one_in=4, files="programs on a file")
+pytestmark = pytest.mark.rotating(files="programs on a file")
 
 SIDE_FILES = [("-wal",), ("-shm",), ("-wal", "-shm")]
 

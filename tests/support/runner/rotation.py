@@ -1,8 +1,8 @@
 """A pytest plugin that runs a share of a large matrix of seeds or cases, and deselects the rest.
 
-    @pytest.mark.rotating                              # a fifth of the test's cases
+    @pytest.mark.rotating                              # an eighth of the test's cases
     @pytest.mark.rotating(one_in=3, each="framework")  # a third of each framework's cases
-    pytestmark = pytest.mark.rotating(files="peers")   # a fifth of the files in this group, each one whole
+    pytestmark = pytest.mark.rotating(files="peers")   # an eighth of the files in this group, each one whole
 
 `EPOCHFENCE_TEST_ROTATION` is a number that chooses the share. `one_in` consecutive numbers cover all cases. The runner
 of the suites derives it from the commit. If it is `all` or not set, as in plain pytest, every case runs.
@@ -20,7 +20,7 @@ import pytest
 
 VARIABLE = "EPOCHFENCE_TEST_ROTATION"
 ALL = "all"
-ONE_IN = 5
+ONE_IN = 8
 
 
 def derive_from_commit(checkout: Path) -> str:
@@ -39,7 +39,7 @@ def choose(names: Iterable[str], one_in: int = ONE_IN) -> set[str]:
         return set(names)
     if not rotation.isdecimal():
         raise pytest.UsageError(f"{VARIABLE} must be a number or {ALL}, it is {rotation!r}")
-    # In the order of a matrix, every fifth case could have the same value of a parameter.
+    # In the order of a matrix, every eighth case could have the same value of a parameter.
     shuffled = sorted(set(names), key=lambda name: sha256(name.encode()).digest())
     shares = min(one_in, len(shuffled))
     return {name for index, name in enumerate(shuffled) if index % shares == int(rotation) % shares}

@@ -43,8 +43,9 @@ from tests.support.servers.cluster import SHARED_VARIABLE, provide
 ROOT = Path(__file__).resolve().parents[3]
 GROUPS = {
     "quick": ("core", "replay", "smoke"),
-    "rest": ("unit", "system", "property", "model", "compiled", "packaging", "integration"),
+    "rest": ("compiled", "packaging", "property", "unit", "model", "system", "integration"),
 }
+"""The computing suites with one worker come first. At the end of a run, they would leave the other cores idle."""
 SUITES = (*GROUPS["quick"], *GROUPS["rest"])
 PARTS = ("processor", "clients", "agents", "mcp_proxy", "tools")
 CORE_FOLDERS = (

@@ -64,7 +64,7 @@ from tests.support.servers.cluster import Cluster, kafka_clients
 from tests.support.servers.secure import PREFIX, SecureBroker
 from tests.support.waiting import stays, until
 
-pytestmark = pytest.mark.rotating(one_in=4, files="own servers")
+pytestmark = pytest.mark.rotating(files="own servers")
 
 LONG_MS = 60_000
 

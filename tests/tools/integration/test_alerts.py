@@ -31,7 +31,7 @@ from tests.support.servers.cluster import forget, free_port_pair, unique_prefix
 from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.integration, pytest.mark.rotating(one_in=4, files="operations")]
+pytestmark = [pytest.mark.integration, pytest.mark.rotating(files="operations")]
 
 STAGINGS = {}
 AGENT_METRICS = CollectorRegistry()

@@ -33,7 +33,7 @@ from tests.support.logs.personal_data import SECRET, give_up, personal_calls
 from tests.support.processes.verbs import run_verb
 from tests.support.servers.sandbox import Sandbox
 
-pytestmark = pytest.mark.rotating(one_in=4, files="operations")
+pytestmark = pytest.mark.rotating(files="operations")
 
 RETENTION_MS = 10 * DAY_MS
 

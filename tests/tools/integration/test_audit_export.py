@@ -25,7 +25,7 @@ from tests.support.processes.sending import send_and_wait
 from tests.support.processes.verbs import run_verb, start_verb
 from tests.support.servers.cluster import Cluster, unique_prefix
 
-pytestmark = [pytest.mark.integration, pytest.mark.rotating(one_in=4, files="operations")]
+pytestmark = [pytest.mark.integration, pytest.mark.rotating(files="operations")]
 
 HOME = partition_of(b"c0", 4)
 ROUNDS = 4

@@ -23,7 +23,7 @@ from tests.support.processes.verbs import run_verb
 from tests.support.servers.cluster import Cluster, unique_prefix
 from tests.support.servers.sandbox import Sandbox
 
-pytestmark = [pytest.mark.integration, pytest.mark.rotating(one_in=4, files="operations")]
+pytestmark = [pytest.mark.integration, pytest.mark.rotating(files="operations")]
 
 CALLS = ("fenced", "twice", "unsettled", "escalated", "good")
 

@@ -43,7 +43,7 @@ from tests.support.servers.cluster import START_TIMEOUT_S, Cluster, skip_or_fail
 from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import eventually, until
 
-pytestmark = pytest.mark.rotating(one_in=4, files="operations")
+pytestmark = pytest.mark.rotating(files="operations")
 
 MAILS = [f"mail-{number}" for number in range(20)]
 

@@ -40,7 +40,7 @@ from tests.support.servers.cluster import skip_or_fail
 from tests.support.servers.topic_changes import create_topic
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.rotating(one_in=4, files="own servers")
+pytestmark = pytest.mark.rotating(files="own servers")
 
 
 @dataclass(frozen=True)

@@ -14,7 +14,7 @@ from tests.support.processes.browser import tab
 from tests.support.servers.cluster import forget, unique_prefix
 from tests.support.servers.sandbox import Sandbox
 
-pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.rotating(one_in=4, files="own servers")]
+pytestmark = [pytest.mark.integration, pytest.mark.timeout(900), pytest.mark.rotating(files="own servers")]
 
 
 @pytest.fixture(scope="module")

@@ -19,7 +19,7 @@ from tests.support.processes.verbs import run_verb, start_verb
 from tests.support.servers.cluster import Cluster, unique_prefix
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.integration, pytest.mark.rotating(one_in=4, files="operations")]
+pytestmark = [pytest.mark.integration, pytest.mark.rotating(files="operations")]
 
 HOSTILE = "\x1b[2J[red]\u202e\x9bevil\n"
 SECRET = "top-secret-arguments"

@@ -25,7 +25,7 @@ from tests.support.processes.verbs import run_verb, start_verb
 from tests.support.servers.cluster import Cluster
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.integration, pytest.mark.rotating(one_in=4, files="programs")]
+pytestmark = [pytest.mark.integration, pytest.mark.rotating(files="programs")]
 
 STEP = re.compile(r"^\d+\.\d{3} +(\w+) +(.*?) {2,}(\S+\[\d+\]@\d+)? +(held|free) +(-|HELD|RELEASED)$")
 TIMEOUT_S = 120.0

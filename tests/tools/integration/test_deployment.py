@@ -29,7 +29,7 @@ from tests.support.servers.cluster import free_port_pair
 from tests.support.servers.pods import WORKLOADS, Pod, config_maps_and_secrets
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.rotating(one_in=4, files="own servers")
+pytestmark = pytest.mark.rotating(files="own servers")
 
 MONITORING = ROOT / "docker/monitoring"
 ONLY_IN_AN_INCIDENT = {

@@ -28,7 +28,7 @@ from tests.support.servers.hanging_transaction import PRODUCER_ID, leave_hanging
 from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.integration, pytest.mark.rotating(one_in=4, files="operations")]
+pytestmark = [pytest.mark.integration, pytest.mark.rotating(files="operations")]
 
 NO_CLUSTER = 3
 

@@ -23,7 +23,7 @@ from epochfence.protocol.vocabulary import Orphans
 from tests.support.processes.verbs import run_verb
 from tests.support.servers.fenced import Fenced
 
-pytestmark = [pytest.mark.integration, pytest.mark.rotating(one_in=4, files="operations")]
+pytestmark = [pytest.mark.integration, pytest.mark.rotating(files="operations")]
 
 CALLS = 38
 DEADLINE_S = 240.0

@@ -21,7 +21,7 @@ from tests.support.logs.file_clock import DAY_MS, FastLog
 from tests.support.processes.verbs import environment
 from tests.support.servers.sandbox import Sandbox
 
-pytestmark = [pytest.mark.integration, pytest.mark.rotating(one_in=4, files="operations")]
+pytestmark = [pytest.mark.integration, pytest.mark.rotating(files="operations")]
 
 ORDERS = [f"order-{number}" for number in range(12)]
 KAFKA_PYTHON = """

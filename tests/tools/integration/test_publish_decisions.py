@@ -265,7 +265,7 @@ def test_no_record_follows_one_that_the_broker_has_refused(cluster, prefix, tmp_
         assert sandbox.end(TOPIC, 0) == 0
 
 
-@pytest.mark.rotating(one_in=4, files="own servers")
+@pytest.mark.rotating(files="own servers")
 def test_the_guides_connect_sink_reads_every_decision_whatever_the_senders_wrote(sandbox):
     now = wall_clock_ms()
     sandbox.send_raw("results", [(None, b"no key"), (b"\xff", b"no text"), (b"k" * 900_000, b"no id")])

@@ -21,7 +21,7 @@ from tests.support.servers.cluster import Cluster
 from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.integration, pytest.mark.rotating(one_in=4, files="operations")]
+pytestmark = [pytest.mark.integration, pytest.mark.rotating(files="operations")]
 
 SOMETHING, USAGE, LOG, FENCED = 1, 2, 4, 5
 

@@ -20,7 +20,7 @@ from tests.chaos.brokers import Brokers
 from tests.support.processes.java_program import BUILT
 from tests.support.servers.cluster import skip_or_fail
 
-pytestmark = pytest.mark.rotating(one_in=4, files="own servers")
+pytestmark = pytest.mark.rotating(files="own servers")
 
 CA = trustme.CA()
 STRANGER = trustme.CA().cert_pem.bytes().decode()

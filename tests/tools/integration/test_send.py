@@ -22,7 +22,7 @@ from tests.support.servers.topic_changes import create_topic
 from tests.support.servers.topic_reading import read_topic
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.integration, pytest.mark.rotating(one_in=4, files="operations")]
+pytestmark = [pytest.mark.integration, pytest.mark.rotating(files="operations")]
 
 Send = Callable[..., "subprocess.CompletedProcess[bytes]"]
 PARTITIONS = 4

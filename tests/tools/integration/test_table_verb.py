@@ -19,7 +19,7 @@ from tests.support.servers.cluster import Cluster
 from tests.support.servers.sandbox import Sandbox
 from tests.support.servers.topic_reading import read_topic
 
-pytestmark = [pytest.mark.integration, pytest.mark.rotating(one_in=4, files="operations")]
+pytestmark = [pytest.mark.integration, pytest.mark.rotating(files="operations")]
 
 HOSTILE = "\x1b[2J[red]\u202eevil"
 UNSETTLED = {

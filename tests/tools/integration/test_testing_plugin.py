@@ -12,7 +12,7 @@ from tests.support import markdown
 from tests.support.processes.verbs import environment
 from tests.support.servers.cluster import Cluster
 
-pytestmark = [pytest.mark.integration, pytest.mark.rotating(one_in=4, files="programs")]
+pytestmark = [pytest.mark.integration, pytest.mark.rotating(files="programs")]
 
 ROOT = Path(__file__).parents[3]
 PAGE = ROOT / "docs/clients/README.md"

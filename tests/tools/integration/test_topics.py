@@ -25,7 +25,7 @@ from epochfence.wire.fingerprint import matches_schema_key
 from tests.support.servers.cluster import Cluster
 from tests.support.servers.topic_changes import create_topic, delete_topic
 
-pytestmark = [pytest.mark.integration, pytest.mark.rotating(one_in=4, files="operations")]
+pytestmark = [pytest.mark.integration, pytest.mark.rotating(files="operations")]
 
 
 class Topics:

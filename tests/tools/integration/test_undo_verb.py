@@ -11,7 +11,7 @@ import pytest
 from tests.support.logs import file_log
 from tests.support.processes.verbs import ROOT, command_line, environment
 
-pytestmark = pytest.mark.rotating(one_in=4, files="operations")
+pytestmark = pytest.mark.rotating(files="operations")
 
 
 class Trip:

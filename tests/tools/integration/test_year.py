@@ -23,7 +23,7 @@ from tests.releases.earlier_version import VERSION_0_2_0, environment_of, unpack
 from tests.support.logs.file_clock import DAY_MS, FastLog
 from tests.support.servers.sandbox import Sandbox
 
-pytestmark = pytest.mark.rotating(one_in=4, files="other versions and languages")
+pytestmark = pytest.mark.rotating(files="other versions and languages")
 
 EACH_DAY, REMEMBERED_DAYS, UPGRADE, RESTORE, MOVE = 4, 90, 10, 60, 365
 RELEASED_DAYS = """

@@ -22,7 +22,7 @@ from tests.support.logs.file_clock import DAY_MS, PREFIX, FastLog
 from tests.support.logs.file_log import proof_of
 from tests.support.processes.verbs import run_verb
 
-pytestmark = pytest.mark.rotating(one_in=4, files="programs on a file")
+pytestmark = pytest.mark.rotating(files="programs on a file")
 
 
 def back_up(path, folder, **options):

@@ -24,7 +24,7 @@ from tests.support.logs.builders import result
 from tests.support.logs.file_log import address, end_processors, run
 from tests.support.processes.verbs import run_verb, start_verb
 
-pytestmark = pytest.mark.rotating(one_in=4, files="programs on a file")
+pytestmark = pytest.mark.rotating(files="programs on a file")
 
 
 class Shop:

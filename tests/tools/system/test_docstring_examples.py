@@ -8,7 +8,7 @@ from epochfence.public import PUBLIC_API
 from tests.support.logs.file_log import address, end_processors
 from tests.support.processes.docstring_examples import example_of, run_example
 
-pytestmark = pytest.mark.rotating(one_in=4, files="programs on a file")
+pytestmark = pytest.mark.rotating(files="programs on a file")
 
 ENTRY_POINTS = {
     "epochfence": "Fence audit fenced fenced_create fenced_idempotent fenced_irreversible fenced_overwrite",

@@ -28,7 +28,7 @@ from tests.support.processes.pages import Parsed
 from tests.support.processes.verbs import ROOT, command_line, environment, run_verb, start_verb
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.rotating(one_in=4, files="programs on a file")
+pytestmark = pytest.mark.rotating(files="programs on a file")
 
 
 def over(folder, scene, *arguments):

@@ -30,7 +30,7 @@ from tests.support.recipes.network import serving
 from tests.support.recipes.notes_api import NotesApi, RedisServer
 from tests.support.tool_defaults import fenced_with_defaults
 
-pytestmark = pytest.mark.rotating(one_in=4, files="frameworks and servers")
+pytestmark = pytest.mark.rotating(files="frameworks and servers")
 
 PATIENT = {"timeout": 3600, "settle": 3600}
 """A probe that waited for these would exceed the limit of the test."""

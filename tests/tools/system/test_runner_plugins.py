@@ -61,11 +61,11 @@ def test_the_files_of_a_group_take_turns_whole(tmp_path, monkeypatch):
     assert sorted(runs) == [["test_it"] * 2, ["test_other"] * 2]
 
 
-@pytest.mark.parametrize("count", [1, 3, 5, 23])
+@pytest.mark.parametrize("count", [1, 3, rotation.ONE_IN, 23])
 def test_consecutive_shares_cover_all_cases_and_none_is_empty(count, monkeypatch):
     names = set(map(str, range(count)))
     shares = []
-    for number in range(41, 46):
+    for number in range(41, 41 + rotation.ONE_IN):
         monkeypatch.setenv(rotation.VARIABLE, str(number))
         shares.append(rotation.choose(names))
     assert all(shares)

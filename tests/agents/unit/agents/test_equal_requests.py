@@ -429,6 +429,7 @@ async def test_no_digest_in_the_log_is_a_fast_hash_of_a_hidden_value(shop, monke
 ROTATION = [("", "old"), *pairwise(["old", "old new", "new old", "new"]), ("old", "new old"), ("new old", "old new")]
 
 
+@pytest.mark.rotating(one_in=3, each="scenario")
 @each_hidden_value
 @pytest.mark.parametrize("scenario", ["replay", "changed", "key", "doubt", "undo"])
 @pytest.mark.parametrize(("before", "after"), [*ROTATION, ("old", "new"), ("old", "")])

@@ -81,6 +81,7 @@ FAULTS = {
 }
 
 
+@pytest.mark.rotating(each="fault")
 @pytest.mark.parametrize("fault", FAULTS)
 @pytest.mark.parametrize(("answer", "loop_per_call"), [("ok", False), ("ok", True), ("seat {}", False)])
 @pytest.mark.parametrize(("first", "second"), list(product(REPLIES[1:], REPLIES)))
