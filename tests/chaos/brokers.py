@@ -36,13 +36,13 @@ from kafka.admin import KafkaAdminClient
 
 from epochfence.broker import java
 from epochfence.broker.configuration import SINGLE_NODE_PROPERTIES, format_properties
-from epochfence.broker.local import free_port
 from epochfence.broker.lost_markers import write_lost_markers
 from epochfence.broker.process import is_broker_process, spawn
 from epochfence.broker.readiness import wait_until_ready
 from epochfence.log.kafka.acls_by_role import Acl
 from epochfence.log.kafka.options import LIBRDKAFKA_LOGGER
 from epochfence.log.kafka.reconnect import create_reconnecting_admin
+from tests.support.servers.ports import free_port
 
 NODES = (1, 2, 3)
 START_TIMEOUT_S = 180.0

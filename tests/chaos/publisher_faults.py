@@ -20,7 +20,7 @@ from tests.support.independent.log import INPUTS, Log
 from tests.support.logs import builders
 from tests.support.processes.status import get, samples
 from tests.support.processes.verbs import ROOT, command_line, environment
-from tests.support.servers.cluster import free_port_pair
+from tests.support.servers.ports import free_port_pair
 
 _CALLS_PER_ROUND = 300
 _BACKLOG_ROUNDS = 3

@@ -7,7 +7,7 @@ from contextlib import ExitStack
 
 from tests.support.processes.status import get
 from tests.support.processes.verbs import run_verb
-from tests.support.servers.cluster import free_port_pair
+from tests.support.servers.ports import free_port_pair
 from tests.support.waiting import until
 
 

@@ -3,7 +3,6 @@
 The backend is a folder.
 """
 
-import socket
 from contextlib import contextmanager, suppress
 
 import httpx
@@ -12,6 +11,7 @@ import pytest
 from tests.support.logs.file_log import address, end_processors
 from tests.support.processes.hosted_programs import Host, programs_of
 from tests.support.processes.verbs import run_verb
+from tests.support.servers.ports import free_port
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.rotating(files="frameworks and servers")
@@ -95,9 +95,7 @@ def host(tmp_path):
 
 @contextmanager
 def web(host, *options):
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
+    port = free_port()
 
     def post(order, **params):
         return httpx.post(f"http://127.0.0.1:{port}/orders/{order}", params=params, timeout=100, trust_env=False)

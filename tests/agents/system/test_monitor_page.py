@@ -1,6 +1,5 @@
 """What docs/guides/monitor.md says holds for real processes on a file."""
 
-import socket
 from contextlib import nullcontext, suppress
 
 import httpx
@@ -10,6 +9,7 @@ from epochfence.text.key_masking import to_alias
 from tests.support.logs.file_log import end_processors, processors_of
 from tests.support.processes.hosted_programs import Host, programs_of
 from tests.support.processes.hung_agent import close_hung_agent, frozen, recover
+from tests.support.servers.ports import free_port
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.rotating(files="programs on a file")
@@ -43,9 +43,7 @@ def frozen_log(host):
 
 def test_the_idle_service_is_not_ready_while_its_log_is_away(host):
     host.write(programs_of("guides/monitor.md"))
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
+    port = free_port()
 
     def status():
         with suppress(httpx.TransportError):

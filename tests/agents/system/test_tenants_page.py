@@ -1,6 +1,5 @@
 """The service of docs/guides/tenants.md, on PostgreSQL."""
 
-import socket
 from contextlib import suppress
 
 import httpx
@@ -11,12 +10,12 @@ from tests.support.markdown import blocks
 from tests.support.processes.hosted_programs import Host, programs_of
 from tests.support.processes.verbs import ROOT
 from tests.support.servers import postgres
+from tests.support.servers.ports import free_port
 from tests.support.waiting import until
 
 
 def serve_two_customers(host):
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
 
     def send(token, method, path, **params):
         url, headers = f"http://127.0.0.1:{port}/chats/1/{path}", {"Authorization": f"Bearer {token}"}

@@ -8,7 +8,6 @@ import sys
 import pytest
 
 from epochfence.audit import open_cluster, read_timeline
-from epochfence.broker.local import free_port
 from epochfence.clients import Permit, Planner, connect
 from epochfence.clients.connections.interface import ConnectionClosedError
 from epochfence.errors import AccessError, UsageError
@@ -17,6 +16,7 @@ from epochfence.log.topics import DECISIONS
 from tests.support.logs import builders
 from tests.support.processes.verbs import environment
 from tests.support.servers.cluster import kafka_clients
+from tests.support.servers.ports import free_port
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")]

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import socket
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -18,6 +17,7 @@ from epochfence.mcp_proxy.transport.listen_users import UpstreamAuthenticator
 from tests.support.mcp_peers.listening import GREETING, HttpClient, door_to
 from tests.support.mcp_peers.mcp_client import Fence, log_in_file, words
 from tests.support.mcp_peers.oauth_provider import Provider, Seats, protected_seats, served
+from tests.support.servers.ports import free_port
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.rotating(files="frameworks and servers")
@@ -118,13 +118,11 @@ def test_an_undo_waits_for_the_login_of_its_own_user(tmp_path: Path) -> None:
 
 
 def test_a_login_says_what_a_provider_needs_and_uses_a_registered_client(tmp_path: Path) -> None:
-    with fenced_seats(tmp_path, registers=False) as (seats, fence), socket.socket() as free:
+    with fenced_seats(tmp_path, registers=False) as (seats, fence):
         refused = fence.verb("login")
         assert (refused.returncode, f'issuer = "{seats.provider.issuer}"' in refused.stderr) == (2, True)
-        free.bind(("127.0.0.1", 0))
         table = {"client_id": "by-hand", "client_secret": "${SECRET}", "issuer": seats.provider.issuer}
-        table["redirect_uri"] = f"http://127.0.0.1:{free.getsockname()[1]}/callback"
-        free.close()
+        table["redirect_uri"] = f"http://127.0.0.1:{free_port()}/callback"
         with fence.config.open("a") as config:
             config.write("[server.oauth]\n" + "".join(f'{name} = "{value}"\n' for name, value in table.items()))
         fence.variables["SECRET"] = "s3cret"

@@ -15,7 +15,8 @@ from tests.support.logs import builders
 from tests.support.logs.load import Load
 from tests.support.processes.processor_process import RunningProcessor
 from tests.support.processes.status import ANY_PORT, asked, get, ports, samples
-from tests.support.servers.cluster import Cluster, free_port_pair
+from tests.support.servers.cluster import Cluster
+from tests.support.servers.ports import free_port_pair
 from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import stays, until
 

@@ -11,7 +11,8 @@ from tests.support.logs import builders
 from tests.support.logs.load import Load, pouring
 from tests.support.processes.status import ANY_PORT, ports, samples
 from tests.support.processes.verbs import start_verb
-from tests.support.servers.cluster import Cluster, free_port_pair
+from tests.support.servers.cluster import Cluster
+from tests.support.servers.ports import free_port_pair
 from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import stays, until
 

@@ -11,13 +11,13 @@ from confluent_kafka.schema_registry import SchemaRegistryClient
 from confluent_kafka.schema_registry.avro import AvroDeserializer
 from confluent_kafka.serialization import MessageField, SerializationContext
 
-from epochfence.broker.local import free_port
 from epochfence.errors import ClusterError
 from epochfence.wire.registry import Registry
 from tests.support.logs import builders
 from tests.support.logs.written_log import where
 from tests.support.processes.verbs import run_verb
 from tests.support.servers import registry_server
+from tests.support.servers.ports import free_port
 from tests.support.servers.registry_server import RegistryServer
 from tests.support.servers.sandbox import Sandbox
 

@@ -13,6 +13,7 @@ import httpx
 
 from tests.support.mcp_peers.mcp_client import Fence
 from tests.support.processes.verbs import command_line, environment
+from tests.support.servers.ports import free_port
 from tests.support.waiting import until
 
 GREETING = {
@@ -27,9 +28,7 @@ class Listening:
     """A process that listens at a port of this machine, and may be started anew."""
 
     def __init__(self, log: Path, command: Callable[[int], list[str]], **variables: str) -> None:
-        with socket.socket() as probe:
-            probe.bind(("127.0.0.1", 0))
-            self.port = probe.getsockname()[1]
+        self.port = free_port()
         self.url = f"http://127.0.0.1:{self.port}/mcp"
         self._log, self._command, self._variables = log, command(self.port), variables
         self.start()

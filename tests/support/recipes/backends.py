@@ -8,10 +8,10 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from unittest.mock import patch
 
-from epochfence.broker.local import free_port
 from tests.support.processes.verbs import ROOT
 from tests.support.recipes.http_apis import ShippingApi, StripeMock
 from tests.support.recipes.network import FaultyProxy, serving
+from tests.support.servers.ports import free_port
 
 RECIPES = ROOT / "examples" / "recipes"
 

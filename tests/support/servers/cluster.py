@@ -1,8 +1,6 @@
 """The cluster of our own tests: as users have it in theirs, but local where nobody says otherwise."""
 
 import os
-import random
-import socket
 from collections.abc import Iterator
 from concurrent.futures import wait
 from contextlib import contextmanager, suppress
@@ -47,15 +45,3 @@ def kafka_clients(pid: int | str = "self") -> set[str]:
             if (thread / "comm").read_text() == "rdk:main\n":
                 found.add(thread.name)
     return found
-
-
-def free_port_pair() -> int:
-    """The first of two free ports in a row. They are below the ports that the system gives to connections."""
-    while True:
-        port = random.SystemRandom().randrange(20_000, 32_000)
-        with (
-            suppress(OSError),
-            socket.create_server(("127.0.0.1", port)),
-            socket.create_server(("127.0.0.1", port + 1)),
-        ):
-            return port

@@ -8,10 +8,10 @@ from functools import cache
 from pathlib import Path
 
 from epochfence.broker.java import find_java, find_maven
-from epochfence.broker.local import free_port
 from epochfence.errors import UsageError
 from tests.support.processes.verbs import ROOT
 from tests.support.servers.cluster import skip_or_fail
+from tests.support.servers.ports import free_port
 
 POM = ROOT / "tests/support/java/tools/pom.xml"
 BUILD_CLASS_PATH = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:build-classpath"

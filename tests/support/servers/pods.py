@@ -8,7 +8,7 @@ import yaml
 
 from tests.support.processes.status import get
 from tests.support.processes.verbs import ROOT, command_line, environment
-from tests.support.servers.cluster import free_port_pair
+from tests.support.servers.ports import free_port_pair
 
 FOLDER = ROOT / "docker/kubernetes"
 KUSTOMIZATION = yaml.safe_load((FOLDER / "kustomization.yaml").read_text())

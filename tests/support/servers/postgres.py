@@ -20,8 +20,8 @@ import pytest
 from sqlalchemy import Engine, create_engine, event, make_url
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from epochfence.broker.local import free_port
 from epochfence.testing.brokers import skip_or_fail
+from tests.support.servers.ports import free_port
 
 START_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 30.0

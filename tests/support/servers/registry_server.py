@@ -16,8 +16,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from epochfence.broker.local import free_port
 from tests.support.servers.cluster import skip_or_fail
+from tests.support.servers.ports import free_port
 
 ARCHIVE = "io.apicurio:apicurio-registry-app:3.3.3:tar.gz:all"
 UNPACK = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:unpack"

@@ -27,7 +27,8 @@ from tests.support.processes.alert_rules import RULES, assert_alerts, program
 from tests.support.processes.sick_processor import SickProcessor
 from tests.support.processes.status import get, samples
 from tests.support.processes.verbs import command_line, environment
-from tests.support.servers.cluster import forget, free_port_pair, unique_prefix
+from tests.support.servers.cluster import forget, unique_prefix
+from tests.support.servers.ports import free_port_pair
 from tests.support.servers.sandbox import Sandbox
 from tests.support.waiting import until
 

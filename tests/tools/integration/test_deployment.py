@@ -25,8 +25,8 @@ from tests.support.processes.alert_rules import ALERTS, RULES, program
 from tests.support.processes.status import asked, get, samples
 from tests.support.processes.verbs import ROOT, environment
 from tests.support.servers import seaweed, secure
-from tests.support.servers.cluster import free_port_pair
 from tests.support.servers.pods import WORKLOADS, Pod, config_maps_and_secrets
+from tests.support.servers.ports import free_port_pair
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.rotating(files="own servers")

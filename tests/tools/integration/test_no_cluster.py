@@ -5,8 +5,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from epochfence.broker.local import free_port
 from tests.support.processes.verbs import run_verb
+from tests.support.servers.ports import free_port
 
 pytestmark = pytest.mark.integration
 

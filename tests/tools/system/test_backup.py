@@ -19,7 +19,6 @@ from epochfence.audit import open_export
 from epochfence.audit.backups import buckets
 from epochfence.audit.backups.points import format_point_name, iter_point_numbers
 from epochfence.audit.backups.stores import FolderStore, open_store
-from epochfence.broker.local import free_port
 from epochfence.errors import AccessError, ClusterError, LogError, UsageError
 from epochfence.operations.backing_up import damage
 from epochfence.operations.backing_up.live_logs import LiveFile
@@ -33,6 +32,7 @@ from tests.support.logs.imported_log import go_on, used_log
 from tests.support.logs.interrupted_store import InterruptedStore
 from tests.support.processes.verbs import run_verb, start_verb
 from tests.support.servers import seaweed
+from tests.support.servers.ports import free_port
 from tests.support.waiting import until
 
 

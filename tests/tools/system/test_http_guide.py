@@ -13,6 +13,7 @@ from tests.support.markdown import all_blocks, blocks
 from tests.support.mcp_peers.node_packages import packages
 from tests.support.processes.verbs import ROOT, environment
 from tests.support.servers.cluster import skip_or_fail
+from tests.support.servers.ports import free_port_pair
 from tests.support.servers.serve import TOKEN, Served
 from tests.support.waiting import until
 
@@ -36,8 +37,8 @@ def test_the_guide_shows_the_examples_and_each_is_short():
 
 @pytest.fixture
 def ports(tmp_path):
-    with socket.create_server(("127.0.0.1", 0)) as tool, socket.create_server(("127.0.0.1", 0)) as server:
-        ports = tool.getsockname()[1], server.getsockname()[1]
+    first_port = free_port_pair()
+    ports = first_port, first_port + 1
     shutil.copytree(EXAMPLES / "go", tmp_path, dirs_exist_ok=True)
     for name, text in FILES.items():
         (tmp_path / name).write_text(text)

@@ -14,6 +14,7 @@ import pytest
 from epochfence.clients import Committed, Planner, Terms, connect
 from tests.support.logs.file_log import end_processors
 from tests.support.processes.verbs import run_verb
+from tests.support.servers.ports import free_port
 from tests.support.servers.serve import TOKEN, Backend, Served
 from tests.support.waiting import until
 
@@ -274,8 +275,7 @@ def test_schemathesis_finds_no_server_error_and_no_answer_outside_the_document(s
 def test_a_stop_lets_the_running_call_end_and_another_journal_is_refused(tmp_path, monkeypatch):
     monkeypatch.setenv("EPOCHFENCE_HTTP_TOKEN", TOKEN)
     log = f"file:{tmp_path / 'log'}"
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        metrics = f"127.0.0.1:{free.getsockname()[1]}"
+    metrics = f"127.0.0.1:{free_port()}"
     try:
         with Backend(tmp_path) as backend, ThreadPoolExecutor() as pool:
             config = backend.write_config(tmp_path / "tools.toml")
