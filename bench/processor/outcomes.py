@@ -64,11 +64,12 @@ def _publish(backlog: Backlog, state: Path) -> _Usage:
 
 
 def _count_outcomes(backlog: Backlog) -> Counter[str]:
+    """The calls have `orphans = REPORT`, so one whose success came late needs a person after its undo."""
     counts = Counter(
         (topic.removeprefix(backlog.stage.prefix), verdict)
         for (topic, _), expected in backlog.expected.items()
         for verdict, _ in expected
     )
-    undone = counts["compensations", Verdict.COMMIT]
-    being_undone = counts["timeouts", Verdict.FENCE] - undone
-    return +Counter({"done": counts["results", Verdict.COMMIT], "undone": undone, "being undone": being_undone})
+    done, reported = counts["results", Verdict.COMMIT], counts["compensations", Verdict.COMMIT]
+    being_undone = counts["timeouts", Verdict.FENCE] - reported
+    return +Counter({"done": done, "needs a person": reported, "being undone": being_undone})
