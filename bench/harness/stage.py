@@ -69,7 +69,8 @@ class Stage:
 
     @cached_property
     def admin(self) -> AdminClient:
-        return AdminClient(admin_config(self.settings, self.bootstrap))
+        """Keeps its connection. If librdkafka closes idle ones, a request just after the limit fails with it."""
+        return AdminClient({**admin_config(self.settings, self.bootstrap), "connections.max.idle.ms": 0})
 
     def make_topics(self) -> None:
         """Make the topics that are missing."""
