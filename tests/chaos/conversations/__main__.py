@@ -3,8 +3,8 @@
     python -m tests.chaos.conversations [--framework NAME] [--log file|kafka] [--without INGREDIENT] [--stale] [--write]
 
 Without a choice it makes all runs: each framework on each log, and each ingredient left out. Exit code 1 if a
-conversation is wrong, or if none is wrong without an ingredient. The evidence of such a run stays in a temporary
-folder.
+conversation is wrong, if too many items need a person, or if none is wrong without an ingredient. The evidence of such
+a run stays in a temporary folder.
 """
 
 import argparse
@@ -29,6 +29,8 @@ HEAD = (
     "| framework | log | mails in doubt | left out | conversations | " + " | ".join(_SHOWN) + " | wrong | passed on |",
     "|---" * (len(_SHOWN) + 7) + "|",
 )
+_MAX_ITEMS_WITH_A_PERSON = 0.25
+"""For each conversation. The judge excuses these items, so a fence that undid nothing would pass without a limit."""
 
 
 def _describe(plan: Plan, log: str) -> list[str]:
@@ -46,6 +48,8 @@ def run(plan: Plan, log: str, *, write: bool = False) -> tuple[str, bool]:
             cluster = stack.enter_context(provide(ROOT / "var" / "chaos" / "broker"))
             plan = replace(plan, log=stack.enter_context(fence(cluster, folder)).variables)
         result = act(plan, folder)
+    if result.counts["items with a person"] > _MAX_ITEMS_WITH_A_PERSON * plan.conversations:
+        result.errors.append("too many items need a person")
     is_right = bool(result.wrong) if plan.without else not result.wrong and not result.errors
     counts = [f"{result.counts[name]:,}" for name in _SHOWN]
     cells = [*_describe(plan, log), *counts, str(len(result.wrong)), source if is_right else table.FAILED]

@@ -125,7 +125,8 @@ class Director:
         result.counts["permits"] = sum(row.startswith("permit") for row in shop.rows)
         result.counts.update(shop.fates)
         result.counts.update(waste_of(transcripts, shop.rows, shop.writes))
-        result.counts.update(f"a person was told: {story['cause']}" for story in self._told_a_person)
+        reasons = {story["call_id"]: story["cause"].rpartition(": ")[2] for story in self._told_a_person}
+        result.counts.update(f"a person was told: {reason}" for reason in reasons.values())
         result.counts.update({"conversations": len(transcripts), "items with a person": len(with_a_person)})
         result.counts["items in the shop"] = sum(map(len, shop.rows.values()))
         evidence = {"writes": shop.writes, "people": self._told_a_person, "transcripts": list(map(vars, transcripts))}

@@ -44,8 +44,14 @@ def tools_of(
             by_s = time.monotonic() + timeout_s
             await shop.ask(port, do="put", row=undo.args["row"], items=items, by_s=by_s, item=undo.args["item"])
 
+    async def row_after_add(undo: Undo) -> list:
+        """The arguments do not explain an add, because the shop chooses its ticket."""
+        row = await shop.ask(port, do="read", row=undo.args["row"])
+        added = [entry for entry in row if entry[0] == undo.args["item"] and entry not in undo.before]
+        return [*undo.before, *added[:1]]
+
     # The check for a later edit would hide what these two mutants break.
-    unchecked = {"recheck": False} if without in ("durable before", "resource") else {}
+    edit_check = {"recheck": False} if without in ("durable before", "resource") else {"after": row_after_add}
 
     def row_of(args: dict) -> str:
         return uuid4().hex if without == "resource" else args["row"]
@@ -58,7 +64,7 @@ def tools_of(
         before=read_row,
         labels=_item_of,
         no_effect=is_refusal,
-        **unchecked,
+        **edit_check,
     )
     async def add(row: str, item: str, remark: str) -> str:
         """Add an item to a row."""
@@ -72,7 +78,7 @@ def tools_of(
 
     options = {"timeout": timeout_s, "settle": settle_s, "resource": row_of, "before": read_row, "labels": _item_of}
 
-    @fenced(undo=put_back, key=lambda args: args["row"], share_result=True, **options | unchecked)
+    @fenced(undo=put_back, key=lambda args: args["row"], share_result=True, **options | edit_check)
     async def get_permit(row: str, item: str) -> int:
         """Get the one permit of a district."""
         by_s = this_call().deadline_s + settle_s - _MARGIN_S
