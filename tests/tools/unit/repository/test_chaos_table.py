@@ -2,6 +2,7 @@
 
 import subprocess
 import tempfile
+from collections import Counter
 from contextlib import nullcontext
 
 import pytest
@@ -170,6 +171,7 @@ def test_conversations_run_again_only_after_a_change_of_the_source(checkout, con
     [
         (Result(wrong={"c1": ["c1-1 was added twice"]}), ()),
         (Result(errors=["calls that never end"]), ()),
+        (Result(counts=Counter({"items with a person": 595})), ()),
         (Result(), ("--without", "holds")),
     ],
 )
