@@ -44,14 +44,8 @@ def tools_of(
             by_s = time.monotonic() + timeout_s
             await shop.ask(port, do="put", row=undo.args["row"], items=items, by_s=by_s, item=undo.args["item"])
 
-    async def row_after_add(undo: Undo) -> list:
-        """The arguments do not explain an add, because the shop chooses its ticket."""
-        row = await shop.ask(port, do="read", row=undo.args["row"])
-        added = [entry for entry in row if entry[0] == undo.args["item"] and entry not in undo.before]
-        return [*undo.before, *added[:1]]
-
     # The check for a later edit would hide what these two mutants break.
-    edit_check = {"recheck": False} if without in ("durable before", "resource") else {"after": row_after_add}
+    edit_check = {"recheck": False} if without in ("durable before", "resource") else {"after": _row_after_add(port)}
 
     def row_of(args: dict) -> str:
         return uuid4().hex if without == "resource" else args["row"]
@@ -96,6 +90,16 @@ def tools_of(
         return said
 
     return [add, add_kit, _trip_tool(add, get_permit, outer_timeout_s), get_permit], add_bundle
+
+
+def _row_after_add(port: int) -> Callable:
+    async def row_after_add(undo: Undo) -> list:
+        """The arguments do not explain an add, because the shop chooses its ticket."""
+        row = await shop.ask(port, do="read", row=undo.args["row"])
+        added = [entry for entry in row if entry[0] == undo.args["item"] and entry not in undo.before]
+        return [*undo.before, *added[:1]]
+
+    return row_after_add
 
 
 def _trip_tool(add: Callable, get_permit: Callable, outer_timeout_s: float) -> Callable:
