@@ -70,7 +70,7 @@ def test_the_decisions_about_a_call_are_found_at_any_offset(fenced: Fenced, monk
                 assert await connection.decisions_before(newest, lambda found: True) == before[:1]
             assert await connection.max_body_bytes() == fenced.settings.max_body_bytes
         async with connect(fenced.settings) as later:
-            later._point_lookup.fetch_earlier_decisions = (
+            later._scan_lookup.fetch_earlier_decisions = (
                 None  # one read of each partition takes the place of all searches
             )
             for *before, newest in (of_call[permit.call_id, permit.incarnation] for permit in permits[::3]):

@@ -2,17 +2,20 @@
 
 import asyncio
 import random
+import threading
+from contextlib import asynccontextmanager
 
 import pytest
 
 from epochfence.clients import connect
 from epochfence.clients.ledgers import Ledgers
 from epochfence.errors import LogError
+from epochfence.log.kafka.point_lookup import PointLookup
 from epochfence.settings import load_settings
 from tests.support.contract.ledgers import is_last
 from tests.support.logs import builders
 from tests.support.servers.sandbox import Sandbox
-from tests.support.waiting import until
+from tests.support.waiting import TIMEOUT_S, until
 
 pytestmark = pytest.mark.rotating(files="operations")
 
@@ -66,6 +69,36 @@ def test_the_calls_of_an_outage_share_their_reads(cluster, prefix, tmp_path):
 
     with Sandbox(cluster, prefix, tmp_path, partitions=1) as sandbox:
         sandbox.apply().send_all(calls)
+        asyncio.run(search())
+
+
+@asynccontextmanager
+async def held(monkeypatch, method, query):
+    """Keep the query in this method of `PointLookup` while the block runs."""
+    has_begun, may_end = threading.Event(), threading.Event()
+    monkeypatch.setattr(PointLookup, method, lambda *_: has_begun.set() or may_end.wait())
+    task = asyncio.create_task(query(None, None))
+    try:
+        assert await asyncio.to_thread(has_begun.wait, TIMEOUT_S)
+        async with asyncio.timeout(TIMEOUT_S):
+            yield
+    finally:
+        may_end.set()
+        await task
+
+
+def test_no_search_waits_for_a_scan_and_no_new_call_for_a_search(cluster, prefix, tmp_path, monkeypatch):
+    old_call = builders.call(call_id="old")
+
+    async def search():
+        async with connect(load_settings(bootstrap_servers=sandbox.bootstrap, topic_prefix=prefix)) as connection:
+            async with held(monkeypatch, "fetch_earlier_decisions", connection._fetch_decisions_before):
+                assert await connection.tool_call(0, 0) == old_call
+            async with held(monkeypatch, "fetch_decision", connection._fetch_decision):
+                assert (await connection.append(builders.call(call_id="new"))).offset == 1
+
+    with Sandbox(cluster, prefix, tmp_path, partitions=1) as sandbox:
+        sandbox.apply().send_all([old_call])
         asyncio.run(search())
 
 
