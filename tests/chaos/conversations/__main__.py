@@ -18,7 +18,7 @@ from itertools import product
 from pathlib import Path
 
 from tests.chaos import table
-from tests.chaos.conversations.director import FRAMEWORKS, INGREDIENTS, Plan, act
+from tests.chaos.conversations.director import FRAMEWORKS, INGREDIENTS, Plan, Result, act
 from tests.support.processes.verbs import ROOT
 from tests.support.servers.cluster import provide
 from tests.support.servers.fenced import fence
@@ -47,7 +47,10 @@ def run(plan: Plan, log: str, *, write: bool = False) -> tuple[str, bool]:
         if log == "kafka":
             cluster = stack.enter_context(provide(ROOT / "var" / "chaos" / "broker"))
             plan = replace(plan, log=stack.enter_context(fence(cluster, folder)).variables)
-        result = act(plan, folder)
+        try:
+            result = act(plan, folder)
+        except AssertionError as error:  # the run has not come to its end, which must not stop the next ones
+            result = Result(errors=[str(error)])
     if result.counts["items with a person"] > _MAX_ITEMS_WITH_A_PERSON * plan.conversations:
         result.errors.append("too many items need a person")
     is_right = bool(result.wrong) if plan.without else not result.wrong and not result.errors

@@ -181,6 +181,16 @@ def test_a_failed_conversation_run_is_marked_and_stays_stale(page, converse, res
     assert converse(result, *options) == modes
 
 
+@pytest.mark.usefixtures("checkout", "converse")
+def test_a_conversation_run_without_an_end_is_marked_and_the_next_one_begins(page, monkeypatch):
+    def act(*_):
+        raise AssertionError("no answer")
+
+    monkeypatch.setattr(conversations, "act", act)
+    assert conversations.main(["--write", "--framework", "langgraph", "--log", "file"]) == 1
+    assert page.read_text().count("**failed**") == 2
+
+
 @pytest.mark.usefixtures("checkout")
 def test_a_short_conversation_run_does_not_count_as_a_full_one(converse):
     converse(Result(), "--conversations", "10")
