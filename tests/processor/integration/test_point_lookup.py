@@ -1,6 +1,7 @@
 """Finding a decision by its seq on a real broker, where markers and void decisions move the offsets."""
 
 import asyncio
+import math
 import random
 import threading
 from contextlib import asynccontextmanager
@@ -8,9 +9,12 @@ from contextlib import asynccontextmanager
 import pytest
 
 from epochfence.clients import connect
+from epochfence.clients.connections import kafka
 from epochfence.clients.ledgers import Ledgers
 from epochfence.errors import LogError
+from epochfence.log.kafka import input_topics
 from epochfence.log.kafka.point_lookup import PointLookup
+from epochfence.protocol.events import ToolCall
 from epochfence.settings import load_settings
 from tests.support.contract.ledgers import is_last
 from tests.support.logs import builders
@@ -73,11 +77,17 @@ def test_the_calls_of_an_outage_share_their_reads(cluster, prefix, tmp_path):
 
 
 @asynccontextmanager
-async def held(monkeypatch, method, query):
-    """Keep the query in this method of `PointLookup` while the block runs."""
+async def held(monkeypatch, owner, method, query):
+    """Keep the query in this method while the block runs."""
     has_begun, may_end = threading.Event(), threading.Event()
-    monkeypatch.setattr(PointLookup, method, lambda *_: has_begun.set() or may_end.wait())
-    task = asyncio.create_task(query(None, None))
+
+    def wait(*_):
+        has_begun.set()
+        may_end.wait()
+        return {}
+
+    monkeypatch.setattr(owner, method, wait)
+    task = asyncio.create_task(query)
     try:
         assert await asyncio.to_thread(has_begun.wait, TIMEOUT_S)
         async with asyncio.timeout(TIMEOUT_S):
@@ -92,14 +102,33 @@ def test_no_search_waits_for_a_scan_and_no_new_call_for_a_search(cluster, prefix
 
     async def search():
         async with connect(load_settings(bootstrap_servers=sandbox.bootstrap, topic_prefix=prefix)) as connection:
-            async with held(monkeypatch, "fetch_earlier_decisions", connection._fetch_decisions_before):
+            scan = connection._fetch_decisions_before(None, None)
+            async with held(monkeypatch, PointLookup, "fetch_earlier_decisions", scan):
                 assert await connection.tool_call(0, 0) == old_call
-            async with held(monkeypatch, "fetch_decision", connection._fetch_decision):
+            async with held(monkeypatch, PointLookup, "fetch_decision", connection._fetch_decision(0, 1)):
                 assert (await connection.append(builders.call(call_id="new"))).offset == 1
 
     with Sandbox(cluster, prefix, tmp_path, partitions=1) as sandbox:
         sandbox.apply().send_all([old_call])
         asyncio.run(search())
+
+
+def test_concurrent_calls_share_a_check_of_acls_that_does_not_wait_for_the_ends(cluster, prefix, tmp_path, monkeypatch):
+    checks, is_authorized = [], input_topics.is_authorized
+    monkeypatch.setattr(input_topics, "is_authorized", lambda *asked: checks.append(asked) or is_authorized(*asked))
+    monkeypatch.setattr(kafka, "_ACL_CACHE_TTL_S", math.inf)
+
+    async def check():
+        async with (
+            connect(load_settings(bootstrap_servers=sandbox.bootstrap, topic_prefix=prefix)) as connection,
+            held(monkeypatch, connection, "_read_last_stable_offsets", connection.committed_ends()),
+        ):
+            await asyncio.gather(*(connection.require_right_to_write(ToolCall) for _ in range(50)))
+
+    with Sandbox(cluster, prefix, tmp_path, partitions=1) as sandbox:
+        sandbox.apply()
+        asyncio.run(check())
+    assert len(checks) == 1
 
 
 def test_a_head_from_the_cache_misses_no_entry_around_a_torn_transaction(cluster, prefix, tmp_path):
