@@ -84,8 +84,8 @@ def main(arguments: list[str] | None = None) -> int:
     plan = replace(plan, late_start_share=given.late_starts)
     runs = []
     for framework, log in () if given.without else product(frameworks, logs):
-        # Unless a mode is chosen, the mails are undone in doubt only in one more run on the first log.
-        modes = given.in_doubt or (("finish", "undo") if log == logs[0] else ("finish",))
+        # Unless a mode is chosen, the mails are undone in doubt only in one more run on a file.
+        modes = given.in_doubt or (("finish", "undo") if log == "file" else ("finish",))
         runs += [(replace(plan, frameworks=(framework,), in_doubt=mode), log) for mode in modes]
     for without in given.without or (() if given.framework or given.log or given.in_doubt else INGREDIENTS):
         runs.append((replace(plan, conversations=given.conversations // 5, without=without), logs[0]))

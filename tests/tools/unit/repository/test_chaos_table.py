@@ -166,6 +166,17 @@ def test_conversations_run_again_only_after_a_change_of_the_source(checkout, con
 
 
 @pytest.mark.usefixtures("checkout")
+def test_each_log_has_the_same_runs_alone_as_with_the_other(monkeypatch):
+    def list_runs(*options):
+        runs = []
+        monkeypatch.setattr(conversations, "run", lambda *run, write: runs.append(run) or ("", True))
+        conversations.main(["--framework", "langgraph", *options])
+        return runs
+
+    assert list_runs("--log", "file") + list_runs("--log", "kafka") == list_runs()
+
+
+@pytest.mark.usefixtures("checkout")
 @pytest.mark.parametrize(
     ("result", "options"),
     [
