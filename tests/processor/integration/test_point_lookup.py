@@ -13,6 +13,7 @@ from epochfence.clients.connections import kafka
 from epochfence.clients.ledgers import Ledgers
 from epochfence.errors import LogError
 from epochfence.log.kafka import input_topics
+from epochfence.log.kafka.admin_requests import delete_records
 from epochfence.log.kafka.point_lookup import PointLookup
 from epochfence.protocol.events import ToolCall
 from epochfence.settings import load_settings
@@ -24,17 +25,23 @@ from tests.support.waiting import TIMEOUT_S, until
 pytestmark = pytest.mark.rotating(files="operations")
 
 
+def record_calls(owner, name):
+    calls, method = [], getattr(owner, name)
+    setattr(owner, name, lambda *arguments: calls.append(arguments) or method(*arguments))
+    return calls
+
+
 def test_each_decision_is_found_in_its_sealed_copy_and_later_searches_need_few_reads(cluster, prefix, tmp_path):
-    chance, reads = random.Random(1), []
+    chance = random.Random(1)
 
     async def search():
         async with connect(load_settings(bootstrap_servers=sandbox.bootstrap, topic_prefix=prefix)) as connection:
-            sealed, points, records = [], connection._point_lookup, connection._point_lookup._read_records
+            sealed, points = [], connection._point_lookup
             async for batch in connection.read({}):
                 sealed += batch.decisions
                 if batch.caught_up:
                     break
-            points._read_records = lambda *place: reads.append(place) or records(*place)
+            reads = record_calls(points, "_read_batches")
             for found in [sealed[0], sealed[-1], *sealed[-40::4], *chance.sample(sealed, 12)]:
                 assert points.fetch_decision(0, found.decision.seq) == found
             with pytest.raises(LogError, match="no decision with seq"):
@@ -60,12 +67,10 @@ def test_each_decision_is_found_in_its_sealed_copy_and_later_searches_need_few_r
 
 def test_the_calls_of_an_outage_share_their_reads(cluster, prefix, tmp_path):
     calls = [builders.call(call_id=f"order-{number}") for number in range(200)]
-    reads = []
 
     async def search():
         async with connect(load_settings(bootstrap_servers=sandbox.bootstrap, topic_prefix=prefix)) as connection:
-            records = connection._point_lookup._read_records
-            connection._point_lookup._read_records = lambda *place: reads.append(place) or records(*place)
+            reads = record_calls(connection._point_lookup, "_read_batches")
             assert await asyncio.gather(*(connection.tool_call(0, offset) for offset in range(200))) == calls
             assert len(reads) < 10
             with pytest.raises(LogError, match="is not a ToolCall"):
@@ -73,6 +78,58 @@ def test_the_calls_of_an_outage_share_their_reads(cluster, prefix, tmp_path):
 
     with Sandbox(cluster, prefix, tmp_path, partitions=1) as sandbox:
         sandbox.apply().send_all(calls)
+        asyncio.run(search())
+
+
+def test_ledger_requests_do_not_push_calls_out_of_the_cache(cluster, prefix, tmp_path):
+    events = [
+        builders.call(call_id=f"~ledger/{offset}", max_epochs=0) if offset % 20 else builders.call(call_id=f"{offset}")
+        for offset in range(8_000)
+    ]
+    offsets = random.Random(1).choices(range(0, len(events), 20), k=400)
+
+    async def search():
+        async with connect(load_settings(bootstrap_servers=sandbox.bootstrap, topic_prefix=prefix)) as connection:
+            reads = record_calls(connection._point_lookup, "_read_batches")
+            calls = await asyncio.gather(*(connection.tool_call(0, offset) for offset in [*offsets, 1]))
+            assert calls == [events[offset] for offset in [*offsets, 1]]
+            assert len(reads) < 100
+
+    with Sandbox(cluster, prefix, tmp_path, partitions=1) as sandbox:
+        sandbox.apply().send_all(events)
+        asyncio.run(search())
+
+
+def test_searches_ask_for_the_bounds_only_when_the_log_has_grown_or_shrunk(cluster, prefix, tmp_path):
+    def decide(count):
+        total = sandbox.sealed() + count
+        sandbox.send_nothing(count)
+        until(lambda: sandbox.sealed() == total, "all that was sent is decided")
+
+    async def search():
+        async with connect(load_settings(bootstrap_servers=sandbox.bootstrap, topic_prefix=prefix)) as connection:
+            points = connection._point_lookup
+            requests = record_calls(points, "_fetch_bounds")
+
+            def find(*seqs):
+                found = [points.fetch_decision(0, seq) for seq in seqs]
+                assert tuple(one.decision.seq for one in found) == seqs
+                return found
+
+            find(300, 1, 150)
+            assert len(requests) == 1
+            decide(300)
+            first_kept, _ = find(400, 600)
+            assert len(requests) == 2
+            delete_records("prune", connection._admin, connection._topic, 0, first_kept.offset)
+            find(400, 401, 600)
+            with pytest.raises(LogError, match=f"records before offset {first_kept.offset} are gone"):
+                find(150)
+            find(400)
+
+    with Sandbox(cluster, prefix, tmp_path, partitions=1) as sandbox:
+        sandbox.apply().processor().start()
+        decide(300)
         asyncio.run(search())
 
 

@@ -308,6 +308,11 @@ def lookup_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
     return {**reader_config(settings, bootstrap), "queued.min.messages": 1, "fetch.message.max.bytes": 65_536}
 
 
+def search_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
+    """Configure a reader for many lookups in a row. Each fetch fills its queue, so the next one waits for a backoff."""
+    return {**lookup_config(settings, bootstrap), "fetch.queue.backoff.ms": 1}
+
+
 def tail_reader_config(settings: Settings, bootstrap: str) -> dict[str, Any]:
     """Configure a reader that is reused for short reads. Each waits until the last fetch of the previous one ends."""
     return {**lookup_config(settings, bootstrap), "queued.min.messages": 500, "fetch.wait.max.ms": 3}

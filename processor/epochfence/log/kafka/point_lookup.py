@@ -13,11 +13,12 @@ import threading
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Generator, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
 from itertools import chain, takewhile
 from typing import NamedTuple
 
+from confluent_kafka import Message
 from confluent_kafka.admin import AdminClient
 
 from epochfence.errors import LogError
@@ -30,13 +31,14 @@ from epochfence.log.committed_decision import (
 from epochfence.log.interface import Bounds, CommittedRecord, TopicLayout
 from epochfence.log.kafka.admin_requests import RESPONSE_TIMEOUT_S, no_response_error
 from epochfence.log.kafka.first_connection import open_admin
-from epochfence.log.kafka.options import lookup_config
+from epochfence.log.kafka.options import search_config
 from epochfence.log.kafka.reader import CommittedReader, KafkaHistory, Stopped, to_committed_record
 from epochfence.log.kafka.seq_search import SeqAnchor, SeqSearch, add_anchor
 from epochfence.log.sealed_range import filter_sealed
 from epochfence.log.snapshots import LocatedSnapshot, OpenWork, fetch_snapshot_work, find_newest_snapshot
 from epochfence.protocol.decisions import Checkpoint, Decision
 from epochfence.protocol.events import ToolCall
+from epochfence.protocol.ledgers import LEDGER_PREFIX
 from epochfence.settings import Settings
 from epochfence.system.bounded_dict import BoundedDict
 from epochfence.wire.codec import EventDecoder, OutputDecoder, SchemaLookup
@@ -54,10 +56,13 @@ _NEARBY_RECORDS = 1_000
 - `_read_neighbors` scans on to the next requested decision if it is at most this many seqs ahead, to save a search.
 - `_find_opening_offset` first steps back this many offsets, to look for the decision that opened a call.
 """
-_PREFETCH_RECORDS = 500
+_BATCH_RECORDS = 500
+"""Each poll releases the GIL, and a busy event loop then keeps it for 5 ms. So a poll takes all that has arrived."""
 _PREFETCH_CACHE_SIZE = 2_000
 _MAX_CACHED_RECORD_BYTES = 4_096
 """Bounds the prefetch cache at 8 MB."""
+_LEDGER_KEY = LEDGER_PREFIX.encode()
+"""Most records in an agent's `tool-calls` are ledger requests, which are seldom looked up."""
 
 
 class _InputProgress(NamedTuple):
@@ -81,10 +86,11 @@ class PointLookup:
         self._decisions_topic = layout.decisions_topic
         self._tool_calls_topic = layout.input_topics[INPUT_TOPICS.index("tool-calls")]
         self._lock = threading.Lock()
-        self._config = lookup_config(settings, bootstrap)
+        self._config = search_config(settings, bootstrap)
         self._admin = open_admin(settings, bootstrap) if admin is None else admin
         self._readers: dict[str, CommittedReader] = {}  # by topic
         self._anchors: defaultdict[int, list[SeqAnchor]] = defaultdict(list)  # by partition, sorted
+        self._last_bounds: dict[int, Bounds] = {}  # by partition
         self._prefetched_tool_calls: BoundedDict[tuple[int, int], CommittedRecord] = BoundedDict(_PREFETCH_CACHE_SIZE)
         self._decoder = OutputDecoder(schema_lookup)
         self._decode_tool_call = EventDecoder("tool-calls", schema_lookup)
@@ -102,24 +108,31 @@ class PointLookup:
 
         Raises LogError if there is none, and ClusterError if the cluster does not respond within 10 s.
         """
-        topic = self._decisions_topic
         with self._lock:
-            anchors = self._anchors[partition]
-            bounds = self._fetch_bounds(partition)
-            search = SeqSearch(seq, anchors, bounds)
-            for guess in search.iter_guesses():
-                with closing(self._read_records(topic, partition, guess)) as records:
-                    first = next(records, None)
-                    if first is None or first.offset >= search.high:
-                        search.high = guess  # [guess, high) holds only transaction markers and aborted records
-                        continue
-                    anchor = SeqAnchor(self._decode(first).decision.seq, first.offset)
-                    add_anchor(anchors, anchor)
-                    if search.should_scan_from(anchor):
-                        committed = self._scan_to_seq(chain([first], records), seq)
-                        if committed is not None:
-                            return committed
-                search.narrow(guess, anchor)
+            # Asking for the bounds takes as long as a search, so do it only if the last ones have led nowhere.
+            if partition in self._last_bounds:
+                with suppress(LogError):
+                    return self._search(partition, seq, self._last_bounds[partition])
+            self._last_bounds[partition] = self._fetch_bounds(partition)
+            return self._search(partition, seq, self._last_bounds[partition])
+
+    def _search(self, partition: int, seq: int, bounds: Bounds) -> CommittedDecision:
+        topic = self._decisions_topic
+        anchors = self._anchors[partition]
+        search = SeqSearch(seq, anchors, bounds)
+        for guess in search.iter_guesses():
+            with closing(self._read_records(topic, partition, guess)) as records:
+                first = next(records, None)
+                if first is None or first.offset >= search.high:
+                    search.high = guess  # [guess, high) holds only transaction markers and aborted records
+                    continue
+                anchor = SeqAnchor(self._decode(first).decision.seq, first.offset)
+                add_anchor(anchors, anchor)
+                if search.should_scan_from(anchor):
+                    committed = self._scan_to_seq(chain([first], records), seq)
+                    if committed is not None:
+                        return committed
+            search.narrow(guess, anchor)
         problem = f"has no decision with seq {seq}, or no checkpoint seals it yet"
         if bounds.earliest > 0:
             problem += (
@@ -207,7 +220,7 @@ class PointLookup:
         """Return the ToolCall at this offset. Raises LogError if there is none, and ClusterError on timeout."""
         topic = self._tool_calls_topic
         with self._lock:
-            record = self._prefetched_tool_calls.pop((partition, offset), None)
+            record = self._prefetched_tool_calls.get((partition, offset))
             if record is None:
                 record = self._read_first_and_prefetch(topic, partition, offset)
         event = None
@@ -218,14 +231,13 @@ class PointLookup:
         return event
 
     def _read_first_and_prefetch(self, topic: str, partition: int, offset: int) -> CommittedRecord | None:
-        """Like `_read_first`, but cache the following records: after an outage, adjacent calls are undone together."""
-        with closing(self._read_records(topic, partition, offset)) as records:
-            first = next(records, None)
-            if first is not None:
-                for record in map(to_committed_record, self._readers[topic].poll_batch(_PREFETCH_RECORDS, 0)):
-                    if len(record.value or b"") <= _MAX_CACHED_RECORD_BYTES:
-                        self._prefetched_tool_calls[partition, record.offset] = record
-        return first
+        """Like `_read_first`, but cache the following calls: after an outage, adjacent ones are undone together."""
+        with closing(self._read_batches(topic, partition, offset)) as batches:
+            records = list(map(to_committed_record, next(batches, [])))
+        for record in records:
+            if len(record.value or b"") <= _MAX_CACHED_RECORD_BYTES and not (record.key or b"").startswith(_LEDGER_KEY):
+                self._prefetched_tool_calls[partition, record.offset] = record
+        return records[0] if records else None
 
     def fetch_earlier_decisions(
         self, later: CommittedDecision, stop_at: Callable[[CommittedDecision], bool]
@@ -348,6 +360,10 @@ class PointLookup:
             return next(records, None)
 
     def _read_records(self, topic: str, partition: int, offset: int) -> Generator[CommittedRecord, None, None]:
+        with closing(self._read_batches(topic, partition, offset)) as batches:
+            yield from map(to_committed_record, chain.from_iterable(batches))
+
+    def _read_batches(self, topic: str, partition: int, offset: int) -> Generator[list[Message], None, None]:
         """Yield the committed records from `offset` to the end. Raises ClusterError if none arrives for 10 s."""
         reader = self._readers.get(topic)
         if reader is None:
@@ -356,8 +372,8 @@ class PointLookup:
         deadline = time.monotonic() + RESPONSE_TIMEOUT_S
         try:
             while time.monotonic() < deadline:
-                for message in reader.poll_batch(1, _POLL_S):
-                    yield to_committed_record(message)
+                if messages := reader.poll_batch(_BATCH_RECORDS, _POLL_S):
+                    yield messages
                     deadline = time.monotonic() + RESPONSE_TIMEOUT_S
                 if reader.eof_offsets:
                     return
