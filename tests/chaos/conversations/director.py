@@ -33,6 +33,7 @@ INGREDIENTS = (
 _NEIGHBOURS = 4
 """So many conversations share a shelf, and a permit."""
 _FEW, _MANY, _ROUND_TRIP_S = 40, 250, 0.35
+_MAX_STRAGGLERS, _STRAGGLING_S = 10, 180
 _TOGETHER = 2
 _ANSWER_S = 240
 _TRIES = 100
@@ -69,6 +70,17 @@ class Result:
     wrong: dict[str, list[str]] = field(default_factory=dict)
     errors: list[str] = field(default_factory=list)
     counts: Counter[str] = field(default_factory=Counter)
+
+
+def has_room(ages_s: list[float], round_trip_s: float) -> bool:
+    """Whether the machine bears more conversations, given the ages of those under way.
+
+    In an overloaded replica, no call would meet its deadline. And a turn that needs longer to resume than a replica
+    lives starts over after each kill, so such turns would pile up. New turns trigger the kills, so a pause ends that.
+    """
+    if sum(age_s > _STRAGGLING_S for age_s in ages_s) > _MAX_STRAGGLERS:
+        return False
+    return len(ages_s) < _FEW or (len(ages_s) < _MANY and round_trip_s < _ROUND_TRIP_S)
 
 
 class _Link:
@@ -136,16 +148,16 @@ class Director:
     # ---- the users ---------------------------------------------------------------------------------------------------
 
     async def _converse_all(self) -> list[Transcript]:
-        """Hold as many at once as the machine bears. In an overloaded replica, no call would meet its deadline."""
-        begun: list[asyncio.Task[Transcript]] = []
+        begun: dict[asyncio.Task[Transcript], float] = {}
         while len(begun) < self._plan.conversations:
             asked_s = time.monotonic()
             with suppress(ConnectionError):
                 await self._order(do="round_trip")
-            at_once = sum(not task.done() for task in begun)
-            if at_once < _FEW or (at_once < _MANY and time.monotonic() - asked_s < _ROUND_TRIP_S):
+            now_s = time.monotonic()
+            ages_s = [now_s - began_s for task, began_s in begun.items() if not task.done()]
+            if has_room(ages_s, round_trip_s=now_s - asked_s):
                 numbers = range(len(begun), min(len(begun) + _TOGETHER, self._plan.conversations))
-                begun += [asyncio.create_task(self._converse(number)) for number in numbers]
+                begun |= {asyncio.create_task(self._converse(number)): now_s for number in numbers}
             else:
                 await asyncio.sleep(_ROUND_TRIP_S)
         return await asyncio.gather(*begun)

@@ -11,7 +11,7 @@ from tests.chaos import __main__ as chaos
 from tests.chaos import table
 from tests.chaos.catalogue import SCENARIOS
 from tests.chaos.conversations import __main__ as conversations
-from tests.chaos.conversations.director import Result
+from tests.chaos.conversations.director import Result, has_room
 from tests.chaos.stage import Outcome
 
 FAULTS = [entry.fault for entry in SCENARIOS.values()]
@@ -212,3 +212,9 @@ def test_conversations_on_uncommitted_changes_stay_stale(checkout, converse):
     edit(checkout, "processor/fold.py")
     converse(Result())
     assert converse(Result()) == ["finish", "undo"]
+
+
+def test_no_conversation_begins_while_many_straggle():
+    assert has_room([1] * 100 + [600], round_trip_s=0.1)
+    assert not has_room([1] * 100, round_trip_s=1)
+    assert not has_room([600] * 20, round_trip_s=0.1)
