@@ -42,7 +42,7 @@ from tests.support.servers.cluster import SHARED_VARIABLE, provide
 
 ROOT = Path(__file__).resolve().parents[3]
 GROUPS = {
-    "quick": ("core", "replay", "smoke"),
+    "quick": ("replay", "core", "smoke"),
     "rest": ("compiled", "packaging", "property", "unit", "model", "system", "integration"),
 }
 """The computing suites with one worker come first. At the end of a run, they would leave the other cores idle."""
@@ -59,7 +59,7 @@ TOTALS = "EPOCHFENCE_TEST_TOTALS"
 FAILURES = "EPOCHFENCE_TEST_FAILURES"
 CLUSTER_FACE = "EPOCHFENCE_TEST_CLUSTER"
 REQUIRE = "EPOCHFENCE_TEST_NO_SKIPS"
-COMPUTING = ("unit", "property", "model", "replay", "compiled", "packaging")
+COMPUTING = ("core", "unit", "property", "model", "replay", "compiled", "packaging")
 CORES = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
 UNIT_WORKERS = min(4, CORES)
 """Unit tests seldom wait, and each worker imports all their modules. So more workers than cores only cost time."""
